@@ -171,7 +171,9 @@ impl Tracker {
     /// A backend is in use until then, whatever it has asked for before.
     pub fn keep_awake(&mut self, backend: &str, until_ms: i64, now_ms: i64) {
         self.awake_until.insert(backend.to_owned(), until_ms);
-        if let Some(watched) = self.backends.get_mut(backend).filter(|_| until_ms > now_ms) {
+        if let Some(watched) = self.backends.get_mut(backend)
+            && until_ms > now_ms
+        {
             // An order to end it may arrive before the next poll.
             watched.open = watched.open.max(1);
             self.plan(backend, now_ms);

@@ -74,7 +74,7 @@ pub(super) fn guard(
     holdfast_logging::allow_thread();
     let mut commands = Commands::bind(&arm);
     let mut guard = ContainerGuard {
-        remains: Remains::new(&target.id, Some(target.permit.clone()), false),
+        remains: Remains::new(&target.id, Some(target.permit.clone())),
         target,
         timeline,
         deadline,
@@ -92,7 +92,7 @@ pub(super) fn guard(
     guard.take_updates(input);
     match &watchdog {
         Ok(_) => guard.start(),
-        Err(e) => guard.discard(false, &format!("no watchdog for its deadline: {e}")),
+        Err(e) => guard.discard(Cause::Error, &format!("no watchdog for its deadline: {e}")),
     }
     loop {
         // The clock first: renewals that came during a pause of this process count.
@@ -155,6 +155,13 @@ enum Request {
     ExitCode,
     /// Removes the container, started or not.
     Remove,
+}
+
+/// Why a start is given up.
+#[derive(PartialEq)]
+enum Cause {
+    Late,
+    Error,
 }
 
 struct PendingRequest {
@@ -224,12 +231,12 @@ impl ContainerGuard {
     fn start(&mut self) {
         let now = boot_ms();
         if !self.timeline.may_start(now) {
-            return self.discard(true, "its deadline has passed or its end was asked for");
+            return self.discard(Cause::Late, "its deadline has passed or its end was asked for");
         }
         // This was the last look at the clock. What the engine makes of the request is seen to by `go_on`.
         match Call::begin(&self.target.engine, "POST", &self.path("/start")) {
             Ok(call) => self.phase = Phase::Starting { call, until: now + START_MS_MAX },
-            Err(e) => self.discard(false, &e.to_string()),
+            Err(e) => self.discard(Cause::Error, &e.to_string()),
         }
     }
 
@@ -238,9 +245,9 @@ impl ContainerGuard {
     }
 
     /// Makes sure that the container does not run, whatever the engine still does.
-    fn discard(&mut self, late: bool, problem: &str) {
+    fn discard(&mut self, cause: Cause, problem: &str) {
         log_line(&format!("not started: {problem}"));
-        report(&Report::NotStarted { late, problem: problem.to_owned() });
+        report(&Report::NotStarted { late: cause == Cause::Late, problem: problem.to_owned() });
         self.phase = Phase::Discarding(Looks::default());
         self.pending = None;
         self.request_at = i64::MIN;
@@ -258,7 +265,7 @@ impl ContainerGuard {
         }
         match &mut self.phase {
             Phase::Starting { until, .. } if now >= *until => {
-                self.discard(true, "the engine has not answered in time");
+                self.discard(Cause::Late, "the engine has not answered in time");
                 return self.go_on(now);
             }
             Phase::Starting { .. } | Phase::Over => {}
@@ -317,7 +324,8 @@ impl ContainerGuard {
     fn term(&mut self, by_deadline: bool) {
         match &self.phase {
             Phase::Starting { .. } => {
-                return self.discard(true, "its deadline or its end came before the engine had started it");
+                return self
+                    .discard(Cause::Late, "its deadline or its end came before the engine had started it");
             }
             // Not known yet whom to send it to: it has only just begun.
             Phase::Started { .. } => return self.kill_now(),
@@ -343,7 +351,7 @@ impl ContainerGuard {
     fn kill(&mut self) {
         match self.phase {
             Phase::Starting { .. } => {
-                self.discard(true, "its deadline or its end came before the engine had started it");
+                self.discard(Cause::Late, "its deadline or its end came before the engine had started it");
             }
             Phase::Started { .. } | Phase::Running(_) => self.kill_now(),
             Phase::Ended { until } => {
@@ -400,7 +408,7 @@ impl ContainerGuard {
                 Ok(None) => {}
                 Ok(Some(response)) => self.on_start_response(&response),
                 // It may still be started, or have been.
-                Err(e) => self.discard(false, &e.to_string()),
+                Err(e) => self.discard(Cause::Error, &e.to_string()),
             }
         }
         let Some(pending) = &mut self.pending else { return };
@@ -438,7 +446,7 @@ impl ContainerGuard {
 
     fn on_start_response(&mut self, response: &Answer) {
         if !response.is_success() {
-            return self.discard(false, &response.message());
+            return self.discard(Cause::Error, &response.message());
         }
         let now = boot_ms();
         self.engine_says_running = true;
@@ -498,7 +506,7 @@ impl ContainerGuard {
     fn unseen(&mut self, since: i64, problem: &str) {
         if boot_ms() - since >= UNSEEN_MS_MAX {
             self.discard(
-                false,
+                Cause::Error,
                 &format!("{problem}; a drone needs to be in the PID namespace of its container engine"),
             );
         }

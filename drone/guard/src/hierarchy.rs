@@ -158,14 +158,14 @@ impl Hierarchy {
                 write(&below.join("cgroup.type"), "threaded")?;
             }
             for above in [&self.own, &control, &parent] {
-                self.pass_on(above, true)?;
+                self.pass_on(above, is_threaded)?;
             }
             "cgroup.threads"
         } else if self.is_v2 {
             let above: Vec<&Path> =
                 parent.ancestors().take_while(|dir| dir.starts_with(&self.mount)).collect();
             for above in above.into_iter().rev() {
-                self.pass_on(above, false)?;
+                self.pass_on(above, is_threaded)?;
             }
             "cgroup.procs"
         } else {

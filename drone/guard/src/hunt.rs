@@ -90,10 +90,15 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// `seen`: processes of the container were seen here before.
-    pub fn new(id: &str, permit: Option<PathBuf>, seen: bool) -> Self {
+    /// The remains of a container of which no process was seen yet.
+    pub fn new(id: &str, permit: Option<PathBuf>) -> Self {
         let permit = permit.map(|path| (path, Arc::new(AtomicU8::new(THERE))));
-        Self { id: id.to_owned(), permit, seen: AtomicBool::new(seen) }
+        Self { id: id.to_owned(), permit, seen: AtomicBool::new(false) }
+    }
+
+    /// Sets whether processes of the container were seen here before.
+    pub fn with_seen(self, seen: bool) -> Self {
+        Self { seen: AtomicBool::new(seen), ..self }
     }
 
     /// Kills what it finds, and returns whether anything may be left. Only a scan that begins after the

@@ -259,7 +259,8 @@ impl Guard {
 
     fn serve_commands(&mut self) {
         let may_start = self.backend.is_some() && !self.killing && self.timeline.may_start(boot_ms());
-        let surroundings = self.launch.as_ref().filter(|_| may_start).map(|launch| Surroundings {
+        let launch = if may_start { self.launch.as_ref() } else { None };
+        let surroundings = launch.map(|launch| Surroundings {
             arm: &self.arm,
             launch,
             container: &self.container,
@@ -381,9 +382,11 @@ impl Guard {
                 report(&Report::Exited { code, signal });
                 // Its descendants do not outlive it, except in a soft end, when all get the grace period.
                 if !self.timeline.is_ending_softly() {
-                    match self.job.as_ref().filter(|_| !self.killing) {
-                        Some(job) => self.grace_until = Some(boot_ms().saturating_add_unsigned(job.grace_ms)),
-                        None => self.kill(),
+                    match &self.job {
+                        Some(job) if !self.killing => {
+                            self.grace_until = Some(boot_ms().saturating_add_unsigned(job.grace_ms))
+                        }
+                        _ => self.kill(),
                     }
                 }
             } else if is_init && !self.killing && self.backend.is_some() {

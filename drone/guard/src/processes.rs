@@ -253,7 +253,7 @@ pub(crate) fn retitle(title: &[u8]) -> io::Result<()> {
         return Err(io::Error::other("/proc/self/stat does not show the arguments"));
     };
     for (at, address) in (start..end).enumerate() {
-        let byte = title.get(at).filter(|_| address + 1 < end).copied().unwrap_or(0);
+        let byte = if address + 1 < end { title.get(at).copied().unwrap_or(0) } else { 0 };
         // SAFETY: the kernel has put the arguments there, on the stack, and no Rust object borrows them.
         unsafe { std::ptr::with_exposed_provenance_mut::<u8>(address).write_volatile(byte) };
     }

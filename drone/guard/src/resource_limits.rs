@@ -230,7 +230,7 @@ fn tasks_max(hierarchies: &Hierarchies) -> Option<u64> {
     let of_groups =
         pids.iter().flat_map(Hierarchy::own_and_above).filter_map(|dir| number(dir.join("pids.max")));
     let of_user =
-        getrlimit(Resource::RLIMIT_NPROC).ok().filter(|_| !geteuid().is_root()).map(|(soft, _)| soft);
+        if geteuid().is_root() { None } else { getrlimit(Resource::RLIMIT_NPROC).ok().map(|(soft, _)| soft) };
     of_groups.chain(of_user).map(share).chain(machine_tasks_max()).min()
 }
 

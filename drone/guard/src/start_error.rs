@@ -70,11 +70,11 @@ pub(crate) fn describe(arm: &Arm, error: &io::Error) -> String {
 
 /// As [`describe`], but opens no file: the guard can read files that this backend must learn nothing about.
 pub(crate) fn describe_blindly(arm: &Arm, error: &io::Error) -> String {
-    match arm.command.first().filter(|_| error.raw_os_error() == Some(libc::ENOENT)) {
-        Some(program) => {
+    match arm.command.first() {
+        Some(program) if error.raw_os_error() == Some(libc::ENOENT) => {
             format!("{}: No such file or directory (the program, or its interpreter)", shown(program))
         }
-        None => describe(arm, error),
+        _ => describe(arm, error),
     }
 }
 

@@ -76,7 +76,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
 
 /// What the watchdog of a container does when its time has come.
 pub(crate) fn end_container(target: &ContainerTarget) {
-    let remains = Remains::new(&target.id, Some(target.permit.clone()), false);
+    let remains = Remains::new(&target.id, Some(target.permit.clone()));
     loop {
         Hunt::run(|| remains.look());
         // What the engine says runs, and was never seen here, the engine alone can end.

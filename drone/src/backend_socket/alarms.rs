@@ -32,10 +32,14 @@ impl Default for AlarmLink {
 }
 
 impl AlarmLink {
-    /// `sender` is absent between sessions.
-    pub fn set_session(&self, sender: Option<&mpsc::Sender<MessageFromDrone>>, knows_alarms: bool) {
-        self.is_too_old.send_replace(sender.is_some() && !knows_alarms);
-        self.queries.set_session(sender.filter(|_| knows_alarms));
+    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>, knows_alarms: bool) {
+        self.is_too_old.send_replace(!knows_alarms);
+        self.queries.set_session(knows_alarms.then_some(sender));
+    }
+
+    pub fn end_session(&self) {
+        self.is_too_old.send_replace(false);
+        self.queries.set_session(None);
     }
 
     /// Passes a reply to the request that waits for it.

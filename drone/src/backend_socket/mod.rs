@@ -182,7 +182,7 @@ impl BackendSocket {
     }
 
     fn saver(&self) -> Option<Arc<dyn SavesFiles>> {
-        self.services.files.clone().filter(|_| self.options.files.is_some())
+        if self.options.files.is_some() { self.services.files.clone() } else { None }
     }
 
     /// Waits for the end of a stop, and keeps the next one from beginning until the result is dropped.

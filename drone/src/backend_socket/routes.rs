@@ -129,7 +129,7 @@ impl BackendSocket {
     }
 
     async fn save(&self) -> Result<Value, Refusal> {
-        let Some(files) = self.services.files.clone().filter(|_| self.options.files.is_some()) else {
+        let Some(files) = self.saver() else {
             return Err(RefusalKind::NoFiles.because("the backend was started without `files`"));
         };
         let key = self.key.clone();

@@ -57,8 +57,10 @@ impl BackendsDir {
         let deleted_log = format!("{GUARD_LOG} (deleted)");
         for pid in processes::pids()? {
             let Ok(stderr) = fs::read_link(format!("/proc/{pid}/fd/2")) else { continue };
-            let dir = stderr.parent().filter(|dir| dir.parent() == Some(self.path()));
-            let Some(dir) = dir.filter(|_| stderr.ends_with(&deleted_log)) else { continue };
+            let Some(dir) = stderr.parent() else { continue };
+            if dir.parent() != Some(self.path()) || !stderr.ends_with(&deleted_log) {
+                continue;
+            }
             match fs::create_dir_all(dir).and_then(|()| File::create_new(dir.join(JOURNAL))) {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
                     warn!("{} was deleted while its guard runs, and cannot be recreated: {e}", dir.display());

@@ -133,7 +133,7 @@ impl EventLoop {
     /// Returns false if the backend is terminating.
     pub(super) fn keep_awake(&mut self, backend: &str, until: i64) -> bool {
         let is_taken = self.agent.keep_awake(backend, until, self.clock.now_ms());
-        if let Some(socket) = self.sockets.get(backend).filter(|_| is_taken) {
+        if is_taken && let Some(socket) = self.sockets.get(backend) {
             socket.awake_until.store(until, Ordering::Relaxed);
         }
         is_taken

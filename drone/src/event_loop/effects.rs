@@ -18,7 +18,9 @@ impl EventLoop {
                 if let Some(sender) = self.desired.get(&backend) {
                     sender.send_replace(desired);
                 }
-                if let Some(running) = self.running.get_mut(&backend).filter(|_| desired.end.is_some()) {
+                if let Some(running) = self.running.get_mut(&backend)
+                    && desired.end.is_some()
+                {
                     running.stop_probing();
                 }
             }

@@ -21,7 +21,7 @@ impl EventLoop {
                 if let Some(files) = &self.files {
                     files.begin_session(&sender, &handshake);
                 }
-                self.alarms.set_session(Some(&sender), handshake.alarms);
+                self.alarms.begin_session(&sender, handshake.alarms);
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -49,7 +49,7 @@ impl EventLoop {
                 self.session = None;
                 self.output = None;
                 self.log_readers.end_all();
-                self.alarms.set_session(None, false);
+                self.alarms.end_session();
                 if let Some(files) = &self.files {
                     files.end_session();
                 }
@@ -81,7 +81,9 @@ impl EventLoop {
                 }
                 let is_read = judged.is_some();
                 self.step(Input::Looked { backend: backend.clone(), judged });
-                if let Some(record) = last.filter(|_| self.connecting.contains_key(&backend)) {
+                if let Some(record) = last
+                    && self.connecting.contains_key(&backend)
+                {
                     let Record { key, token, options, .. } = *record;
                     self.add_socket(&backend, key, token, options);
                     if let Some(until) = awake_boot_ms {

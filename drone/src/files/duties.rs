@@ -3,11 +3,12 @@
 use super::closer::close;
 use super::code::keep_evicting_code;
 use super::deletions::drop_deleted;
+use super::health::StoreClaim;
 use super::keeper::FilesKeeper;
 use super::room::keep_room;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
-use super::working_copies::{WorkingCopies, wall_ms};
+use super::working_copies::{OtherStore, WorkingCopies, wall_ms};
 use crate::disk::data_dir::DataDir;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, Tenant, WorkingCopy};
@@ -70,7 +71,7 @@ pub fn start_keeper(
 fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     let mut result = Ok(());
     for dir in keeper.copies.list()? {
-        match keeper.copies.examine(&dir, false) {
+        match keeper.copies.examine(&dir, OtherStore::Keep) {
             Ok(Some((key, note))) => {
                 if note.is_open() {
                     keeper.left_open.lock().insert(note.backend.clone(), key.clone());
@@ -154,7 +155,7 @@ async fn keep_store_checked(keeper: Arc<FilesKeeper>) {
 async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     let mut log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
     if !log.is_owner {
-        keeper.health.acquire(&keeper.link, &log, false).await?;
+        keeper.health.acquire(&keeper.link, &log, StoreClaim::IfNeverOwned).await?;
         log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
     }
     keeper.health.heal(&Tenant::of(&log)).await?;
@@ -175,7 +176,7 @@ async fn keep_tidying(keeper: Arc<FilesKeeper>) {
             this.copies.purge()
         });
         let result = tidied.await;
-        if let Some(e) = result.as_ref().err().filter(|_| !was_failing) {
+        if !was_failing && let Err(e) = &result {
             warn!("cannot tidy {}, and will try again: {e}", keeper.copies.root.display());
         }
         was_failing = result.is_err();
@@ -207,7 +208,8 @@ async fn keep_collecting(keeper: Arc<FilesKeeper>) {
 /// Deletes the objects that no kept save needs, one key at a time.
 async fn collect(keeper: &FilesKeeper) -> Result<()> {
     let log = keeper.link.ask(FilesQuery::Collections {}).await?;
-    for KeyFiles { key, record, .. } in log.keys.iter().filter(|_| log.is_owner) {
+    let keys = if log.is_owner { &log.keys[..] } else { &[] };
+    for KeyFiles { key, record, .. } in keys {
         let Some(anchor) = record.collection.map(|due| due.anchor) else { continue };
         let mut again_in_ms = None;
         if record.is_current(log.epoch) {

@@ -28,6 +28,13 @@ pub(super) struct StoreProblem {
     is_disowned: bool,
 }
 
+#[derive(PartialEq)]
+pub(super) enum StoreClaim {
+    IfNeverOwned,
+    /// Displaces any other owner.
+    TakeOver,
+}
+
 pub(super) struct StoreHealth {
     store: Store,
     data_id: String,
@@ -200,13 +207,13 @@ impl StoreHealth {
         &self,
         link: &ControllerLink,
         log: &FilesReply,
-        takes_over: bool,
+        claim: StoreClaim,
     ) -> Result<()> {
         let mut owner = self.request(self.store.owner()).await?;
         if log.is_owner && is_owner(&Tenant::of(log), &owner) {
             return Ok(());
         }
-        if takes_over || (matches!(owner, Owner::Nobody) && log.epoch == 0) {
+        if claim == StoreClaim::TakeOver || (matches!(owner, Owner::Nobody) && log.epoch == 0) {
             let epoch = owner.epoch().max(log.epoch).saturating_add(1);
             owner = self.request(self.store.claim(&log.cluster_id, epoch)).await?;
         }

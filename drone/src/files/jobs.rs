@@ -3,6 +3,7 @@
 use super::closer::close_now;
 use super::code::evict_code;
 use super::deletions::drop_deleted;
+use super::health::StoreClaim;
 use super::keeper::FilesKeeper;
 use super::rescue::rescue;
 use super::save_waiter::{NOT_RUNNING, SaveJob, SaveWaiter};
@@ -110,7 +111,11 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
         }
         FilesJob::TakeOver {} => {
             let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
-            return keeper.health.acquire(&keeper.link, &log, true).await.map(|()| Vec::new());
+            return keeper
+                .health
+                .acquire(&keeper.link, &log, StoreClaim::TakeOver)
+                .await
+                .map(|()| Vec::new());
         }
         FilesJob::Rescue {} => return rescue(keeper).await.map(|()| Vec::new()),
         FilesJob::Fork { key, token, from, save } => return fork(keeper, &key, token, &from, save).await,
@@ -232,7 +237,7 @@ async fn replace(
     {
         return Err(FilesFailure::NotFound(format!("save {id} is not in `holdfast files history`")).into());
     }
-    let from = source.or(parent).filter(|_| kind == SaveKind::Restore);
+    let from = if kind == SaveKind::Restore { source.or(parent) } else { None };
     let new = NewSave { logged_head: logged.record.head, ..keeper.new_save(slot, generation, kind, parent) };
     let save = match (keeper.health.request(keeper.store_of(key).copy(from, new)).await, from) {
         (Err(damage), Some(from)) if damage.is_damage() => {

@@ -2,7 +2,7 @@
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
-use super::health::StoreHealth;
+use super::health::{StoreClaim, StoreHealth};
 use super::link::{ControllerLink, FilesSession};
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
@@ -181,7 +181,7 @@ impl FilesKeeper {
     pub(super) async fn read_owned(&self, key: &KeyConfig) -> Result<Logged> {
         let logged = self.read(key).await?;
         if !logged.log.is_owner {
-            self.health.acquire(&self.link, &logged.log, false).await?;
+            self.health.acquire(&self.link, &logged.log, StoreClaim::IfNeverOwned).await?;
             return Err(Failure::Changed);
         }
         if logged.is_foreign {

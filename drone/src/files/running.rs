@@ -82,22 +82,23 @@ pub(super) struct SaverTask {
     auditor: Auditor,
 }
 
+pub(super) struct SaverStart {
+    /// The working copy equals the head.
+    pub(super) is_saved: bool,
+    pub(super) has_stray_writer: bool,
+}
+
 impl SaverTask {
     /// Returns `None` unless the working copy is open.
-    pub(super) fn new(
-        worker: KeyWorker,
-        files: LiveFiles,
-        is_saved: bool,
-        has_stray_writer: bool,
-    ) -> Option<Self> {
+    pub(super) fn new(worker: KeyWorker, files: LiveFiles, start: SaverStart) -> Option<Self> {
         let slot = &worker.permit.slot;
         let note = slot.note()?;
-        let saver = Saver::new(slot.key.clone(), &slot.working_copy.lock(), is_saved, Instant::now())?;
+        let saver = Saver::new(slot.key.clone(), &slot.working_copy.lock(), start.is_saved, Instant::now())?;
         let (sender, queue) = mpsc::unbounded_channel();
         slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, waiters: sender });
         let stops = Arc::new(Stops {
             stopper: Stopper::new(worker.keeper.backends.path().join(&note.backend)),
-            has_stray_writer,
+            has_stray_writer: start.has_stray_writer,
             seconds: worker.keeper.stop_seconds.clone(),
             gate: Arc::clone(&slot.stop_gate),
             next_at: Mutex::new(Instant::now()),

@@ -5,7 +5,7 @@ use super::closer::{close, let_save_catch_up};
 use super::code::fetch_code;
 use super::exclusions;
 use super::keeper::FilesKeeper;
-use super::running::SaverTask;
+use super::running::{SaverStart, SaverTask};
 use super::slot::KeySlot;
 use super::usage_watch::UsageWatch;
 use super::worker::KeyWorker;
@@ -64,7 +64,8 @@ impl BackendWatch {
             Exclude::default()
         });
         let files = LiveFiles::unsaved(&worker.permit.slot.dir.join(DATA), exclude, &self.keeper.inotify);
-        Some(FilesCare { saver: SaverTask::new(worker, files, false, false), usage })
+        let start = SaverStart { is_saved: false, has_stray_writer: false };
+        Some(FilesCare { saver: SaverTask::new(worker, files, start), usage })
     }
 
     fn end(mut self, is_gone: bool) {
@@ -83,7 +84,7 @@ impl Drop for BackendWatch {
         let slot = self.keeper.slot(&key);
         let mut copy = slot.working_copy.lock();
         if self.is_gone && copy.note.as_ref().is_some_and(|it| it.backend == self.backend) {
-            copy.take_back(true);
+            copy.take_back(self.is_gone);
         }
         drop(copy);
         close(&self.keeper, &slot);
@@ -242,7 +243,7 @@ async fn prepare(
     let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
         worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;
     let as_of = as_of_ms.map(whole_second);
-    if let Some(as_of) = as_of.as_ref().filter(|_| has_lost_home) {
+    if has_lost_home && let Some(as_of) = &as_of {
         warn!(
             backend = spec.id,
             key = slot.key.name,
@@ -260,7 +261,8 @@ async fn prepare(
     let downloaded = slot.downloaded.lock().take();
     let dir = FilesDir { path: slot.dir.join(DATA), as_of, downloaded, _permit: worker.permit.guard.clone() };
     let usage = UsageWatch::begin(&keeper.room, slot, limits).await;
-    Ok((dir, FilesCare { saver: SaverTask::new(worker, files, is_saved, has_stray_writer), usage }))
+    let saver = SaverTask::new(worker, files, SaverStart { is_saved, has_stray_writer });
+    Ok((dir, FilesCare { saver, usage }))
 }
 
 fn whole_second(unix_ms: u64) -> String {

@@ -1,7 +1,7 @@
 //! One key's state, its tasks and its directory, and the permit to work on them.
 
 use super::save_waiter::SaveWaiter;
-use super::working_copies::{WorkingCopies, overwrite_note};
+use super::working_copies::{OtherStore, WorkingCopies, overwrite_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
@@ -155,7 +155,7 @@ impl KeySlot {
     /// Reads the note again, since the operator may have deleted or replaced the working copy. It blocks.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _writing = self.writing.lock();
-        let found = self.copies.examine(&self.dir, true)?;
+        let found = self.copies.examine(&self.dir, OtherStore::SetAside)?;
         if found.as_ref().is_some_and(|(key, _)| *key != self.key) {
             return Err(io::Error::other(format!("{} is the copy of another key", self.dir.display())));
         }
@@ -180,15 +180,19 @@ impl KeySlot {
         drop(live);
     }
 
-    /// Deletes the working copy, or sets it aside. It blocks, and needs the permit.
-    pub(super) fn give_up(&self, is_unsaved: bool) -> io::Result<()> {
+    pub(super) fn discard(&self) -> io::Result<()> {
+        self.give_up(|| self.copies.discard(&self.dir))
+    }
+
+    pub(super) fn set_aside(&self) -> io::Result<()> {
+        self.give_up(|| self.copies.set_aside(&self.dir, Some(&self.key), "the key cannot go on from them"))
+    }
+
+    /// Removes the working copy. It blocks, and needs the permit.
+    fn give_up(&self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.forget_live();
         let _writing = self.writing.lock();
-        if is_unsaved {
-            self.copies.set_aside(&self.dir, Some(&self.key), "the key cannot go on from them")?;
-        } else {
-            self.copies.discard(&self.dir)?;
-        }
+        remove()?;
         self.working_copy.lock().note = None;
         *self.last_usage.lock() = LastUsage::default();
         Ok(())
@@ -199,7 +203,7 @@ impl KeySlot {
         let Ok(_permit) = self.permit.try_lock() else { return Ok(false) };
         self.refresh()?;
         let is_cache = self.working_copy.lock().may_be_evicted();
-        if is_cache { self.give_up(false).map(|()| true) } else { Ok(false) }
+        if is_cache { self.discard().map(|()| true) } else { Ok(false) }
     }
 }
 
@@ -216,7 +220,7 @@ mod tests {
         let facts =
             Note { data_id: "d".into(), boot_id: "b".into(), base: None, opened: None, is_synced: true };
         let note = WorkingCopyMeta::new(facts, "ba-1");
-        copies.begin(&key, &note).unwrap().install(&key, true).unwrap();
+        copies.begin(&key, &note).unwrap().install_empty(&key).unwrap();
         let slot = Arc::new(KeySlot::new(key, copies, Boot { id: "b".into(), data_id: "d".into() }));
         slot.refresh().unwrap();
         slot
@@ -256,7 +260,7 @@ mod tests {
         let work = move |slot: &KeySlot| {
             begin.send(()).unwrap();
             finished.blocking_recv().unwrap();
-            slot.give_up(false)
+            slot.discard()
         };
         tokio::select! {
             _ = async { slot.acquire().await.on_disk(work).await } => panic!("the work cannot be done"),

@@ -98,7 +98,9 @@ impl KeyWorker {
             GiveUp { is_unsaved } => {
                 *slot.upload.lock().await = None;
                 slot.working_copy.lock().backlog = Backlog::default();
-                permit.on_disk(move |slot| slot.give_up(is_unsaved)).await?;
+                permit
+                    .on_disk(move |slot| if is_unsaved { slot.set_aside() } else { slot.discard() })
+                    .await?;
             }
             FindLargest(tenant) => {
                 let store = keeper.store_of(key);
@@ -243,7 +245,10 @@ impl KeyWorker {
             keeper.counters.downloads.inc();
         }
         let install = move |slot: &KeySlot| {
-            incoming.install(&slot.key, source.is_none())?;
+            match source {
+                Some(_) => incoming.install(&slot.key)?,
+                None => incoming.install_empty(&slot.key)?,
+            }
             slot.working_copy.lock().install(note, Instant::now());
             *slot.downloaded.lock() = source.map(|save| save.kind);
             Ok(())

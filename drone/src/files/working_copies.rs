@@ -67,6 +67,14 @@ pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<(
     file.sync_data()
 }
 
+/// What to do with an open working copy that belongs to another store.
+#[derive(PartialEq)]
+pub(super) enum OtherStore {
+    /// `--files-store` may be mistyped, and the backend still running.
+    Keep,
+    SetAside,
+}
+
 pub(super) struct WorkingCopies {
     pub(super) root: PathBuf,
     store: String,
@@ -94,15 +102,18 @@ impl Drop for Incoming {
 
 impl Incoming {
     /// The key must have no working copy.
-    pub(super) fn install(self, key: &KeyConfig, is_empty: bool) -> io::Result<()> {
-        if is_empty {
-            // PostgreSQL refuses a directory that others can enter.
-            DirBuilder::new().mode(0o700).create(self.dir.join(DATA))?;
-            sync_dir(&self.dir.join(DATA))?;
-            sync_dir(&self.dir)?;
-        }
+    pub(super) fn install(self, key: &KeyConfig) -> io::Result<()> {
+        fs::rename(&self.dir, self.copies.dir_of(key))
+    }
+
+    /// Also creates the directory of the files, and makes everything durable.
+    pub(super) fn install_empty(self, key: &KeyConfig) -> io::Result<()> {
+        // PostgreSQL refuses a directory that others can enter.
+        DirBuilder::new().mode(0o700).create(self.dir.join(DATA))?;
+        sync_dir(&self.dir.join(DATA))?;
+        sync_dir(&self.dir)?;
         fs::rename(&self.dir, self.copies.dir_of(key))?;
-        if is_empty { sync_dir(&self.copies.root.join(COPIES)) } else { Ok(()) }
+        sync_dir(&self.copies.root.join(COPIES))
     }
 }
 
@@ -143,12 +154,10 @@ impl WorkingCopies {
     }
 
     /// Reads the working copy in `dir`, and moves it away if it is unusable. An error says nothing about it.
-    ///
-    /// An open working copy of another store stays unless its place `is_needed`: the flag may be mistyped, and its backend still running.
     pub(super) fn examine(
         &self,
         dir: &Path,
-        is_needed: bool,
+        other_store: OtherStore,
     ) -> io::Result<Option<(KeyConfig, WorkingCopyMeta)>> {
         if !dir.try_exists()? {
             return Ok(None);
@@ -162,7 +171,7 @@ impl WorkingCopies {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
             (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
             (Some(_), Some(note)) if !note.is_open() => self.discard(dir)?,
-            (Some(key), Some(_)) if !is_needed => {
+            (Some(key), Some(_)) if other_store == OtherStore::Keep => {
                 warn!(
                     key.namespace,
                     key = key.name,
@@ -257,7 +266,8 @@ impl WorkingCopies {
         for dir in entries(&self.place(UNSAVED)?)? {
             if let Some(WorkingCopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
                 && let Some(note) = read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?
-                && let Some(opened) = note.facts.opened.filter(|_| store == self.store)
+                && let Some(opened) = note.facts.opened
+                && store == self.store
             {
                 found.push((dir, KeyConfig { namespace, name, tag: String::new() }, opened));
             }
@@ -340,7 +350,7 @@ mod tests {
     fn copies_with(data_dir: &Path, notes: &[(&str, &WorkingCopyMeta)]) -> Arc<WorkingCopies> {
         let copies = Arc::new(WorkingCopies::new(data_dir, "file:///store"));
         for (name, note) in notes {
-            copies.begin(&key(name), note).unwrap().install(&key(name), true).unwrap();
+            copies.begin(&key(name), note).unwrap().install_empty(&key(name)).unwrap();
             fs::write(copies.dir_of(&key(name)).join("data/file"), name).unwrap();
         }
         copies
@@ -366,7 +376,7 @@ mod tests {
         longest.facts.base = Some(SaveId { generation: LAST, sequence: u64::MAX });
         for note in [longest, note(None)] {
             overwrite_note(&dir, &note).unwrap();
-            assert_eq!(copies.examine(&dir, true).unwrap(), Some((key("a"), note)));
+            assert_eq!(copies.examine(&dir, OtherStore::SetAside).unwrap(), Some((key("a"), note)));
             assert_eq!(file(), before);
         }
         assert!(
@@ -384,7 +394,10 @@ mod tests {
             let old = serde_json::json!({"data_id": "d", "boot_id": "b", "base": null, "opened": opened, "is_synced": true,
                 "backend": "ba-1", "every_seconds": 10});
             fs::write(dir.join(NOTE), old.to_string()).unwrap();
-            assert_eq!(copies.examine(&dir, true).unwrap().unwrap().1.facts.is_synced, is_synced);
+            assert_eq!(
+                copies.examine(&dir, OtherStore::SetAside).unwrap().unwrap().1.facts.is_synced,
+                is_synced
+            );
         }
     }
 
@@ -397,7 +410,7 @@ mod tests {
         fs::remove_file(copies.dir_of(&key("b")).join(KEY)).unwrap();
         fs::rename(copies.dir_of(&key("c")), copies.dir_of(&key("other"))).unwrap();
         for dir in copies.list().unwrap() {
-            assert_eq!(copies.examine(&dir, true).unwrap(), None);
+            assert_eq!(copies.examine(&dir, OtherStore::SetAside).unwrap(), None);
         }
         copies.purge().unwrap();
         assert_eq!(files_set_aside(&copies), ["a", "b", "c"]);
@@ -409,10 +422,10 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         copies_with(data_dir.path(), &[("open", &note(Some(LAST))), ("closed", &note(None))]);
         let copies = WorkingCopies::new(data_dir.path(), "file:///other");
-        assert_eq!(copies.examine(&copies.dir_of(&key("open")), false).unwrap(), None);
+        assert_eq!(copies.examine(&copies.dir_of(&key("open")), OtherStore::Keep).unwrap(), None);
         assert_eq!(copies.list().unwrap().len(), 2, "a mistyped flag moves nothing");
         for dir in copies.list().unwrap() {
-            assert_eq!(copies.examine(&dir, true).unwrap(), None);
+            assert_eq!(copies.examine(&dir, OtherStore::SetAside).unwrap(), None);
         }
         assert_eq!(files_set_aside(&copies), ["open"]);
         assert!(copies.list().unwrap().is_empty());
@@ -426,7 +439,7 @@ mod tests {
         copies.discard(&copies.dir_of(&key("b"))).unwrap();
         let left = || copies.purge().and_then(|()| entries(&copies.root.join(INCOMING))).unwrap();
         assert_eq!(left(), std::slice::from_ref(&incoming.dir));
-        assert!(incoming.install(&key("a"), true).is_err());
+        assert!(incoming.install_empty(&key("a")).is_err());
         assert!(left().is_empty());
         assert_eq!(fs::read(copies.dir_of(&key("a")).join("data/file")).unwrap(), b"a");
     }

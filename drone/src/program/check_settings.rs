@@ -42,10 +42,8 @@ const DRAIN_FIRST: &str = "undo the change, or drain the drone first";
 /// flags are used if none are given: a unit's `ExecStart=` may have been replaced by a drop-in.
 pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> ExitCode {
     let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse::<i32>().ok());
-    let args = match pid.filter(|_| flags.is_empty()).and_then(command_line) {
-        Some(args) => args,
-        None => [vec![OsString::from("holdfast-drone")], flags].concat(),
-    };
+    let running_args = if flags.is_empty() { pid.and_then(command_line) } else { None };
+    let args = running_args.unwrap_or_else(|| [vec![OsString::from("holdfast-drone")], flags].concat());
     let config = match Config::read(args, |name| std::env::var_os(name)) {
         Ok(config) => config,
         Err(e) => return report(&e),
@@ -83,7 +81,7 @@ async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
     // A drone ends all its backends when it meets another cluster.
-    let cluster_id = read_cluster_id(&data_dir).ok().flatten().filter(|_| !backends.is_empty());
+    let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
         check_runtime(config, &data_dir).await,
@@ -145,7 +143,7 @@ fn harmful_changes(
             ("name", drone_name(settings.name.as_deref(), data_id)),
             ("cluster", settings.cluster.clone()),
             ("runtime", if settings.runs_containers { "docker" } else { "process" }.to_owned()),
-            ("files-store", settings.files_store.clone().filter(|_| has_files).unwrap_or_default()),
+            ("files-store", if has_files { settings.files_store.clone() } else { None }.unwrap_or_default()),
         ]
     };
     let changed = values(last).into_iter().zip(values(next)).filter(|(before, after)| before != after);

@@ -41,7 +41,7 @@ fn noted_init(dirs: &BackendsDir, backend: &str) -> Option<u64> {
     let note = small_files::read(&dirs.path().join(backend).join(INIT_NOTE), JOURNAL_BYTES_MAX).ok()?;
     let Content::Bytes(bytes) = note else { return None };
     let (started, offsets) = std::str::from_utf8(&bytes).ok()?.split_once('\n')?;
-    started.parse().ok().filter(|_| time_offsets().is_ok_and(|own| own == offsets))
+    if time_offsets().ok()? == offsets { started.parse().ok() } else { None }
 }
 
 pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence> {

@@ -29,7 +29,7 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
             Left::Nothing
         }
         Proof::EmptyCgroup(id) => {
-            let remains = Arc::new(Remains::new(&id, Some(permit::path(&dirs.path().join(backend))), false));
+            let remains = Arc::new(Remains::new(&id, Some(permit::path(&dirs.path().join(backend)))));
             hunt_down(backend, move || remains.look()).await;
             Left::Nothing
         }

@@ -84,8 +84,8 @@ pub(super) struct Backend {
 }
 
 impl Backend {
-    pub(super) fn new(phase: Phase, on_disk: bool) -> Self {
-        Self { phase, on_disk, guarded_until: i64::MIN, ..Self::default() }
+    pub(super) fn new(phase: Phase) -> Self {
+        Self { phase, on_disk: true, guarded_until: i64::MIN, ..Self::default() }
     }
 
     /// Where its connections are seen: at its port on this machine, unless its runtime has said otherwise.

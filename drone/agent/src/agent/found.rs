@@ -14,7 +14,7 @@ impl Agent {
     /// There was a directory at the start.
     pub(super) fn found_directory(&mut self, id: String) {
         self.effects.push(Effect::Look { backend: id.clone() });
-        self.add_backend(id, Backend::new(Phase::Unread, true));
+        self.add_backend(id, Backend::new(Phase::Unread));
         self.alive += 1;
         self.unread += 1;
     }
@@ -235,7 +235,7 @@ impl Agent {
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
         // The lease of a cluster that the drone is moving to says nothing about this backend.
-        let lease = self.lease_of(id).filter(|_| self.cluster.moving_to.is_none());
+        let lease = if self.cluster.moving_to.is_none() { self.lease_of(id) } else { None };
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(lease);
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Phase::Connecting, Some(lifecycle), Some(token), Some(address)) =

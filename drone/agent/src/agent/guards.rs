@@ -27,9 +27,10 @@ impl Agent {
 
     /// Sets the timer of a watched backend to when its guard is late, or ends the backend if it is.
     pub(super) fn await_guard(&mut self, id: &str, now: i64) {
-        let Some(backend) = self.backends.get_mut(id).filter(|_| !planted(Bug::RenewsWithoutGuard)) else {
+        let Some(backend) = self.backends.get_mut(id) else { return };
+        if planted(Bug::RenewsWithoutGuard) {
             return;
-        };
+        }
         let (Phase::Watched, Some(desired)) = (&backend.phase, backend.desired) else { return };
         let due = match desired.end {
             None => backend.guarded_until,

@@ -320,7 +320,7 @@ impl Agent {
             [self.keeper.next_wake(), self.timers.next(), stopping, self.cluster.keep_again_at, moving];
         let connected =
             [self.outbox.next_wake(), self.activity.next_wake(), self.say_draining_at, self.listing_wake()];
-        let connected = connected.into_iter().flatten().filter(|_| self.session.is_some());
+        let connected = if self.session.is_some() { connected.into_iter().flatten().min() } else { None };
         always.into_iter().flatten().chain(connected).chain(self.drains.next_wake()).min()
     }
 

@@ -216,7 +216,7 @@ impl Agent {
     fn renewed(&mut self, response: RenewKeysResponse, now: i64) {
         for RenewedKey { backend: id, deadlines, refused } in response.keys {
             self.confirmed(&id);
-            let wrong = self.lease.filter(|_| planted(Bug::LeaseBeginsWithTheAnswer));
+            let wrong = if planted(Bug::LeaseBeginsWithTheAnswer) { self.lease } else { None };
             let deadlines = deadlines.map(|right| wrong.map_or(right, |lease| lease.deadlines(now)));
             if let Some(deadlines) = deadlines {
                 match self.keeper.renewed(&id, deadlines, now) {

@@ -128,7 +128,7 @@ impl Agent {
             deadlines: key.deadlines,
             options: options.clone(),
         });
-        let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None }, true);
+        let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None });
         backend.token = Some(spawn.token);
         backend.options = options;
         backend.lease = own_lease;
@@ -160,7 +160,8 @@ impl Agent {
             signal: None,
             message: Some(message(problem)),
         };
-        let mut backend = Backend::new(Phase::Over, on_disk);
+        let mut backend = Backend::new(Phase::Over);
+        backend.on_disk = on_disk;
         backend.token = Some(token);
         backend.latest = Some(state.without_message());
         self.add_backend(id.to_owned(), backend);

@@ -165,7 +165,7 @@ impl WorkingCopyClose {
             copy.await_sync(now);
             effects.push(FilesEffect::RequestSync);
         }
-        let plan = plan_without_controller(copy).filter(|_| self.is_due);
+        let plan = if self.is_due { plan_without_controller(copy) } else { None };
         effects.push(if plan.is_some() { FilesEffect::ReadBriefly } else { FilesEffect::Read });
         self.emit(effects, ClosePhase::FindBackend(plan))
     }
@@ -207,7 +207,7 @@ impl WorkingCopyClose {
         let mut effects = Vec::new();
         // A record from a backup may be open here although the store shows that the key has gone on.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
-        if let Some(save) = review.outdating_head().filter(|_| is_open_in_backup) {
+        if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
         }
         if copy.open_note().is_some() {

@@ -42,8 +42,8 @@ impl Review {
     }
 
     fn may_be_torn(&self, copy: &WorkingCopy) -> bool {
-        let note = copy.note.as_ref().filter(|_| !self.logged.is_foreign);
-        note.is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
+        !self.logged.is_foreign
+            && copy.note.as_ref().is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
     }
 
     /// Compares a working copy that was in use at a power loss with the head.
@@ -60,8 +60,8 @@ impl Review {
                 effects = self.report_reboot(copy);
             }
             // A record from before a take-over may not know this drone, which then has still to reopen it.
-            let update =
-                copy.note_update(self.head_id(), copy.opened().filter(|_| !self.logged.is_current()));
+            let opened = if self.logged.is_current() { None } else { copy.opened() };
+            let update = copy.note_update(self.head_id(), opened);
             effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
         }
         effects

@@ -151,7 +151,8 @@ impl DiskTrend {
             let all = growths.iter().map(|growth| amount(*growth)).fold(0, u64::saturating_add);
             let is_urgent = was_critical || amount(space.free) < amount(space.critical()) / 2;
             let is_cause = amount(lost) > amount(space.step()) && all > amount(lost) / 2;
-            (0..growths.len()).max_by_key(|at| amount(growths[*at])).filter(|_| is_urgent && is_cause)
+            let fastest = (0..growths.len()).max_by_key(|at| amount(growths[*at]))?;
+            (is_urgent && is_cause).then_some(fastest)
         });
         let is_baseline = culprit.is_some() || !space.is_critical() || space.criticals() != self.criticals;
         if is_baseline {

@@ -184,7 +184,10 @@ impl WorkingCopy {
 
     /// About what an eviction would free.
     pub fn evictable(&self) -> Usage {
-        self.closed_head.as_ref().filter(|_| self.may_be_evicted()).map(Usage::of_save).unwrap_or_default()
+        match &self.closed_head {
+            Some(head) if self.may_be_evicted() => Usage::of_save(head),
+            _ => Usage::default(),
+        }
     }
 
     pub fn is_due_for_comparison(&self, now: Instant) -> bool {
@@ -229,7 +232,7 @@ impl WorkingCopy {
 
     /// Looks for the note's backend, if that may be running.
     pub(super) fn find_backend(&self) -> Vec<FilesEffect> {
-        let note = self.open_note().filter(|_| self.vacancy().is_none());
+        let note = if self.vacancy().is_none() { self.open_note() } else { None };
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
     }
 

@@ -217,21 +217,21 @@ pub(super) async fn container(
     dir: &Path,
     common: ContainerCreateBody,
 ) -> Result<String, CreateError> {
-    let mut mounts = vec![bind(&permit::mount(dir), PERMIT_TARGET, true)?];
+    let mut mounts = vec![bind_read_only(&permit::mount(dir), PERMIT_TARGET)?];
     if let Some(socket_dir) = shown.socket_dir {
-        mounts.push(bind(socket_dir, SOCKET_TARGET, true)?);
+        mounts.push(bind_read_only(socket_dir, SOCKET_TARGET)?);
     }
     if let Some(mount) = shown.mount {
-        mounts.push(bind(mount, MOUNT_TARGET, false)?);
+        mounts.push(bind(mount, MOUNT_TARGET)?);
     }
     if let Some(code) = &spec.code_dir {
-        mounts.push(bind(code, CODE_DIR, true)?);
+        mounts.push(bind_read_only(code, CODE_DIR)?);
     }
     if let Some(files) = &spec.files {
-        mounts.push(bind(&files.path, FILES_TARGET, false)?);
+        mounts.push(bind(&files.path, FILES_TARGET)?);
     }
     if let Some(attached) = shown.attached {
-        mounts.push(bind(&isolated::write_resolv_conf(attached, dir).await?, "/etc/resolv.conf", true)?);
+        mounts.push(bind_read_only(&isolated::write_resolv_conf(attached, dir).await?, "/etc/resolv.conf")?);
     }
     let port = format!("{CONTAINER_PORT}/tcp");
     let binding = PortBinding {
@@ -308,14 +308,18 @@ fn log_config(
     }
 }
 
-fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateError> {
+fn bind_read_only(source: &Path, target: &str) -> Result<Mount, CreateError> {
+    Ok(Mount { read_only: Some(true), ..bind(source, target)? })
+}
+
+fn bind(source: &Path, target: &str) -> Result<Mount, CreateError> {
     let source =
         source.to_str().ok_or_else(|| io::Error::other("a path that is not UTF-8 cannot be mounted"))?;
     Ok(Mount {
         source: Some(source.to_owned()),
         target: Some(target.to_owned()),
         typ: Some(MountType::BIND),
-        read_only: Some(read_only),
+        read_only: Some(false),
         ..Mount::default()
     })
 }

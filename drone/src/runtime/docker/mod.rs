@@ -384,7 +384,9 @@ impl DockerRuntime {
         }
         let base = self.config.mount_base.as_deref();
         let user = self.config.backend_user.as_deref();
-        if let Some(user) = user.filter(|_| executable.user.is_some()) {
+        if let Some(user) = user
+            && executable.user.is_some()
+        {
             let problem = format!("must be omitted, because this drone runs with --backend-user {user}");
             return Err(FieldError::new("executable.user", problem).into());
         }

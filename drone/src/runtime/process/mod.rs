@@ -149,7 +149,7 @@ impl ProcessRuntime {
         if wanted == MountField::None && !hides_base {
             return Ok(Mounts::default());
         }
-        let kept_out = self.backend_user.clone().filter(|_| hides_base);
+        let kept_out = if hides_base { self.backend_user.clone() } else { None };
         let base = mount::resolve_base(given, self.dirs.path(), kept_out)
             .await
             .map_err(|e| format!("the drone's --mount-base {}: {e}", given.display()))?;
