@@ -283,8 +283,7 @@ impl ContainerGuard {
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    // No more deadlines are acknowledged, and the drone waits for this guard only until the
-                    // last one.
+                    // The drone waits only until the last acknowledged deadline, and no more will follow.
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
@@ -292,8 +291,7 @@ impl ContainerGuard {
                     self.request_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
-                    // The kernel kills the others only once init has run, and they compete with it for CPU
-                    // time.
+                    // The kernel kills the others only once init has run, which competes with them for CPU.
                     self.others.look(&self.remains, now);
                 }
             }

@@ -139,8 +139,7 @@ impl BackendSpec {
         }
     }
 
-    /// `HOME`, if it is to be the key's directory, which the backend sees at `seen_at`. Users can override
-    /// it.
+    /// The default `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`.
     fn home(&self, seen_at: &str) -> Option<(String, String)> {
         let is_home = self.files.is_some() && self.files_config.as_ref().is_some_and(|config| config.home);
         is_home.then(|| ("HOME".to_owned(), seen_at.to_owned()))

@@ -76,8 +76,7 @@ impl Agent {
         self.effects.push(Effect::NoteEnd { backend: id.to_owned(), note });
     }
 
-    /// Handles the result of writing an end note. A failure is retried when the controllers repeat the
-    /// action.
+    /// Handles the write of an end note. A failure is retried when the controllers repeat the action.
     pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;

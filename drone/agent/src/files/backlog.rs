@@ -26,8 +26,7 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// An uncommitted save whose blocks a child of `parent` may reuse. Collections spare saves after the
-    /// head.
+    /// An uncommitted save whose blocks a child of `parent` may reuse. Nothing after the head is collected.
     pub fn donor(&self, parent: Option<SaveId>) -> Option<SaveId> {
         self.uploaded.filter(|(_, its_parent)| *its_parent == parent).map(|(save, _)| save)
     }

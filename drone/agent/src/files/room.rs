@@ -222,8 +222,7 @@ impl KeyUsage {
         !self.limits.is_unlimited() && now >= self.not_before && (may_exceed || now >= self.due)
     }
 
-    /// Records a measurement, with the disk's `consumed` at its start. Returns any reason to stop the
-    /// backend.
+    /// Records a measurement, with `consumed` as of its start. Returns any reason to stop the backend.
     pub fn take(&mut self, used: Usage, consumed: Usage, began: Instant, now: Instant) -> Option<String> {
         self.used = Some(used);
         self.at_baseline.get_or_insert(used);
