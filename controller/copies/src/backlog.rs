@@ -4,7 +4,7 @@
 //! The index therefore advances only when a scan has reached the end.
 
 use crate::error::ReplicaError;
-use crate::replica::key_text;
+use crate::raft::key_text;
 use crate::wire::Progress;
 use holdfast_types::KeyConfig;
 use holdfast_types::backoff::Backoff;

@@ -7,7 +7,7 @@ use crate::completer::Completer;
 use crate::disk::{Disk, unless_missing};
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
-use crate::replica::{folder_of, key_of};
+use crate::raft::{folder_of, key_of};
 use crate::wire::SizeClass::Bulk;
 use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_core::records::RequiredSave;

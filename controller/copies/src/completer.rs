@@ -6,7 +6,7 @@ use crate::key_state::{Admission, Completion, SaveRole};
 use crate::key_work::{KeyPermit, KeyStep, KeyWork};
 use crate::own::{Deleting, ReplicaDirectory, needs_no_room};
 use crate::own_objects::{OwnObjects, Purpose};
-use crate::replica::{RaftNode, folder_of, key_of};
+use crate::raft::{RaftNode, folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::SMALL_BYTES_MAX;
 use crate::wire::SizeClass::Small;

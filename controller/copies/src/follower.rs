@@ -4,7 +4,7 @@ use crate::backlog::Backlog;
 use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
-use crate::replica::RaftNode;
+use crate::raft::RaftNode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_core::records::RequiredSave;

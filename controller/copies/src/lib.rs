@@ -5,7 +5,7 @@
 //!   drone ──HTTP──▶ service ──▶ quorum ─┬─▶ local ──▶ completer ──▶ own ──▶ disk
 //!                                       │      ▲          │  ▲
 //!                                       └─▶ peers ◀── fetcher │
-//!   the log of required saves ──▶ follower ───────────────────┴── collector, reclaimer, scrub, upkeep
+//!   the log of required saves ──▶ follower ───────────────────┴── collector, reclaimer, scrub, maintenance
 //! ```
 //!
 //! Objects never change, and the Raft log says which save counts, so the store needs no consensus of its own. The rules are in
@@ -34,25 +34,25 @@ mod inspection;
 mod key_state;
 mod key_work;
 mod local;
+mod maintenance;
 mod marker;
 mod opening;
 mod own;
 mod own_objects;
 mod peers;
 mod quorum;
+mod raft;
 mod reclaimer;
-mod replica;
 mod scrub;
 mod search;
 mod service;
 mod survey;
 mod take_over;
-mod upkeep;
 mod wire;
 
 pub use error::ReplicaError;
 pub use local::{ReplicaSettings, is_valid_name};
-pub use replica::{Channel, RaftNode, folder_of};
+pub use raft::{Channel, RaftNode, folder_of};
 pub use search::Found;
 pub use service::{BuiltInStore, ReplicaMetrics};
 pub use survey::shortfall;

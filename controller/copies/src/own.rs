@@ -7,7 +7,7 @@ use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of, unless_miss
 use crate::error::{FULL, NO_INODES, ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::CONSENT;
-use crate::replica::RaftNode;
+use crate::raft::RaftNode;
 use crate::wire::SizeClass::{self, Bulk, Small};
 use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX};
 use bytes::Bytes;

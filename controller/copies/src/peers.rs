@@ -3,7 +3,7 @@
 //! A member that does not respond holds only its own [`Window`], and so a bounded amount of memory.
 
 use crate::error::{ReplicaError, Result};
-use crate::replica::{Channel, RaftNode};
+use crate::raft::{Channel, RaftNode};
 use crate::wire::{BUFFER_BYTES, Frame, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;

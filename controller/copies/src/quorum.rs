@@ -3,7 +3,7 @@
 use crate::error::{FULL, NO_INODES, ReplicaError, Result, reasons};
 use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
-use crate::replica::key_of;
+use crate::raft::key_of;
 use crate::search::{Found, MissingOn, search};
 use crate::wire::SizeClass;
 use crate::wire::{Reply, Request};

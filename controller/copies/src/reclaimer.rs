@@ -9,7 +9,7 @@ use crate::contents::FolderUsage;
 use crate::disk::Space;
 use crate::error::{ReplicaError, Result};
 use crate::identify::identify;
-use crate::replica::key_of;
+use crate::raft::key_of;
 use crate::wire::SizeClass::Small;
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::KeyConfig;

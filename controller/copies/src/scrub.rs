@@ -6,7 +6,7 @@ use crate::error::Result;
 use crate::identify::identify;
 use crate::inspection::measure;
 use crate::own::ObjectSource;
-use crate::replica::{folder_of, key_of};
+use crate::raft::{folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::Integrity;
 use crate::wire::SizeClass::Bulk;

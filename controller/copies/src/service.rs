@@ -2,13 +2,13 @@
 
 use crate::error::{ReplicaError, Result};
 use crate::local::{LocalReplica, ReplicaSettings, serve};
+use crate::maintenance::keep_registered;
 use crate::peers::Peers;
 use crate::quorum::Quorum;
-use crate::replica::{Channel, RaftNode, folder_of};
+use crate::raft::{Channel, RaftNode, folder_of};
 use crate::search::Found;
 use crate::survey::Survey;
 use crate::take_over::{TakeOver, TakeOverError};
-use crate::upkeep::keep_registered;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use holdfast_api::files_copies::{FilesStatus, TakeOverPlan};

@@ -3,7 +3,7 @@
 use crate::error::ReplicaError;
 use crate::own::OPENING;
 use crate::quorum::Quorum;
-use crate::replica::{folder_of, key_of, key_text};
+use crate::raft::{folder_of, key_of, key_text};
 use crate::survey::Survey;
 use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;

@@ -7,11 +7,11 @@
 //! A transfer never waits while it holds a shared buffer that only it could release, so there is no deadlock.
 //! The waits need no timeout: they are fair, and the store's requests have timeouts.
 
-use crate::courtesy::{Load, LoadTurn};
 use crate::error::{FilesError, Result};
 use crate::progress::Progress;
 use crate::shares::{Share, Shares};
 use crate::store::KeyStore;
+use crate::throttle::{Load, LoadTurn};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

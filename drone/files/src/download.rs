@@ -6,7 +6,6 @@
 use crate::budget::{DOWNLOADS, Transfer, blocking, yielding};
 use crate::checkout::{CHECKOUT_TREE, EarlierCheckout, write_listing};
 use crate::chunk::{BULK_BYTES, PACK_BYTES, Span, spans};
-use crate::courtesy::Load;
 use crate::disk::{Cursor, disk_error, open_in, open_root};
 use crate::error::Result;
 use crate::fetch::{Fetched, Prefix};
@@ -14,6 +13,7 @@ use crate::manifest::{FIRST_READ_BYTES, Manifest};
 use crate::objects::ObjectName;
 use crate::progress::Progress;
 use crate::store::KeyStore;
+use crate::throttle::Load;
 use crate::tree::{FileExtent, Kind, ROOT, Tree};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;

@@ -1,7 +1,6 @@
 //! Uploads a save: its packs while its source is still being read, and its manifest last.
 
 use crate::budget::{Transfer, blocking};
-use crate::courtesy::Load;
 use crate::error::Result;
 use crate::finish::Content;
 use crate::manifest::{Manifest, NewSave};
@@ -9,6 +8,7 @@ use crate::objects::ObjectName;
 use crate::packer::{Pack, Packer};
 use crate::retention;
 use crate::store::KeyStore;
+use crate::throttle::Load;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::Save;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use crate::error::{ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::{CONSENT, LastOpened, Opening, is_announced};
 use crate::own::ReplicaDirectory;
-use crate::replica::RaftNode;
+use crate::raft::RaftNode;
 use crate::search::MissingOn;
 use crate::wire::SizeClass::Small;
 use crate::wire::{Reply, Request};
