@@ -76,7 +76,7 @@ impl Completer {
             catching_up: store(Purpose::CatchUp),
             summaries: store(Purpose::Summaries),
             own,
-            raft: fetching.peers.replica.clone(),
+            raft: fetching.peers.raft.clone(),
             fetching: Arc::new(fetching),
             keep_ms,
             keys: Mutex::default(),

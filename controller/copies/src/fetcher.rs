@@ -55,15 +55,16 @@ impl Fetching {
     ) -> Result<Option<Found>> {
         let class = SizeClass::of_read(range.as_ref());
         let request = Request::Get { folder: folder.clone(), name: name.to_owned(), range };
-        let voters = &self.peers.replica.view().copies()?.voters;
+        let voters = &self.peers.raft.view().copies()?.voters;
         let send = |member| {
-            let reply = self.peers.ask(member, request.clone(), Bytes::new()).map(move |reply| match reply {
-                // Its predecessor may have passed the object on to a replica that has responded already.
-                Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
-                    Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
-                }
-                reply => reply,
-            });
+            let reply =
+                self.peers.request(member, request.clone(), Bytes::new()).map(move |reply| match reply {
+                    // Its predecessor may have passed the object on to a replica that has responded already.
+                    Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
+                        Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
+                    }
+                    reply => reply,
+                });
             (member, reply.boxed())
         };
         let found =
@@ -161,7 +162,7 @@ impl Objects for Fetcher {
     /// What those that respond have together.
     async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
         let peers = &self.fetching.peers;
-        let send = |member| peers.ask(member, Request::List { folder: folder.clone() }, Bytes::new());
+        let send = |member| peers.request(member, Request::List { folder: folder.clone() }, Bytes::new());
         let mut all = Vec::new();
         for reply in join_all(peers.sources()?.into_iter().map(send)).await {
             if let Ok((Reply::Listing { objects, .. }, _)) = reply {

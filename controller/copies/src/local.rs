@@ -75,7 +75,7 @@ pub fn is_valid_name(folder: &Folder, name: &str) -> bool {
 impl LocalReplica {
     pub fn new(settings: ReplicaSettings, peers: Arc<Peers>) -> Self {
         let disk = Disk { root: settings.dir, reserve_bytes_min: settings.reserve_bytes_min };
-        let own = Arc::new(ReplicaDirectory::new(disk, peers.replica.clone()));
+        let own = Arc::new(ReplicaDirectory::new(disk, peers.raft.clone()));
         let completer = Arc::new(Completer::new(Fetching::new(own.clone(), peers), settings.keep_ms));
         Self {
             own,

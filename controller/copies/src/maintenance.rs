@@ -377,7 +377,7 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     let peers = &completer.fetching.peers;
     let directory = Some(completer.own.directory()?);
     let witness = async |member| {
-        let reply = timeout(CHECK_INTERVAL, peers.ask(member, Request::Report, Bytes::new())).await;
+        let reply = timeout(CHECK_INTERVAL, peers.request(member, Request::Report, Bytes::new())).await;
         let Ok(Ok((Reply::Report(report), _))) = reply else { return None };
         report.voters?.sets.concat().contains(&directory).then_some(member)
     };

@@ -4,6 +4,7 @@
 
 use crate::error::{ReplicaError, Result};
 use crate::raft::{Channel, RaftNode};
+use crate::wire::SizeClass::{self, Bulk};
 use crate::wire::{BUFFER_BYTES, Frame, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -34,8 +35,8 @@ pub(crate) type Replied = (Reply, Bytes);
 pub(crate) struct Window(Arc<Semaphore>);
 
 impl Window {
-    pub fn new(is_bulk: bool) -> Self {
-        Self(Arc::new(Semaphore::new(if is_bulk { BULK_REQUESTS_MAX } else { SMALL_REQUESTS_MAX })))
+    pub fn new(class: SizeClass) -> Self {
+        Self(Arc::new(Semaphore::new(if class == Bulk { BULK_REQUESTS_MAX } else { SMALL_REQUESTS_MAX })))
     }
 
     /// Waits for room, and then runs a request to its end even if the caller stops waiting. The request
@@ -107,7 +108,7 @@ struct Link {
 }
 
 impl Link {
-    async fn connection(&self, replica: &dyn RaftNode, member: u64) -> Result<Arc<Connection>> {
+    async fn connection(&self, raft: &dyn RaftNode, member: u64) -> Result<Arc<Connection>> {
         let failure = self.failure.lock().clone();
         let mut slot = match (failure, self.connection.try_lock()) {
             (Some((at, why)), free) if free.is_err() || at.elapsed() < DIAL_PAUSE => {
@@ -123,46 +124,41 @@ impl Link {
         if let Some(connection) = slot.as_ref().filter(|it| !it.closed.is_cancelled()) {
             return Ok(connection.clone());
         }
-        let connected = replica.connect(member).await;
+        let connected = raft.connect(member).await;
         *self.failure.lock() = connected.as_ref().err().map(|why| (Instant::now(), why.clone()));
         Ok(slot.insert(Connection::start(connected.map_err(ReplicaError::Unreachable)?)).clone())
     }
 }
 
 pub(crate) struct Peers {
-    pub replica: Arc<dyn RaftNode>,
-    /// By member, and whether it is for bulk.
-    links: Mutex<HashMap<(u64, bool), Arc<Link>>>,
+    pub raft: Arc<dyn RaftNode>,
+    /// By member and size class.
+    links: Mutex<HashMap<(u64, SizeClass), Arc<Link>>>,
     /// The member that has served the last read.
     last_source: AtomicU64,
 }
 
 impl Peers {
-    pub fn new(replica: Arc<dyn RaftNode>) -> Self {
-        Self { replica, links: Mutex::default(), last_source: 0.into() }
+    pub fn new(raft: Arc<dyn RaftNode>) -> Self {
+        Self { raft, links: Mutex::default(), last_source: 0.into() }
     }
 
-    pub async fn ask(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
-        let is_bulk = request.is_bulk(&payload);
+    pub async fn request(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
+        let class = request.size_class(&payload);
         let new = || {
-            Arc::new(Link {
-                window: Window::new(is_bulk),
-                connection: None.into(),
-                failure: Mutex::default(),
-            })
+            Arc::new(Link { window: Window::new(class), connection: None.into(), failure: Mutex::default() })
         };
-        let link = self.links.lock().entry((member, is_bulk)).or_insert_with(new).clone();
+        let link = self.links.lock().entry((member, class)).or_insert_with(new).clone();
         let used = link.clone();
-        let replica = self.replica.clone();
-        let exchange =
-            async move { used.connection(&*replica, member).await?.exchange(request, payload).await };
+        let raft = self.raft.clone();
+        let exchange = async move { used.connection(&*raft, member).await?.exchange(request, payload).await };
         link.window.run(Box::pin(exchange)).await
     }
 
     /// The other members, beginning with the one that has served the last read.
     pub fn sources(&self) -> Result<Vec<u64>> {
-        let mut others = self.replica.members()?;
-        others.retain(|member| *member != self.replica.id());
+        let mut others = self.raft.members()?;
+        others.retain(|member| *member != self.raft.id());
         others.sort_by_key(|member| *member != self.last_source.load(Relaxed));
         Ok(others)
     }

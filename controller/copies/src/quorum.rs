@@ -5,7 +5,7 @@ use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::raft::key_of;
 use crate::search::{Found, MissingOn, search};
-use crate::wire::SizeClass;
+use crate::wire::SizeClass::{self, Bulk, Small};
 use crate::wire::{Reply, Request};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -48,11 +48,11 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     pub fn new(peers: Arc<Peers>, local: Option<Arc<LocalReplica>>) -> Self {
-        Self { peers, local, windows: [false, true].map(Window::new), confirmed: Mutex::default() }
+        Self { peers, local, windows: [Small, Bulk].map(Window::new), confirmed: Mutex::default() }
     }
 
     pub fn check_level(&self) -> Result<()> {
-        if self.peers.replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
+        if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_COPIES {
             return Ok(());
         }
         Err(ReplicaError::Failed(format!(
@@ -61,8 +61,8 @@ impl Quorum {
     }
 
     pub async fn request(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
-        if member != self.peers.replica.id() {
-            return self.peers.ask(member, request, payload).await;
+        if member != self.peers.raft.id() {
+            return self.peers.request(member, request, payload).await;
         }
         let window = &self.windows[request.size_class(&payload) as usize];
         let local = self.local.clone();
@@ -71,7 +71,7 @@ impl Quorum {
 
     fn voters(&self) -> Result<Voters> {
         self.check_level()?;
-        let voters = self.peers.replica.view().copies()?.voters;
+        let voters = self.peers.raft.view().copies()?.voters;
         if voters.directories.is_empty() {
             return Err(ReplicaError::Failed(format!(
                 "{CLUSTER_STORE} needs a --files-dir on every controller, and none has one"
@@ -180,7 +180,7 @@ impl Quorum {
         let request = Request::Get { folder, name, range };
         let mut members = self.peers.sources()?;
         let is_slow = self.local.as_ref().is_none_or(|local| local.own.is_stalled());
-        members.insert(if is_slow { members.len() } else { 0 }, self.peers.replica.id());
+        members.insert(if is_slow { members.len() } else { 0 }, self.peers.raft.id());
         let attempts = members
             .into_iter()
             .map(|member| (member, self.request(member, request.clone(), Bytes::new()).boxed()));
@@ -190,7 +190,7 @@ impl Quorum {
         let found =
             found.map_err(|_| ReplicaError::Failed("no copy that responds has the object".into()))??;
         Ok(found.inspect(|it| {
-            if it.member != self.peers.replica.id() {
+            if it.member != self.peers.raft.id() {
                 self.peers.note_source(it.member);
             }
         }))
@@ -201,12 +201,12 @@ impl Quorum {
         if let Some(local) = &self.local {
             local.note_client_read(folder, name, offset);
         }
-        if self.peers.replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS {
+        if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS {
             for member in self.peers.sources()? {
                 let peers = self.peers.clone();
                 let notice = Request::Reading { folder: folder.clone(), name: name.to_owned(), offset };
                 tokio::spawn(async move {
-                    timeout(NOTICE_TIMEOUT, peers.ask(member, notice, Bytes::new())).await
+                    timeout(NOTICE_TIMEOUT, peers.request(member, notice, Bytes::new())).await
                 });
             }
         }
@@ -217,8 +217,8 @@ impl Quorum {
     pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let key = key_of(&folder);
         let mut listing = self.list(folder).await?;
-        if let Some((key, epoch)) = key.zip(self.peers.replica.epoch()?) {
-            let required = self.peers.replica.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
+        if let Some((key, epoch)) = key.zip(self.peers.raft.epoch()?) {
+            let required = self.peers.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
             let is_passed_over =
                 |it: ObjectName| it.save.generation.epoch < epoch && Some(it.save) > required;
             listing.retain(|name, _| !ObjectName::parse(name).is_some_and(is_passed_over));

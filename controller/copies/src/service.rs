@@ -79,7 +79,7 @@ impl BuiltInStore {
     /// Does the store's background work until it is dropped.
     pub async fn run_tasks(&self) {
         let local = self.quorum.local.as_deref();
-        let registration = keep_registered(&*self.quorum.peers.replica, local.map(|local| &*local.own));
+        let registration = keep_registered(&*self.quorum.peers.raft, local.map(|local| &*local.own));
         tokio::join!(OptionFuture::from(local.map(LocalReplica::run)), registration, self.survey.run());
     }
 

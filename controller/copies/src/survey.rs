@@ -62,7 +62,7 @@ impl Survey {
 
     /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
     fn record(&self) -> Result<Option<ReplicasRecord>> {
-        let raft = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.raft;
         if raft.view().has_left_built_in_store()? {
             return Ok(None);
         }
@@ -97,7 +97,7 @@ impl Survey {
                 reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
             (member, reply.map(|(reply, _)| reply))
         };
-        Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(send)).await.into_iter().collect())
+        Ok(join_all(self.quorum.peers.raft.members()?.into_iter().map(send)).await.into_iter().collect())
     }
 
     pub async fn poll_reports(&self) -> Result<Reports> {
@@ -112,7 +112,7 @@ impl Survey {
     }
 
     fn can_verify(&self) -> Result<bool> {
-        let raft = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.raft;
         Ok(raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS && raft.epoch()?.is_some())
     }
 
@@ -157,7 +157,7 @@ impl Survey {
 
     /// Counts a replica as complete only if it has all that this node has applied.
     async fn settled_status(&self) -> Result<FilesStatus> {
-        let raft = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.raft;
         let wanted = raft.view().copies()?.last_index();
         let began = Instant::now();
         loop {
@@ -191,7 +191,7 @@ impl Survey {
 
     /// Why promoting or removing `member`, which makes `next` the voters, must wait. Reads only the state.
     pub fn objection(&self, member: u64, next: &[u64]) -> Result<Option<String>> {
-        let now_ms = self.quorum.peers.replica.cluster_time_ms();
+        let now_ms = self.quorum.peers.raft.cluster_time_ms();
         let Some(record) = self.record()? else { return Ok(None) };
         if record.accepted_loss.is_some_and(|(accepted, until_ms)| accepted == member && now_ms < until_ms) {
             return Ok(None);

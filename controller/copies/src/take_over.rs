@@ -121,7 +121,7 @@ impl TakeOver<'_> {
         let mut polled = self.survey.poll_reports().await?;
         // A controller that has just been added opens its directory a moment later, and then tells the log.
         for poll in 0.. {
-            let recorded = self.quorum.peers.replica.view().copies().map_err(failed)?.voters.directories;
+            let recorded = self.quorum.peers.raft.view().copies().map_err(failed)?.voters.directories;
             let is_recorded = |report: &Report| recorded.values().any(|it| Some(*it) == report.directory);
             let mut pending = polled.values().flatten().filter(|report| !is_recorded(report));
             let is_measured = |it: &Report| it.problem.as_ref().is_some_and(|why| why.ends_with(OPENING));
@@ -153,7 +153,7 @@ impl TakeOver<'_> {
 
     /// Claims an epoch after `saved_epoch` and all that are known, and returns it.
     async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
-        let raft = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.raft;
         let unclaimed = |member, error| {
             ReplicaError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
         };
@@ -228,7 +228,7 @@ impl TakeOver<'_> {
         let mut start = Vec::new();
         loop {
             let records =
-                self.quorum.peers.replica.view().files_from(&start, None, SCAN_ROWS).map_err(failed)?;
+                self.quorum.peers.raft.view().files_from(&start, None, SCAN_ROWS).map_err(failed)?;
             let Some((last, _)) = records.last() else { return Ok(newest) };
             start = keys::after(keys::pair(&last.namespace, &last.name));
             for (key, _) in records.into_iter().filter(|(_, record)| record.store == CLUSTER_STORE) {
@@ -248,7 +248,7 @@ impl TakeOver<'_> {
 
     /// Finds the newest complete save up to `newest`, and gives it and the key's named saves to a majority.
     async fn choose(&self, key: KeyConfig, newest: Option<SaveId>) -> Result<KeyChoice> {
-        let record = self.quorum.peers.replica.view().files(&key).map_err(failed)?;
+        let record = self.quorum.peers.raft.view().files(&key).map_err(failed)?;
         let record = record.filter(|record| record.store == CLUSTER_STORE).unwrap_or_default();
         let mut problems = Vec::new();
         for (name, named) in &record.checkpoints.saves {
@@ -282,7 +282,7 @@ impl TakeOver<'_> {
     /// Lists every directory, since the majority that responds first may be the empty ones. It does not go
     /// back past a deletion of which only the marker is left.
     async fn save_before(&self, key: &KeyConfig, id: SaveId) -> Result<Option<SaveId>> {
-        let voters = self.quorum.peers.replica.view().copies().map_err(failed)?.voters;
+        let voters = self.quorum.peers.raft.view().copies().map_err(failed)?.voters;
         let mut found = Vec::new();
         for member in voters.directories.into_keys() {
             let list = Request::List { folder: folder_of(key) };
@@ -328,7 +328,7 @@ impl TakeOver<'_> {
 
     async fn adopt(&self, choice: KeyChoice, are_too_few: bool) -> Result<()> {
         let KeyChoice { key, save, mut replicas, lost, .. } = choice;
-        let raft = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.raft;
         for _ in 0..ATTEMPTS_MAX {
             let may_have_lost = are_too_few || lost.is_some();
             let action = FilesAction::Adopt { key: key.clone(), save, may_have_lost };

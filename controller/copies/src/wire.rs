@@ -68,10 +68,6 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    pub fn is_bulk(&self, payload: &Bytes) -> bool {
-        self.size_class(payload) == SizeClass::Bulk
-    }
-
     pub fn size_class(&self, payload: &Bytes) -> SizeClass {
         match self {
             Self::Get { range, .. } => SizeClass::of_read(range.as_ref()),

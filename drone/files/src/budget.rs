@@ -11,7 +11,7 @@ use crate::error::{FilesError, Result};
 use crate::progress::Progress;
 use crate::shares::{Share, Shares};
 use crate::store::KeyStore;
-use crate::throttle::{Load, LoadTurn};
+use crate::throttle::{Load, ThrottlePermit};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -136,11 +136,11 @@ impl Transfer {
     }
 
     /// Waits until the throttle admits a pack of this size. One that fits `own_buffer` is exempt.
-    pub async fn pace(&self, load: Load, bytes: usize) -> LoadTurn {
+    pub async fn pace(&self, load: Load, bytes: usize) -> ThrottlePermit {
         if bytes <= OWN_BUFFER_BYTES {
-            return LoadTurn::default();
+            return ThrottlePermit::default();
         }
-        self.lane.wait(&self.progress, LoadTurn::take(&self.namespace, load)).await
+        self.lane.wait(&self.progress, ThrottlePermit::take(&self.namespace, load)).await
     }
 
     pub async fn reserve(&self, bytes: usize) -> Result<Permit> {

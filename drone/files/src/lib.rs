@@ -93,7 +93,7 @@ pub use progress::Progress;
 pub use retention::KEEP_MS_DEFAULT;
 pub use shares::{Share, Shares};
 pub use store::{KeyStore, Stats, Store};
-pub use throttle::{Awaited, Load, LoadTurn};
+pub use throttle::{Awaited, Load, ThrottlePermit};
 pub use tracker::{WatchPool, has_writers};
 pub use tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, FILE_BYTES_MAX, NAMES_BYTES_MAX};
 pub use usage::measure;

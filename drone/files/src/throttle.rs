@@ -42,12 +42,12 @@ pub enum Load {
 
 /// A permit from the throttle, released on drop.
 #[derive(Default)]
-pub struct LoadTurn {
+pub struct ThrottlePermit {
     _holds: Option<oneshot::Sender<()>>,
     _awaited: Option<Awaited>,
 }
 
-impl LoadTurn {
+impl ThrottlePermit {
     /// Waits until the namespace may go on.
     pub async fn take(namespace: &str, load: Load) -> Self {
         DRONE.take(namespace, load).await
@@ -167,16 +167,16 @@ impl Throttle {
         Some(Arc::clone(if load == Load::PackUpload { &own.uploads } else { &own.local }))
     }
 
-    async fn take(&self, namespace: &str, load: Load) -> LoadTurn {
+    async fn take(&self, namespace: &str, load: Load) -> ThrottlePermit {
         let awaited = || (load == Load::Start).then(|| self.awaited(namespace));
         let permits = match self.permits(namespace, load) {
             Some(permits) if self.must_throttle(namespace, load) => permits,
-            _ => return LoadTurn { _holds: None, _awaited: awaited() },
+            _ => return ThrottlePermit { _holds: None, _awaited: awaited() },
         };
         if load == Load::Start
             && let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
         {
-            return LoadTurn { _holds: Some(hold(permit, load, 0)), _awaited: awaited() };
+            return ThrottlePermit { _holds: Some(hold(permit, load, 0)), _awaited: awaited() };
         }
         let released = async {
             while self.must_throttle(namespace, load) {
@@ -185,7 +185,7 @@ impl Throttle {
         };
         let permit = tokio::select! {
             Ok(permit) = permits.acquire_owned() => permit,
-            () = released => return LoadTurn::default(),
+            () = released => return ThrottlePermit::default(),
         };
         let neighbours_idle = async {
             while load != Load::PackUpload && self.has_neighbour(namespace, 1) {
@@ -193,7 +193,7 @@ impl Throttle {
             }
         };
         let _ = timeout(YIELD_MAX, neighbours_idle).await;
-        LoadTurn { _holds: Some(hold(permit, load, COOLDOWN_FACTOR)), _awaited: None }
+        ThrottlePermit { _holds: Some(hold(permit, load, COOLDOWN_FACTOR)), _awaited: None }
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     use futures::FutureExt;
 
     /// The permits that a namespace gets without waiting, of ten.
-    fn at_once(throttle: &Throttle, namespace: &str, load: Load) -> Vec<LoadTurn> {
+    fn at_once(throttle: &Throttle, namespace: &str, load: Load) -> Vec<ThrottlePermit> {
         (0..10).filter_map(|_| throttle.take(namespace, load).now_or_never()).collect()
     }
 

@@ -3,7 +3,7 @@
 use super::watcher::{acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use holdfast_agent::{Desired, DroneClock, Observation};
-use holdfast_files::{Load, LoadTurn};
+use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
@@ -17,7 +17,7 @@ pub(crate) async fn run_throttled(
 ) {
     let mut permit = tokio::select! {
         biased;
-        permit = LoadTurn::take(&spec.key.namespace, Load::Start) => Some(permit),
+        permit = ThrottlePermit::take(&spec.key.namespace, Load::Start) => Some(permit),
         () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         never = acknowledge_renewals(desired.clone(), clock, &observations) => match never {},
     };
