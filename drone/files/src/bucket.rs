@@ -209,7 +209,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 fn failure(error: &(dyn std::error::Error + 'static)) -> FilesError {
-    FilesError::Store(http::cause(error))
+    let cause = http::cause(error);
+    if http::is_transient(error) { FilesError::Transient(cause) } else { FilesError::Store(cause) }
 }
 
 /// The names and sizes of the files in a directory, which may be missing. It blocks.

@@ -33,8 +33,6 @@ pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 /// Most characters of a server's message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
-const CANNOT_CONNECT: &str = "cannot connect to";
-const LOST_CONNECTION: &str = "lost the connection to";
 
 /// Reads the variables as `AmazonS3Builder::from_env` does. The second client sends a checksum with each PUT.
 pub(crate) fn s3_clients(
@@ -184,8 +182,9 @@ fn transport_error(error: reqwest::Error) -> HttpError {
     let host = error.url().map_or("the store", Url::authority).to_owned();
     let (kind, what) = match &error {
         error if error.is_builder() => (HttpErrorKind::InvalidRequest, "cannot make a request to"),
-        error if error.is_connect() => (HttpErrorKind::Connect, CANNOT_CONNECT),
-        _ => (HttpErrorKind::Interrupted, LOST_CONNECTION),
+        error if error.is_connect() && error.is_timeout() => (HttpErrorKind::Timeout, "cannot connect to"),
+        error if error.is_connect() => (HttpErrorKind::Connect, "cannot connect to"),
+        _ => (HttpErrorKind::Interrupted, "lost the connection to"),
     };
     // Without credentials, `object_store` asks the cloud's metadata service, which has a link-local address.
     let advice =
@@ -251,12 +250,13 @@ pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
         .is_none_or(|response| response.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE))
 }
 
-/// Whether a quick retry may succeed. A [`FilesError`] carries only text, so this reads what [`cause`] wrote.
-pub(crate) fn is_transient(cause: &str, took: Duration) -> bool {
-    let status = cause.split_once(" (").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
-    matches!(status, Some(408 | 429 | 500 | 502..=599))
-        || cause.starts_with(LOST_CONNECTION)
-        || (cause.starts_with(CANNOT_CONNECT) && took < CONNECT_TIMEOUT)
+/// Whether a quick retry may succeed.
+pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
+    match find::<RetryError>(error).and_then(RetryError::status) {
+        Some(status) => matches!(status.as_u16(), 408 | 429 | 500 | 502..=599),
+        None => find::<HttpError>(error)
+            .is_some_and(|error| matches!(error.kind(), HttpErrorKind::Connect | HttpErrorKind::Interrupted)),
+    }
 }
 
 /// Why a request failed, for people.

@@ -52,32 +52,32 @@ impl Faults {
     }
 }
 
-/// `is_transient` gets the cause of a failure, and how long that attempt took.
 pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
     budget: Option<&RetryBudget>,
     kind: RequestKind,
-    is_transient: fn(&str, Duration) -> bool,
     attempt: impl Fn() -> F,
 ) -> Result<T> {
     let mut own_since = None;
     let mut first_failure = None;
     let mut retries = 0;
     loop {
-        let began = Instant::now();
-        let result = attempt().await;
-        let Err(FilesError::Store(cause)) = &result else {
-            if let Some(budget) = budget {
-                budget.0.lock().note_success(kind);
+        let (cause, is_transient) = match attempt().await {
+            Err(FilesError::Transient(cause)) => (cause, true),
+            Err(FilesError::Store(cause)) => (cause, false),
+            result => {
+                if let Some(budget) = budget {
+                    budget.0.lock().note_success(kind);
+                }
+                return result;
             }
-            return result;
         };
         let now = Instant::now();
         let has_budget = budget.is_some_and(|it| it.0.lock().note_failure(kind, &mut own_since, now));
         let is_quick = now - *first_failure.get_or_insert(now) < QUICK_RETRIES_TIMEOUT
             && retries < QUICK_RETRIES_MAX
-            && is_transient(cause, now - began);
+            && is_transient;
         if !has_budget && !is_quick {
-            return result;
+            return Err(FilesError::Store(cause));
         }
         sleep(jittered(PAUSES.pause(retries), rand::random())).await;
         retries += 1;

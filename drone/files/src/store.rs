@@ -175,9 +175,7 @@ impl Store {
     where
         F: Future<Output = Result<T>>,
     {
-        let is_transient: fn(&str, Duration) -> bool =
-            if self.url.starts_with("s3:") { crate::http::is_transient } else { |_, _| false };
-        self.counted(with_retries(self.retry_budget.as_deref(), kind, is_transient, attempt)).await
+        self.counted(with_retries(self.retry_budget.as_deref(), kind, attempt)).await
     }
 
     pub(crate) async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {

@@ -6,6 +6,9 @@ pub enum FilesError {
     /// The store is unreachable or full, or it refused. A write may have happened nevertheless.
     #[error("{0}")]
     Store(String),
+    /// One attempt has failed, and a quick retry may succeed. After the last one it becomes [`Self::Store`].
+    #[error("{0}")]
+    Transient(String),
     /// An object is missing or corrupt.
     #[error("{0}")]
     Damaged(String),
