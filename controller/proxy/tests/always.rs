@@ -42,7 +42,7 @@ async fn confirming<T>(stage: &Stage, work: impl Future<Output = T>) -> T {
 }
 
 async fn assert_reset(client: &mut TcpStream) {
-    let read = timeout(PATIENCE, client.read(&mut [0])).await.unwrap();
+    let read = timeout(WAIT_MAX, client.read(&mut [0])).await.unwrap();
     assert_eq!(read.map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
 }
 
@@ -110,7 +110,7 @@ async fn the_101_the_bytes_and_the_end_of_a_tunnel_wait_and_what_the_client_send
 
         backend.shutdown().await.unwrap();
         stage.finish_save(&mut client, true).await;
-        assert_eq!(timeout(PATIENCE, client.read(&mut [0])).await.unwrap().unwrap(), 0);
+        assert_eq!(timeout(WAIT_MAX, client.read(&mut [0])).await.unwrap().unwrap(), 0);
     }
 }
 
@@ -202,7 +202,7 @@ async fn a_tunnel_is_read_megabytes_ahead_and_no_further() {
         respond(&stage.site.controller, id, true);
     }
     let mut received = vec![0; 3 << 20];
-    timeout(PATIENCE, client.read_exact(&mut received)).await.expect("two saves release this much").unwrap();
+    timeout(WAIT_MAX, client.read_exact(&mut received)).await.expect("two saves release this much").unwrap();
     confirming(&stage, client.read_to_end(&mut received)).await.unwrap();
     assert!(received == sent);
 }

@@ -46,7 +46,7 @@ fn complete(names: Vec<NamedCertificates>) -> CertificateUpdate {
 
 /// The certificate that a visitor gets, if any.
 async fn served(address: SocketAddr, host: Option<&'static str>) -> Option<Vec<u8>> {
-    let chain = timeout(3 * PATIENCE, holdfast_tls::presented_chain(connect(address).await, host));
+    let chain = timeout(3 * WAIT_MAX, holdfast_tls::presented_chain(connect(address).await, host));
     chain.await.unwrap().ok()?.into_iter().next()
 }
 
@@ -199,7 +199,7 @@ async fn ports_80_and_53_are_open_while_acme_is_on_beside_a_local_resolver() {
     let query = Message::query().add_query(Query::query(name, RecordType::TXT)).to_vec().unwrap();
     resolver.send_to(&query, dns).await.unwrap();
     let mut datagram = [0; 512];
-    let length = timeout(PATIENCE, resolver.recv(&mut datagram)).await.unwrap().unwrap();
+    let length = timeout(WAIT_MAX, resolver.recv(&mut datagram)).await.unwrap().unwrap();
     assert_eq!(Message::from_vec(&datagram[..length]).unwrap().answers[0].data.to_string(), "value");
     let mut stream = connect(dns).await;
     stream.write_u16(u16::try_from(query.len()).unwrap()).await.unwrap();

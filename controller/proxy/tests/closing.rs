@@ -84,7 +84,7 @@ async fn a_websocket_is_reported_to_the_next_controller_and_closed() {
     drop(first);
     until("a report", async || next.reports().iter().any(|report| report.contains(&holder("bob")))).await;
     revoke(&next, "bob");
-    assert!(!matches!(timeout(PATIENCE, bob.next()).await.expect("an end"), Some(Ok(_))));
+    assert!(!matches!(timeout(WAIT_MAX, bob.next()).await.expect("an end"), Some(Ok(_))));
     assert!(is_echoed(&mut ann, "hello").await);
 }
 

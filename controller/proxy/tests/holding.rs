@@ -83,7 +83,7 @@ async fn a_backend_that_refuses_connections_is_asked_about_again() {
 #[tokio::test]
 async fn a_token_without_a_route_is_told_why() {
     let controller = Controller::start().await;
-    let proxy = start_with(&[&controller], Limits { hold_navigation: PATIENCE, ..limits() }, &[]).await;
+    let proxy = start_with(&[&controller], Limits { hold_navigation: WAIT_MAX, ..limits() }, &[]).await;
     for (reason, status, text, title) in [
         (Some("unknown"), 404, "no session has this address", "There is no session at this address"),
         (Some("expired"), 410, "this address has expired", "This address has expired"),

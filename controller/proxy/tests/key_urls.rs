@@ -19,7 +19,7 @@ fn own_origin() -> String {
 }
 
 async fn serving(backend: &Backend) -> (Controller, Server) {
-    let (controller, proxy) = start_for(backend, Limits { hold_navigation: PATIENCE, ..limits() }).await;
+    let (controller, proxy) = start_for(backend, Limits { hold_navigation: WAIT_MAX, ..limits() }).await;
     set_holder(&controller, "ba-1", backend.address);
     set_valid(&controller, "T0KEN", "ada");
     (controller, proxy)
@@ -280,7 +280,7 @@ async fn a_request_whose_time_runs_out_is_told_what_it_has_waited_for() {
 async fn only_a_browser_stops_waiting_while_there_is_no_drone() {
     let (controller, backend) = (Controller::start().await, echo().await);
     // Neither timeout ends within the test.
-    let limits = Limits { hold: 12 * PATIENCE, hold_navigation: 6 * PATIENCE, ..limits() };
+    let limits = Limits { hold: 12 * WAIT_MAX, hold_navigation: 6 * WAIT_MAX, ..limits() };
     let proxy = start_with(&[&controller], limits, &[]).await;
     set_waiting(&controller, "no_drone");
     let request = begin(&proxy, "GET /", &[BEARER]);

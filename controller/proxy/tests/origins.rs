@@ -51,7 +51,7 @@ fn cookies(answer: &Answer) -> Vec<&str> {
 }
 
 async fn serving(backend: &Backend) -> (Controller, Server) {
-    let (controller, proxy) = start_for(backend, Limits { hold_navigation: PATIENCE, ..limits() }).await;
+    let (controller, proxy) = start_for(backend, Limits { hold_navigation: WAIT_MAX, ..limits() }).await;
     set_origins(&controller, backend.address, &[APP]);
     (controller, proxy)
 }

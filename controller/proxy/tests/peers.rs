@@ -37,7 +37,7 @@ impl Rig {
     async fn request(&mut self, headers: &str) -> (TcpStream, TcpStream) {
         let mut client = connect(self.proxy.address()).await;
         client.write_all(get_text("/t/", headers).as_bytes()).await.unwrap();
-        let mut backend = timeout(PATIENCE, self.accepted.recv()).await.unwrap().unwrap();
+        let mut backend = timeout(WAIT_MAX, self.accepted.recv()).await.unwrap().unwrap();
         read_head(&mut backend).await.unwrap();
         (client, backend)
     }
@@ -147,6 +147,6 @@ async fn a_burst_of_connections_waits_to_be_accepted() {
     let proxy = start(&controller).await;
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
     for _ in 0..usize::min(2_000, allowed) {
-        std::net::TcpStream::connect_timeout(&proxy.address(), PATIENCE).unwrap();
+        std::net::TcpStream::connect_timeout(&proxy.address(), WAIT_MAX).unwrap();
     }
 }

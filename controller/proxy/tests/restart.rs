@@ -14,7 +14,7 @@ use tokio::time::timeout;
 async fn resume(controller: &Controller, listen: &str, socket: Option<TcpListener>) -> Server {
     let args =
         ["holdfast-proxy", "--cluster", CLUSTER, "--listen", listen, "--controller", controller.url.as_str()];
-    let limits = Limits { stop: 100 * PATIENCE, linger: PATIENCE / 3, ..limits() };
+    let limits = Limits { stop: 100 * WAIT_MAX, linger: WAIT_MAX / 3, ..limits() };
     Server::resume(Config::read(args, |_| None).unwrap(), limits, socket).await.unwrap()
 }
 
@@ -22,7 +22,7 @@ async fn resume(controller: &Controller, listen: &str, socket: Option<TcpListene
 async fn head_of(client: &mut TcpStream, path: &str, accept: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nhost: {CLUSTER}\r\naccept: {accept}\r\n\r\n");
     client.write_all(request.as_bytes()).await.unwrap();
-    let head = timeout(PATIENCE, read_head(client)).await.unwrap().expect("a response");
+    let head = timeout(WAIT_MAX, read_head(client)).await.unwrap().expect("a response");
     assert!(head.starts_with("HTTP/1.1 20"), "{head}");
     head
 }
@@ -60,7 +60,7 @@ async fn a_restart_fails_no_request_and_waits_for_no_websocket_or_event_source()
     controller.set_route("slow", route(page.address));
     assert_eq!(slow.await.unwrap().status, 204);
     multiplexed.expect(HEADERS, 1).await;
-    timeout(3 * PATIENCE, stopped).await.unwrap().unwrap();
+    timeout(3 * WAIT_MAX, stopped).await.unwrap().unwrap();
 
     let mut between = connect(address).await;
     let _next = resume(&controller, &address.to_string(), Some(socket)).await;

@@ -45,7 +45,7 @@ impl Stage {
 
     /// Responds to the next request with this text, and returns the backend's side of its connection.
     pub async fn begin(&mut self, text: &str) -> TcpStream {
-        let mut backend = timeout(PATIENCE, self.requests.recv()).await.unwrap().unwrap();
+        let mut backend = timeout(WAIT_MAX, self.requests.recv()).await.unwrap().unwrap();
         write(&mut backend, text).await;
         backend
     }
@@ -69,7 +69,7 @@ impl Stage {
         write(&mut client, request).await;
         let backend = self.begin(head).await;
         self.finish_save(&mut client, true).await;
-        timeout(PATIENCE, read_head(&mut client)).await.unwrap().unwrap();
+        timeout(WAIT_MAX, read_head(&mut client)).await.unwrap().unwrap();
         (client, backend)
     }
 }
@@ -84,7 +84,7 @@ pub async fn write(stream: &mut TcpStream, text: &str) {
 
 pub async fn assert_gets(client: &mut TcpStream, text: &str) {
     let mut bytes = vec![0; text.len()];
-    timeout(PATIENCE, client.read_exact(&mut bytes)).await.unwrap().unwrap();
+    timeout(WAIT_MAX, client.read_exact(&mut bytes)).await.unwrap().unwrap();
     assert_eq!(String::from_utf8_lossy(&bytes), text);
 }
 
@@ -178,7 +178,7 @@ async fn a_client_of_http_1_0_can_tell_a_dropped_body_from_a_complete_one() {
         write(&mut backend, END).await;
         backend.shutdown().await.unwrap();
         stage.finish_save(&mut client, saved).await;
-        let read = timeout(PATIENCE, client.read(&mut [0])).await.unwrap();
+        let read = timeout(WAIT_MAX, client.read(&mut [0])).await.unwrap();
         assert_eq!(read.map_err(|error| error.kind()), end);
     }
 }
@@ -226,7 +226,7 @@ async fn megabytes_are_read_during_one_save_and_leave_with_the_next() {
     let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
     let mut backend = stage.begin(&head).await;
     let id = stage.next_save().await;
-    timeout(PATIENCE, write(&mut backend, &body)).await.expect("the proxy reads ahead");
+    timeout(WAIT_MAX, write(&mut backend, &body)).await.expect("the proxy reads ahead");
     // The proxy closes the connection when it has read all of it.
     assert_eq!(read_some(&mut backend).await, "");
     assert_held(&mut client).await;
@@ -234,7 +234,7 @@ async fn megabytes_are_read_during_one_save_and_leave_with_the_next() {
     read_head(&mut client).await.unwrap();
     stage.finish_save(&mut client, true).await;
     let mut received = String::new();
-    timeout(PATIENCE, client.read_to_string(&mut received)).await.unwrap().unwrap();
+    timeout(WAIT_MAX, client.read_to_string(&mut received)).await.unwrap().unwrap();
     assert!(received == body);
 }
 
@@ -260,7 +260,7 @@ async fn a_backend_that_never_stops_sending_is_read_only_so_far_ahead() {
     .await;
     let site = Site::start(&backend, &[]).await;
     let mut client = site.send("POST").await;
-    timeout(PATIENCE, is_blocked.notified()).await.expect("the proxy stops reading");
+    timeout(WAIT_MAX, is_blocked.notified()).await.expect("the proxy stops reading");
     let saves = async {
         for number in 1..=3 {
             respond(&site.controller, asked(&site.controller, number).await, number < 3);

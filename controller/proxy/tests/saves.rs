@@ -180,7 +180,7 @@ async fn a_wait_outlasts_its_session_its_backend_and_the_grace_of_a_stopping_pro
     assert!(timeout(Duration::from_secs(2), &mut stopped).await.is_err());
     respond(&second, id, true);
     assert_eq!(request.await.unwrap().status, 204);
-    timeout(PATIENCE, stopped).await.unwrap().unwrap();
+    timeout(WAIT_MAX, stopped).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -196,6 +196,6 @@ async fn a_proxy_that_asks_for_saves_moves_to_the_leader_and_no_write_fails() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(10 * PATIENCE, moved).await.expect("a session with the leader");
+    timeout(10 * WAIT_MAX, moved).await.expect("a session with the leader");
     write().await;
 }

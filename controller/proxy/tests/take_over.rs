@@ -19,7 +19,7 @@ const SWITCHED: &str = "HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: webso
 async fn held_by(address: SocketAddr) -> (Controller, Server) {
     let controller = Controller::start().await;
     set_holder(&controller, "ba-1", address);
-    let limits = Limits { connect: 6 * PATIENCE, hold_navigation: 6 * PATIENCE, ..limits() };
+    let limits = Limits { connect: 6 * WAIT_MAX, hold_navigation: 6 * WAIT_MAX, ..limits() };
     let proxy = start_with(&[&controller], limits, &[]).await;
     (controller, proxy)
 }
@@ -90,7 +90,7 @@ async fn the_wait_for_the_next_backend_ends_with_a_page_that_reloads_at_once() {
     let ((socket, address), controller) = (bound(), Controller::start().await);
     let _full = (socket.listen(0).unwrap(), connect(address).await);
     set_holder(&controller, "ba-1", address);
-    let limits = Limits { hold_navigation: Duration::from_millis(100), connect: 6 * PATIENCE, ..limits() };
+    let limits = Limits { hold_navigation: Duration::from_millis(100), connect: 6 * WAIT_MAX, ..limits() };
     let proxy = start_with(&[&controller], limits, &[]).await;
     until("the session", async || get(proxy.address(), "/ready", "").await.status == 200).await;
     let page = send(&proxy, "GET /", &[COOKIE, VISIT]).await;

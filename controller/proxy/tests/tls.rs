@@ -206,7 +206,7 @@ async fn an_upload_that_waits_for_its_backend_holds_up_no_other() {
     };
     let held = upload("/held/", 32);
     until("the question", async || controller.questions("held") > 0).await;
-    let answer = tokio::time::timeout(PATIENCE, upload("/t/", 16)).await.expect("an answer").unwrap();
+    let answer = tokio::time::timeout(WAIT_MAX, upload("/t/", 16)).await.expect("an answer").unwrap();
     assert!(text(answer).await.ends_with(part));
     controller.set_route("held", route(backend.address));
     assert_eq!(held.await.unwrap().status(), 200);
@@ -232,7 +232,7 @@ async fn an_http2_connection_ends_when_it_has_not_been_used_for_long() {
     let answer = answer.await.unwrap();
     assert_eq!(answer.status(), 200);
     text(answer).await;
-    assert!(tokio::time::timeout(PATIENCE, connection).await.is_ok(), "it stays open");
+    assert!(tokio::time::timeout(WAIT_MAX, connection).await.is_ok(), "it stays open");
 }
 
 #[tokio::test]

@@ -94,7 +94,7 @@ impl Store {
 
     /// Retries its requests through a fault of a few seconds.
     #[must_use]
-    pub fn patient(self) -> Self {
+    pub fn with_retry_budget(self) -> Self {
         Self { retry_budget: Some(Arc::default()), ..self }
     }
 

@@ -35,7 +35,7 @@ async fn only_a_transient_failure_gets_two_quick_retries() {
 async fn a_patient_store_carries_a_large_upload_through_a_fault_of_two_seconds() {
     let s3 = S3::start().await;
     let mut bench = Bench::on(&s3).await;
-    let patient = bench.store.clone().patient();
+    let patient = bench.store.clone().with_retry_budget();
     patient.owner().await.unwrap();
     bench.key = patient.key("space", "key");
     bench.write("data", noise(1, 10 * MIB));

@@ -62,7 +62,7 @@ impl FilesSettings {
         } else {
             Store::open_with(url, variables.0)
         };
-        let store = store.map_err(|e| format!("--files-store: {e}"))?.patient();
+        let store = store.map_err(|e| format!("--files-store: {e}"))?.with_retry_budget();
         let path =
             store.url().strip_prefix("file://").map(|path| percent_decode_str(path).decode_utf8_lossy());
         let path = path.map(|path| PathBuf::from(&*path));

@@ -451,13 +451,13 @@ fn pass_on_signals(
     Ok(async move {
         loop {
             let event = tokio::select! {
-                           _ = terminate.recv() => Event::Stop,
-                           _ = interrupt.recv() => Event::Stop,
-                           _ = hang_up.recv() => {
-            leaving.cancel();
-            Event::Leave
-            }
-                       };
+                _ = terminate.recv() => Event::Stop,
+                _ = interrupt.recv() => Event::Stop,
+                _ = hang_up.recv() => {
+                    leaving.cancel();
+                    Event::Leave
+                }
+            };
             if inputs.send(event).await.is_err() {
                 return;
             }

@@ -194,7 +194,7 @@ impl Session {
     pub async fn run(mut self, stop: CancellationToken) {
         let mut backoff = BACKOFF;
         while !stop.is_cancelled() {
-            self.discovery.set_patience(self.first_timeout());
+            self.discovery.set_fallback_timeout(self.first_timeout());
             let candidates = self.discovery.candidates().await;
             if candidates.is_empty() {
                 debug!("no controller answers");
@@ -498,7 +498,7 @@ impl Session {
                 // No key waits for a response.
                 *self.renewal_wait.lock() = RenewalWait::default();
             }
-            self.discovery.set_patience(self.first_timeout());
+            self.discovery.set_fallback_timeout(self.first_timeout());
             // The response may arrive during the search.
             if is_overdue()
                 && let Some(other) = self.discovery.alternative_to(url).await

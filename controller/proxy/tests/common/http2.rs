@@ -1,6 +1,6 @@
 //! An HTTP/2 client that writes the frames it likes, and never opens its flow-control windows.
 
-use super::{PATIENCE, connect};
+use super::{WAIT_MAX, connect};
 use holdfast_proxy::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -62,7 +62,7 @@ impl Client {
     /// The kind, the stream and the payload of the next frame.
     async fn receive(&mut self) -> (u8, u32, String) {
         let mut head = [0; 9];
-        tokio::time::timeout(PATIENCE, self.0.read_exact(&mut head)).await.expect("a frame").unwrap();
+        tokio::time::timeout(WAIT_MAX, self.0.read_exact(&mut head)).await.expect("a frame").unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         self.0.read_exact(&mut payload).await.unwrap();
         let stream = u32::from_be_bytes(head[5..].try_into().unwrap());

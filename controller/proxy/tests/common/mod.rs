@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Longest wait for anything that must happen.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The cluster of all tests, whose name is the host of their requests.
 pub const CLUSTER: &str = "c.example:81";
 
@@ -108,7 +108,7 @@ pub async fn exchange(address: SocketAddr, request: impl AsRef<[u8]>) -> Answer 
 pub async fn read_answer(stream: &mut (impl AsyncRead + Unpin)) -> Answer {
     let mut bytes = Vec::new();
     // A reset after the answer is an end, too.
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.expect("an end");
+    let _ = tokio::time::timeout(WAIT_MAX, stream.read_to_end(&mut bytes)).await.expect("an end");
     Answer::parse(&String::from_utf8_lossy(&bytes))
 }
 
@@ -116,7 +116,7 @@ pub async fn read_answer(stream: &mut (impl AsyncRead + Unpin)) -> Answer {
 pub async fn read_some(stream: &mut (impl AsyncRead + Unpin)) -> String {
     let mut bytes = vec![0; 64 * 1024];
     let count =
-        tokio::time::timeout(PATIENCE, stream.read(&mut bytes)).await.expect("some bytes").unwrap_or(0);
+        tokio::time::timeout(WAIT_MAX, stream.read(&mut bytes)).await.expect("some bytes").unwrap_or(0);
     String::from_utf8_lossy(&bytes[..count]).into_owned()
 }
 
@@ -131,9 +131,9 @@ pub fn get_text(path: &str, headers: &str) -> String {
 
 /// Repeats until it is true.
 pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + WAIT_MAX;
     while !is_true().await {
-        assert!(tokio::time::Instant::now() < end, "{what}: not within {PATIENCE:?}");
+        assert!(tokio::time::Instant::now() < end, "{what}: not within {WAIT_MAX:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -63,8 +63,8 @@ pub enum CopiesStep {
     Apply(usize),
     /// A follower reads the next entry, finishes it, or publishes its index at the end.
     Scan(usize),
-    /// A member responds that it lacks the save of the asker's entry.
-    Lacks { asker: usize, member: usize },
+    /// A member responds that it lacks the save of the caller's entry.
+    Lacks { caller: usize, member: usize },
     /// A directory notes the voters that its member has applied.
     Note(usize),
     /// A copy is lost.

@@ -16,9 +16,10 @@ impl State {
         self.directory_mut(member).noted = Some((self.take_overs, self.controllers[member].applied.voters));
     }
 
-    /// Whether `asker` has applied the entry that records the present directory of `member`.
-    fn knows_directory(&self, asker: usize, member: usize) -> bool {
-        self.controllers[asker].applied.voters.directories[member] == Some(self.controllers[member].directory)
+    /// Whether `caller` has applied the entry that records the present directory of `member`.
+    fn knows_directory(&self, caller: usize, member: usize) -> bool {
+        self.controllers[caller].applied.voters.directories[member]
+            == Some(self.controllers[member].directory)
     }
 }
 
@@ -71,24 +72,24 @@ impl Copies {
         directory.was_complete |= is_on_record && has_all;
     }
 
-    pub(super) fn respond_lacking(&self, state: &mut State, asker: usize, member: usize) -> Option<()> {
-        let job = state.controllers[asker].job?;
+    pub(super) fn respond_lacking(&self, state: &mut State, caller: usize, member: usize) -> Option<()> {
+        let job = state.controllers[caller].job?;
         let has_it = |member| state.directory(member).manifests & 1 << job != 0;
         let knows_later =
             state.controllers[member].applied.heads[state.saves[usize::from(job)].key] > Some(job);
-        if member == asker
-            || has_it(asker)
+        if member == caller
+            || has_it(caller)
             || has_it(member)
             || (knows_later && !self.breaks(Variant::LacksCollectedSave))
-            || (!state.knows_directory(asker, member) && !self.breaks(Variant::AnyDirectoryMayLack))
+            || (!state.knows_directory(caller, member) && !self.breaks(Variant::AnyDirectoryMayLack))
         {
             return None;
         }
-        let controller = &mut state.controllers[asker];
+        let controller = &mut state.controllers[caller];
         controller.lacking |= 1 << member;
-        if controller.applied.voters.members() & !controller.lacking == 1 << asker {
-            state.directory_mut(asker).has_skipped = true;
-            self.finish_job(state, asker)?;
+        if controller.applied.voters.members() & !controller.lacking == 1 << caller {
+            state.directory_mut(caller).has_skipped = true;
+            self.finish_job(state, caller)?;
         }
         Some(())
     }

@@ -85,7 +85,7 @@ impl Copies {
             CopiesStep::Collect { member, key } => self.collect(state, member, key)?,
             CopiesStep::Apply(member) => state.apply(member),
             CopiesStep::Scan(member) => self.scan(state, member)?,
-            CopiesStep::Lacks { asker, member } => self.respond_lacking(state, asker, member)?,
+            CopiesStep::Lacks { caller, member } => self.respond_lacking(state, caller, member)?,
             CopiesStep::Note(member) => state.note(member),
             CopiesStep::Fail(member, fault) => self.fail(state, member, fault),
             CopiesStep::Record(member) => state.record_directory(member)?,
@@ -111,7 +111,7 @@ impl Copies {
             steps.extend((0..limits.keys).map(|key| CopiesStep::Collect { member, key }));
         }
         if limits.finds_losses && controller.job.is_some() {
-            steps.extend(state.running().map(|other| CopiesStep::Lacks { asker: member, member: other }));
+            steps.extend(state.running().map(|other| CopiesStep::Lacks { caller: member, member: other }));
         }
         steps.extend((controller.applied != state.log).then_some(CopiesStep::Apply(member)));
         steps.extend((limits.followers & 1 << member != 0).then_some(CopiesStep::Scan(member)));

@@ -254,9 +254,9 @@ impl World {
     }
 
     /// Whether the controller of a host answers a machine of the network.
-    pub(crate) fn answers(&self, host: usize, asker: usize) -> bool {
+    pub(crate) fn answers(&self, host: usize, caller: usize) -> bool {
         let it = &self.hosts[host];
-        it.controller().is_some() && !it.is_paused() && self.net.connects(asker, host)
+        it.controller().is_some() && !it.is_paused() && self.net.connects(caller, host)
     }
 
     /// Logs new leaders, and how everything stands when a write becomes overdue.

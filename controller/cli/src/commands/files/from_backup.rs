@@ -30,7 +30,7 @@ impl BackupRestore {
         args: &RestoreArgs,
     ) -> Result<Self, CliError> {
         let of = &args.change.key;
-        let backup = open_external(url)?.patient();
+        let backup = open_external(url)?.with_retry_budget();
         let url = backup.url();
         let from = backup.key(&of.namespace, &of.name);
         let kept = progress::until("reading the backup", Backup::open(&backup)).await?.saves(&from).await?;

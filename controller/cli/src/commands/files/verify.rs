@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(500);
 const FAULTY_POLLS_MAX: usize = 20;
 
 pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
-    let store = open_external(url)?.patient();
+    let store = open_external(url)?.with_retry_budget();
     let url = store.url();
     let backup = Backup::open(&store).await?;
     let found = progress::until("listing the backup", backup.keys()).await?;

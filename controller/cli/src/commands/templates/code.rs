@@ -55,7 +55,7 @@ impl CodeArgs {
         config.remove(CODE_FIELD);
         let mut begun = client.begin_code_upload(name, &*config).await?;
         begun.reuses &= !self.upload_all;
-        let store = Store::of_code(access, name)?.patient();
+        let store = Store::of_code(access, name)?.with_retry_budget();
         let id = upload(client, &store, name, source, &begun, out).await?;
         config.insert(CODE_FIELD.to_owned(), id.to_string().into());
         Ok(())

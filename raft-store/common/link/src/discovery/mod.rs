@@ -112,7 +112,7 @@ impl Discovery {
     }
 
     /// Limits the wait for a better controller once an avoided one responds, so that a short lease survives.
-    pub fn set_patience(&self, timeout: Duration) {
+    pub fn set_fallback_timeout(&self, timeout: Duration) {
         *self.fallback_timeout.lock() = timeout;
     }
 
