@@ -11,9 +11,10 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. Writes reach the leader as proposals, and jobs on files reach a drone's controller on the
-//! members' own connections (`drones/relayed_jobs.rs`). A few reads that only another controller can serve are forwarded to it over
-//! HTTP (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
+//! Every controller serves every path. Writes reach the leader as proposals, and jobs on files reach a
+//! drone's controller on the members' own connections (`drones/relayed_jobs.rs`). A few reads that only
+//! another controller can serve are forwarded to it over HTTP (`http/forwarding.rs`). No type of openraft or
+//! RocksDB appears here.
 //!
 //! The modules, from the top. A test checks that their imports form no cycle.
 //!

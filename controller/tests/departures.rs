@@ -69,8 +69,8 @@ async fn a_drone_that_is_gone_gets_no_key_while_another_can_take_it() {
     let mut falling_silent = drones.pop().unwrap();
 
     drop(closing);
-    // The close reaches the controllers through the log and leaves no record to wait for. This is less than the time
-    // between two heartbeats, so the drone does not count as silent yet.
+    // The close reaches the controllers through the log and leaves no record to wait for. This is less than
+    // the time between two heartbeats, so the drone does not count as silent yet.
     sleep(Duration::from_secs(1)).await;
     assert!(!chosen(&servers, "closed").await.contains("dr-closes"));
     falling_silent.stop_heartbeats();

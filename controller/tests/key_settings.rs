@@ -1,4 +1,5 @@
-//! What each kind of token may do with keys' variables, host names and commands. `access_tokens.rs` checks the roles.
+//! What each kind of token may do with keys' variables, host names and commands. `access_tokens.rs` checks
+//! the roles.
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Server, TOKENS, wait_until};

@@ -1,4 +1,5 @@
-//! A request that changes something is refused if one of its names is misspelt, and not for a name that is merely unknown.
+//! A request that changes something is refused if one of its names is misspelt, and not for a name that is
+//! merely unknown.
 
 use crate::access_tokens::filled;
 use crate::common::Server;

@@ -70,7 +70,8 @@ pub struct Config {
     /// Address at which backends listen and can be reached
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = backend_ip)]
     pub ip: IpAddr,
-    /// Report a problem while --ip is not an address of this machine, instead of assuming NAT if it is missing at startup
+    /// Report a problem while --ip is not an address of this machine, instead of assuming NAT if it is
+    /// missing at startup
     #[arg(long)]
     pub ip_is_local: bool,
     /// Whether backends run as processes or as containers
@@ -88,8 +89,9 @@ pub struct Config {
     /// disabled
     #[arg(long, value_name = "DIR", value_parser = |path: &str| absolute("mount-base", path))]
     pub mount_base: Option<PathBuf>,
-    /// Store in which keys' `files` are saved: cluster:// for the controllers' --files-dir, s3://BUCKET/PREFIX with the AWS_*
-    /// variables, or file:///PATH on storage that all drones share. By default this drone gets no keys with files
+    /// Store in which keys' `files` are saved: cluster:// for the controllers' --files-dir,
+    /// s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH on storage that all drones share. By
+    /// default this drone gets no keys with files
     #[arg(long, value_name = "URL")]
     pub files_store: Option<String>,
     /// With --files-store: keep one save a day of each key for this time; the last save is always kept
@@ -100,7 +102,8 @@ pub struct Config {
         value_parser = duration_ms("files-keep", FILES_KEEP_MS)
     )]
     pub files_keep_ms: u64,
-    /// With --files-store: report a save as overdue once it takes longer than this and than its key's interval
+    /// With --files-store: report a save as overdue once it takes longer than this and than its key's
+    /// interval
     #[arg(
         long = "files-overdue-after",
         value_name = "DURATION",
@@ -111,14 +114,15 @@ pub struct Config {
     /// Run every backend as this user of this machine, by name or number; a request cannot choose another
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
-    /// Give each backend its own network, /tmp, terminals and IPC. It then reaches only DNS, the internet and the
-    /// proxies, and only proxies reach it
+    /// Give each backend its own network, /tmp, terminals and IPC. It then reaches only DNS, the internet and
+    /// the proxies, and only proxies reach it
     #[arg(long, value_name = "BOOL")]
     pub isolate_backends: bool,
     /// With --isolate-backends: addresses or networks that reach backends' ports without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = inbound_network)]
     pub allow_inbound: Vec<IpNet>,
-    /// With --isolate-backends: IPv4 subnet for backends' own addresses, /16 to /24. By default a free one is chosen
+    /// With --isolate-backends: IPv4 subnet for backends' own addresses, /16 to /24. By default a free one is
+    /// chosen
     #[arg(long, value_name = "CIDR", value_parser = backend_subnet)]
     pub backend_subnet: Option<Ipv4Net>,
     /// With --runtime docker: keep containers from reaching each other

@@ -67,7 +67,8 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
         let note = init_note(dir.path(), &backend).await;
         if is_shifted {
-            // As a drone in another time namespace writes it. It counts as missing, like that of an earlier release.
+            // As a drone in another time namespace writes it. It counts as missing, like that of an earlier
+            // release.
             std::fs::write(note, "1\nmonotonic 0 0\nboottime -100 0\n").unwrap();
         }
         let guard = drone.guard();

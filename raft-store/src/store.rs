@@ -188,8 +188,9 @@ impl Store {
         self.replica.channel_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Sets what this replica asks, as the leader, before it promotes or removes a voter. The guard gets that member and the voters
-    /// after the change, in ascending order, and says what the change has to wait for. It may block, and must not hold this store.
+    /// Sets what this replica asks, as the leader, before it promotes or removes a voter. The guard gets that
+    /// member and the voters after the change, in ascending order, and says what the change has to wait for.
+    /// It may block, and must not hold this store.
     pub fn guard_voters(&self, guard: impl Fn(u64, &[u64]) -> Option<String> + Send + Sync + 'static) {
         self.replica.voter_guard.get_or_init(|| Arc::new(guard));
     }

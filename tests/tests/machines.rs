@@ -57,7 +57,8 @@ async fn wait_until_healthy(controller: &Machine, names: &[&str]) {
     .await;
 }
 
-/// A request that goes to `server`, whatever its URL. With curl, a second TLS library checks the certificates.
+/// A request that goes to `server`, whatever its URL. With curl, a second TLS library checks the
+/// certificates.
 fn curl(server: SocketAddr, ca: &Path, url: &str, headers: &[String]) -> Command {
     let mut curl = command(Path::new("curl"), None);
     curl.args(["--disable", "--silent", "--show-error", "--fail", "--max-time", "10", "--noproxy", "*"]);

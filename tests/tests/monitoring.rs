@@ -180,7 +180,8 @@ async fn check_metrics(http: &reqwest::Client, url: &str) {
 
 #[tokio::test]
 async fn alerts_and_dashboard_show_a_failover() {
-    // Keys are renewed in this test, and survive a failover on a slow machine. Only with the built-in store are there all metrics.
+    // Keys are renewed in this test, and survive a failover on a slow machine. Only with the built-in store
+    // are there all metrics.
     let mut cluster = Cluster::builder().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
     for index in 0..cluster.controllers.len() {
         let files_dir = cluster.controllers[index].data_dir().with_extension("files");

@@ -3,7 +3,8 @@
 //! One run is journaled (see `holdfast_tests::power`); then the journal is cut at random places, each node's disk is rebuilt
 //! as a power loss there leaves it, and opened with the checks of a start. From some of the cuts the real cluster is started.
 //!
-//! Other tests cut the power of real ext4 and XFS disks, which checks the rules by which those disks are rebuilt.
+//! Other tests cut the power of real ext4 and XFS disks, which checks the rules by which those disks are
+//! rebuilt.
 
 use crate::members::wait_drones;
 use futures::future::join_all;
@@ -395,7 +396,8 @@ async fn a_start_syncs_the_names_that_it_finds_before_it_deletes_any() {
     }
 }
 
-/// Cuts the power of all controllers at once, several times, while clients acquire keys and snapshots are taken.
+/// Cuts the power of all controllers at once, several times, while clients acquire keys and snapshots are
+/// taken.
 async fn cut_all_controllers(file_system: FileSystem) {
     const KEYS_PER_BOOT: usize = 60;
     if lacks_machines() {

@@ -10,8 +10,8 @@
 //!                       └── starts, watches and ends the processes of the other programs
 //! ```
 //!
-//! `commands` has a module for each command. Below it are `rollout`, which restarts a template's keys, `machine`, which sets up this
-//! machine, and `common`.
+//! `commands` has a module for each command. Below it are `rollout`, which restarts a template's keys,
+//! `machine`, which sets up this machine, and `common`.
 //!
 //! Invariants:
 //!

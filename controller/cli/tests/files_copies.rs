@@ -1,4 +1,5 @@
-//! `holdfast files backup`, `move` and `take-over`, and `--accept-loss`, with `file://` stores and a fake controller.
+//! `holdfast files backup`, `move` and `take-over`, and `--accept-loss`, with `file://` stores and a fake
+//! controller.
 
 use crate::commands::{assert_fails, run, stdout};
 use crate::files::{Site, new_save, posts};

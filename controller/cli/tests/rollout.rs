@@ -16,7 +16,8 @@ const CRASH: &str = "exit";
 
 type Hook = fn(&mut Model);
 
-/// A controller with the template `t`. It keeps each key that has had a backend, and starts one when it is connected to.
+/// A controller with the template `t`. It keeps each key that has had a backend, and starts one when it is
+/// connected to.
 struct Model {
     /// The template's current version.
     version: u64,
@@ -24,7 +25,8 @@ struct Model {
     has_trial: bool,
     /// The records of all backends, the oldest first.
     backends: Vec<Value>,
-    /// Whether it is a controller of version 0.3, which has no versions of templates, status of keys or filters of backends.
+    /// Whether it is a controller of version 0.3, which has no versions of templates, status of keys or
+    /// filters of backends.
     is_old: bool,
     /// Whether every seventh request finds no leader.
     has_elections: bool,

@@ -512,8 +512,8 @@ impl Client {
         })
     }
 
-    /// Sends a request after the watches that were created before it have begun. Renewals and streams must not
-    /// wait for that, and use the transport directly.
+    /// Sends a request after the watches that were created before it have begun. Renewals and streams must
+    /// not wait for that, and use the transport directly.
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.after_starting_watches().await;
         self.transport.run(call, &self.options).await

@@ -29,8 +29,8 @@ pub struct Execution {
 }
 
 impl Client {
-    /// Starts a command in the key's running backend, with its user, variables, files and limits. It is never started twice, so the
-    /// error may be an unknown outcome.
+    /// Starts a command in the key's running backend, with its user, variables, files and limits. It is never
+    /// started twice, so the error may be an unknown outcome.
     pub async fn exec(&self, request: &ExecRequest) -> Result<Execution, ClientError> {
         let call = Call {
             attempt_ms: ATTEMPT_MS,

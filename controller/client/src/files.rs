@@ -43,16 +43,18 @@ impl Client {
         Ok(self.ask_store::<FilesHistory>(call).await?.saves)
     }
 
-    /// Has the drone with a key's unsaved files save them now, also while a backend runs. If the state in the response is `Saving`,
-    /// the save is not done yet. With a `checkpoint`, the save gets that name and is kept until [`Self::forget_files_save`]; one that is
-    /// not done yet is then [`ClientError::OutcomeUnknown`], and the request can be repeated.
+    /// Has the drone with a key's unsaved files save them now, also while a backend runs. If the state in the
+    /// response is `Saving`, the save is not done yet. With a `checkpoint`, the save gets that name and is
+    /// kept until [`Self::forget_files_save`]; one that is not done yet is then
+    /// [`ClientError::OutcomeUnknown`], and the request can be repeated.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
         self.check_checkpoints(request).await?;
         self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
     }
 
-    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set aside on their drone. With
-    /// `restart` the key need not be free: its backend is terminated, and its changes are saved first.
+    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set
+    /// aside on their drone. With `restart` the key need not be free: its backend is terminated, and its
+    /// changes are saved first.
     ///
     /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
     /// backend has written since. [`Self::files`] shows what happened.
@@ -67,8 +69,8 @@ impl Client {
         self.ask_store_once(self.post(["ctrl", "key", "files", "forget"], request)?).await
     }
 
-    /// Copies a key's files to a free key that has none, and returns the state of that one. It is not retried after an attempt that
-    /// may have taken effect.
+    /// Copies a key's files to a free key that has none, and returns the state of that one. It is not retried
+    /// after an attempt that may have taken effect.
     pub async fn copy_files(&self, request: &CopyFiles) -> Result<FilesInfo, ClientError> {
         self.ask_store_once(with_long_timeout(self.post(["ctrl", "key", "files", "copy"], request)?)).await
     }
@@ -100,8 +102,9 @@ impl Client {
         self.take_over_files_with(store, false).await
     }
 
-    /// As [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over although the controllers' directories may
-    /// lack some saves. While they are being merged, the request is refused as `ChangeInProgress`, and has to be repeated.
+    /// As [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over although the
+    /// controllers' directories may lack some saves. While they are being merged, the request is refused as
+    /// `ChangeInProgress`, and has to be repeated.
     pub async fn take_over_files_with(
         &self,
         store: Option<&str>,
@@ -123,14 +126,14 @@ impl Client {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
 
-    /// Gathers each key's newest save in the built-in store, and gets what a take-over would lose. Repeat the request
-    /// while it is refused as `ChangeInProgress`. Controllers of version 0.5 refuse it as `NotFound`.
+    /// Gathers each key's newest save in the built-in store, and gets what a take-over would lose. Repeat the
+    /// request while it is refused as `ChangeInProgress`. Controllers of version 0.5 refuse it as `NotFound`.
     pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
         self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
 
-    /// Streams the keys of which the built-in store has a committed save, page by page. After a take-over that includes keys which
-    /// [`Self::list_files`] lacks.
+    /// Streams the keys of which the built-in store has a committed save, page by page. After a take-over
+    /// that includes keys which [`Self::list_files`] lacks.
     pub fn list_files_heads(
         &self,
         page_rows: Option<usize>,
@@ -138,8 +141,9 @@ impl Client {
         self.listing(&["ctrl", "files", "heads"], "heads", Vec::new(), page_rows)
     }
 
-    /// Points free keys at another store, which this program has claimed and to which it has copied their saves. A repeated request
-    /// changes nothing. Of a template's code, it must have copied all `checkpoints` too.
+    /// Points free keys at another store, which this program has claimed and to which it has copied their
+    /// saves. A repeated request changes nothing. Of a template's code, it must have copied all `checkpoints`
+    /// too.
     pub async fn move_files(&self, request: &MoveFiles) -> Result<MovedFiles, ClientError> {
         let mut call = self.post(["ctrl", "files", "move"], request)?;
         if request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {

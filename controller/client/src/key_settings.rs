@@ -63,8 +63,8 @@ impl Client {
         )
     }
 
-    /// Kills the key's backend, revokes its URLs, and deletes its files, alarm, variables and host names. Returns whether anything was
-    /// stored of it. If its drone is dead, this waits until the key has expired.
+    /// Kills the key's backend, revokes its URLs, and deletes its files, alarm, variables and host names.
+    /// Returns whether anything was stored of it. If its drone is dead, this waits until the key has expired.
     pub async fn delete_key(&self, name: &str, namespace: &str) -> Result<bool, ClientError> {
         let key = KeyName { name: name.to_owned(), namespace: namespace.to_owned() };
         let call = self.post(["ctrl", "key", "delete"], &key)?;

@@ -35,8 +35,8 @@ impl Client {
         Ok(self.run(&self.get(["ctrl", "machines"])).await?.json::<MachineList>()?.machines)
     }
 
-    /// Removes a machine's controller from the members, and revokes the machine's tokens. The key URLs that they have issued stay
-    /// valid.
+    /// Removes a machine's controller from the members, and revokes the machine's tokens. The key URLs that
+    /// they have issued stay valid.
     pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
         self.remove_machine_with(name, false).await
     }

@@ -127,9 +127,10 @@ impl Client {
     /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
     /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
     ///
-    /// Without `from`, the watch connects at once, or at its first read if there is no tokio runtime yet. Later
-    /// requests of this client and its clones wait until it has begun, for their deadline at most. So it shows
-    /// every change that they make or do not see yet. If it could not begin, its first item is the error.
+    /// Without `from`, the watch connects at once, or at its first read if there is no tokio runtime yet.
+    /// Later requests of this client and its clones wait until it has begun, for their deadline at most. So
+    /// it shows every change that they make or do not see yet. If it could not begin, its first item is the
+    /// error.
     ///
     /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
     /// `Gone` stays: the watch was interrupted for so long that events are missing. Then list the keys again.

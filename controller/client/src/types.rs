@@ -48,8 +48,8 @@ pub use holdfast_api::{
     KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
 
-/// The request and the response of [`crate::Client::connect_key`]. The types of these names in the parent module are those of
-/// version 0.4, and gain no fields.
+/// The request and the response of [`crate::Client::connect_key`]. The types of these names in the parent
+/// module are those of version 0.4, and gain no fields.
 pub mod connect {
     pub use holdfast_api::files::FilesConfig;
     pub use holdfast_api::http::{ConnectRequest, ConnectResponse, SpawnConfig};

@@ -1,7 +1,7 @@
 //! The files of a replica. Everything here blocks.
 //!
-//! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that the directory remains a
-//! `file://` store.
+//! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that
+//! the directory remains a `file://` store.
 
 use crate::contents::Fingerprint;
 use crate::wire::{Integrity, SMALL_BYTES_MAX};

@@ -7,8 +7,8 @@
 //!    └───────── end_collection ──────┴────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Saves are completed in every phase but `Draining`. So each completion either ends before a collection lists the key's objects, or
-//! begins while that collection records what must be spared.
+//! Saves are completed in every phase but `Draining`. So each completion either ends before a collection
+//! lists the key's objects, or begins while that collection records what must be spared.
 
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::files::SaveId;

@@ -63,7 +63,8 @@ impl Opening {
         })
     }
 
-    /// Whether [`Self::next_marker`] needs the directory's size. Before a take-over, no log says what a copied directory must have.
+    /// Whether [`Self::next_marker`] needs the directory's size. Before a take-over, no log says what a
+    /// copied directory must have.
     pub fn needs_size(&self, new: &Marker) -> bool {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }

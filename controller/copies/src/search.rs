@@ -38,8 +38,8 @@ pub struct Found {
 /// A member, and a request to it that is sent when it is first polled.
 pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
 
-/// Returns the best that any replica has, and a damaged object only if that would otherwise be missing. `lacking` further replicas are
-/// known to have none.
+/// Returns the best that any replica has, and a damaged object only if that would otherwise be missing.
+/// `lacking` further replicas are known to have none.
 pub(crate) async fn search(
     attempts: Vec<Attempt<'_>>,
     lacking: usize,

@@ -1,7 +1,7 @@
 //! The requests and replies between replicas, and their framing.
 //!
-//! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all little-endian), the
-//! message in [`holdfast_core::codec`], and the payload. Variants may only be appended.
+//! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all
+//! little-endian), the message in [`holdfast_core::codec`], and the payload. Variants may only be appended.
 
 use crate::error::ReplicaError;
 use bincode::{Decode, Encode};

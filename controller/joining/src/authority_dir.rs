@@ -112,7 +112,8 @@ impl AuthorityDir {
         }
     }
 
-    /// Names and contents of its files, without [`PENDING_FILE`]. [`SETTINGS_FILE`] comes last, so that it marks a complete directory.
+    /// Names and contents of its files, without [`PENDING_FILE`]. [`SETTINGS_FILE`] comes last, so that it
+    /// marks a complete directory.
     pub fn files(&self) -> Vec<(String, String)> {
         let of_ca = |purpose: Purpose| {
             let CaFiles { certificate, key } = self.ca(purpose).clone();

@@ -12,8 +12,9 @@
 //!     │◀─ settings; for a controller also the CAs ─────────────────│   from --authority-dir, never from the log
 //! ```
 //!
-//! From then on the machine reports to every controller, and learns from the responses whether one has a newer version of those
-//! settings and CAs, which it then fetches. A change is made in one controller's directory, and spreads in this way.
+//! From then on the machine reports to every controller, and learns from the responses whether one has a
+//! newer version of those settings and CAs, which it then fetches. A change is made in one controller's
+//! directory, and spreads in this way.
 
 mod authority_dir;
 mod join_token;

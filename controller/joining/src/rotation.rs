@@ -9,8 +9,9 @@
 //!   announce  new          new     A, B             B
 //! ```
 //!
-//! Machines that are one step apart accept each other. So the caller takes the next step only when all have applied the last, and a
-//! cluster can stay at any step for as long as a machine is away. The step follows from the files, so any controller can continue.
+//! Machines that are one step apart accept each other. So the caller takes the next step only when all have
+//! applied the last, and a cluster can stay at any step for as long as a machine is away. The step follows
+//! from the files, so any controller can continue.
 
 use crate::authority_dir::{AuthorityDir, Purpose, create_ca, signer, try_signing};
 use crate::pem::{CERTIFICATE, KEY, sections};

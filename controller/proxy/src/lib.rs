@@ -16,20 +16,22 @@
 //!   saves       holds the response to a write until the files are saved ◀──────────┘
 //! ```
 //!
-//! Each step is a folder. The folder `http` reads and rewrites the messages for all of them. `server` starts the tasks, and `proxy`
-//! holds the state that they share. `certificates` chooses the certificate of each handshake, and `challenges`
-//! responds to the CA on ports 80 and 53.
+//! Each step is a folder. The folder `http` reads and rewrites the messages for all of them. `server` starts
+//! the tasks, and `proxy` holds the state that they share. `certificates` chooses the certificate of each
+//! handshake, and `challenges` responds to the CA on ports 80 and 53.
 //!
 //! Invariants:
 //!
-//! 1. A request reaches only the backend to which a controller has routed its token, and only under the host of that
-//!    backend's cluster, or of its key (see `dispatch::key_url`).
+//! 1. A request reaches only the backend to which a controller has routed its token, and only under the host
+//!    of that backend's cluster, or of its key (see `dispatch::key_url`).
 //! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
-//! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
-//!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `routing::slots`).
+//! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never
+//!    held as a whole; connections, held requests and known routes have bounds, and one key cannot exhaust
+//!    them (see `routing::slots`).
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
-//! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files that began after the byte
-//!    arrived (see `saves`). Under `save: always` so does every other byte from the backend. These connections are the exception to 4.
+//! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files
+//!    that began after the byte arrived (see `saves`). Under `save: always` so does every other byte from the
+//!    backend. These connections are the exception to 4.
 
 mod backend;
 mod certificates;

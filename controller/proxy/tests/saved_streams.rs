@@ -63,7 +63,8 @@ impl Stage {
         respond(&self.site.controller, id, saved);
     }
 
-    /// Sends a request whose response begins with `head`. Returns the client once it has that, and the backend.
+    /// Sends a request whose response begins with `head`. Returns the client once it has that, and the
+    /// backend.
     pub async fn open(&mut self, request: &str, head: &str) -> (TcpStream, TcpStream) {
         let mut client = connect(self.site.proxy.address()).await;
         write(&mut client, request).await;

@@ -369,7 +369,8 @@ impl App {
         Ok(())
     }
 
-    /// The cluster's record for a key that asks for this ttl. The longest ttl may have been raised since [`Self::cluster`] was read.
+    /// The cluster's record for a key that asks for this ttl. The longest ttl may have been raised since
+    /// [`Self::cluster`] was read.
     pub async fn cluster_for(&self, ttl_ms: Option<u64>) -> Result<Cow<'_, ClusterRecord>, Failure> {
         let is_enough = |cluster: &ClusterRecord| ttl_ms.is_none_or(|ms| ms <= cluster.ceiling_ms());
         let first = self.cluster().await?;
@@ -383,8 +384,8 @@ impl App {
         Ok(latest.map_or(Cow::Borrowed(first), Cow::Owned))
     }
 
-    /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection tokens. For the longest
-    /// ttl, see [`Self::cluster_for`].
+    /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection
+    /// tokens. For the longest ttl, see [`Self::cluster_for`].
     pub async fn cluster(&self) -> Result<&ClusterRecord, Failure> {
         if let Some(cluster) = self.cluster.get() {
             return Ok(cluster);

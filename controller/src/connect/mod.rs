@@ -376,8 +376,8 @@ pub async fn connect(
                 Some(leaving) if leaving.id == holder.backend_id => {
                     wait(app, leaving, deadline, &holder).await?;
                 }
-                // The subscriptions must begin before the read that finds the key held, so there is one more attempt. A
-                // drone can also turn out to have a backend that seemed lost.
+                // The subscriptions must begin before the read that finds the key held, so there is one more
+                // attempt. A drone can also turn out to have a backend that seemed lost.
                 _ => {
                     waiting_for = Some(LeavingBackend {
                         key_changes: app.wakeups.subscribe(plan.topic()),

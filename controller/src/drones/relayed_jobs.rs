@@ -84,8 +84,8 @@ impl<J: DroneJob> RelayedJob<J> {
         Self { controller: drone.session.controller, session: drone.session.id.clone(), job, timeout_ms }
     }
 
-    /// `None` if the drone has certainly not got the job, because its session has ended. A controller of version 0.4 reports that
-    /// as a failure.
+    /// `None` if the drone has certainly not got the job, because its session has ended. A controller of
+    /// version 0.4 reports that as a failure.
     pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         if self.controller == store.id() {
             return self.run_here(sessions).await;

@@ -1,5 +1,5 @@
-//! Replies to a drone's queries. A query names neither the drone nor its store, and no reply shows another drone's data id, so a
-//! drone can act only as itself and in its own store.
+//! Replies to a drone's queries. A query names neither the drone nor its store, and no reply shows another
+//! drone's data id, so a drone can act only as itself and in its own store.
 
 use super::confirmed;
 use super::status::{awaited_drones, held_by};
@@ -132,7 +132,8 @@ impl QueryingDrone {
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // A machine that was down during a move has the old store for a moment, and a new key would be left behind there.
+        // A machine that was down during a move has the old store for a moment, and a new key would be left
+        // behind there.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {

@@ -180,8 +180,8 @@ pub async fn commit(
     }
 }
 
-/// Lets these drones bring unsaved files from before a take-over that did not know them, and gives up the awaited data directories
-/// that no drone has any more.
+/// Lets these drones bring unsaved files from before a take-over that did not know them, and gives up the
+/// awaited data directories that no drone has any more.
 pub async fn await_files(
     app: &App,
     store: &str,

@@ -7,8 +7,8 @@ use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig};
 use holdfast_core::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
 use ignore::gitignore::GitignoreBuilder;
 
-/// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name. [`FilesConfig::check`]
-/// must have bounded them.
+/// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name.
+/// [`FilesConfig::check`] must have bounded them.
 pub fn check_patterns(patterns: &[String]) -> Result<(), Failure> {
     let mut builder = GitignoreBuilder::new("");
     builder.allow_unclosed_class(false);

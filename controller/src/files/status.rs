@@ -71,7 +71,8 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // After a take-over the record is the backup's until the key's next start, and the built-in store may have later saves.
+    // After a take-over the record is the backup's until the key's next start, and the built-in store may
+    // have later saves.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
@@ -158,8 +159,9 @@ pub fn each_with_save_problem<R: ReadState>(
     Ok(())
 }
 
-/// For a key that [`each_with_save_problem`] has found: whether saves were failing, or it cannot start without its lost home. Any
-/// other key has every write that was acknowledged after a save, and goes on from there.
+/// For a key that [`each_with_save_problem`] has found: whether saves were failing, or it cannot start
+/// without its lost home. Any other key has every write that was acknowledged after a save, and goes on from
+/// there.
 pub fn needs_operator<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -210,8 +212,8 @@ pub fn store_drones<R: ReadState>(
     Ok(found)
 }
 
-/// The data ids of all drones on record that offer the store, connected or not, unless they were declared lost. A take-over waits
-/// for them. It leaves room for one more.
+/// The data ids of all drones on record that offer the store, connected or not, unless they were declared
+/// lost. A take-over waits for them. It leaves room for one more.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_drone_heard(0, |_, drone| {

@@ -1,5 +1,5 @@
-//! Has a drone restore the files of a key whose trial never became ready. The state says when that is due, and `apply` checks it
-//! again, so a job that comes late or twice does no harm.
+//! Has a drone restore the files of a key whose trial never became ready. The state says when that is due,
+//! and `apply` checks it again, so a job that comes late or twice does no harm.
 
 use super::jobs::StoreDrones;
 use super::replace::tell_home;

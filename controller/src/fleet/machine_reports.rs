@@ -12,7 +12,8 @@ const REPORT_MS_PER_MACHINE: u64 = 30;
 /// A machine is silent when it has missed three reports, and this many more milliseconds have passed.
 const SILENCE_SLACK_MS: u64 = 5_000;
 
-/// The last report of each machine to this controller. Times are cluster times, which stand still during an outage. Clones share them.
+/// The last report of each machine to this controller. Times are cluster times, which stand still during an
+/// outage. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct MachineReports(Arc<Mutex<Received>>);
 

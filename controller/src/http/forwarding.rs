@@ -36,9 +36,9 @@ fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// That member's response to a GET. `None` if it can't be reached, or does not begin to respond `within` this time. An error says that
-/// TLS has kept the request from being sent, as while TLS is turned on for one controller after another. It makes clients try the next
-/// controller.
+/// That member's response to a GET. `None` if it can't be reached, or does not begin to respond `within` this
+/// time. An error says that TLS has kept the request from being sent, as while TLS is turned on for one
+/// controller after another. It makes clients try the next controller.
 pub async fn forward(
     app: &App,
     member: u64,

@@ -1,5 +1,5 @@
-//! What all [routes](crate::routes) share: how a route is described, who may use it, and how its request is read and its response made.
-//! Every refusal is a [`Failure`].
+//! What all [routes](crate::routes) share: how a route is described, who may use it, and how its request is
+//! read and its response made. Every refusal is a [`Failure`].
 
 pub mod access;
 pub mod args;

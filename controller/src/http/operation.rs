@@ -1,5 +1,5 @@
-//! The one description of an endpoint, which each handler has beside it. The router, the checks of access, of query
-//! parameters and of spelling, and the OpenAPI document are all made from it.
+//! The one description of an endpoint, which each handler has beside it. The router, the checks of access, of
+//! query parameters and of spelling, and the OpenAPI document are all made from it.
 
 use super::endpoints::{Endpoint, Users};
 use super::spelling::Spelling;

@@ -1,7 +1,8 @@
 //! Refuses a field or query parameter that is nearly one of an operation's own. No IO.
 //!
-//! Most requests may have fields that this version does not know. A misspelt one must not pass for such a field: without its
-//! `namespace`, a request deletes the files of another key. The names come from the description of the operation.
+//! Most requests may have fields that this version does not know. A misspelt one must not pass for such a
+//! field: without its `namespace`, a request deletes the files of another key. The names come from the
+//! description of the operation.
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;

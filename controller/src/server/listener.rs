@@ -6,9 +6,9 @@
 //! - A connection *waits* while its client has not sent a whole request, head and body. Otherwise it is busy.
 //! - A waiting connection is closed after [`IDLE_TIMEOUT`], counted from when it was opened, from the end of its last
 //!   response or from the end of a request's head. So a client that sends its request byte by byte gains no time.
-//! - When all slots are taken, a new connection gets the slot of the one that has waited longest, so requests are
-//!   served at once however many clients are silent. If all are busy, the new connection is closed, and its client
-//!   tries another controller.
+//! - When all slots are taken, a new connection gets the slot of the one that has waited longest, so requests
+//!   are served at once however many clients are silent. If all are busy, the new connection is closed, and
+//!   its client tries another controller.
 //! - A connection keeps its slot until its socket is closed, also after an upgrade.
 //! - With TLS a connection also waits during its handshake.
 

@@ -129,8 +129,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// The reply to a read or a wait, which lets the backend change an alarm that was set during its run. The reply to a change does not,
-    /// or a repeated change would end the alarm that the first one had left.
+    /// The reply to a read or a wait, which lets the backend change an alarm that was set during its run. The
+    /// reply to a change does not, or a repeated change would end the alarm that the first one had left.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

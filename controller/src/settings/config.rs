@@ -48,7 +48,8 @@ pub struct Flags {
     /// Directory for this replica's log and state; must not be shared
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Directory for this controller's copy of keys' files, for drones with --files-store cluster://; must be outside --data-dir
+    /// Directory for this controller's copy of keys' files, for drones with --files-store cluster://; must be
+    /// outside --data-dir
     #[arg(long, value_name = "DIR")]
     files_dir: Option<PathBuf>,
     /// With --files-dir: keep one save a day of each key for this time; give the drones the same value

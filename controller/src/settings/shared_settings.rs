@@ -67,8 +67,8 @@ pub fn connect_origin(cluster: &str, subdomain: Option<&str>) -> String {
     }
 }
 
-/// Reads the directory once, and returns the task that keeps the result current. An unusable directory changes nothing; the machine's
-/// own checks report it.
+/// Reads the directory once, and returns the task that keeps the result current. An unusable directory
+/// changes nothing; the machine's own checks report it.
 pub fn follow(dir: Option<PathBuf>) -> (watch::Receiver<ClusterNames>, impl Future<Output = ()>) {
     let (sender, receiver) = watch::channel(ClusterNames::default());
     let mut last_settings = None;

@@ -34,8 +34,9 @@ use unsaved_alarms::keep_settling;
 
 /// Time between two passes in which the leader starts kept keys.
 pub const START_INTERVAL: Duration = Duration::from_millis(100);
-/// Time until the next pass, if keys whose alarms are due had to wait for starts in flight. A drone would otherwise get at most
-/// [`STARTS_PER_DRONE_MAX`] in each [`START_INTERVAL`] however fast it is, and fewer since a start counts for all of its candidates.
+/// Time until the next pass, if keys whose alarms are due had to wait for starts in flight. A drone would
+/// otherwise get at most [`STARTS_PER_DRONE_MAX`] in each [`START_INTERVAL`] however fast it is, and fewer
+/// since a start counts for all of its candidates.
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
 /// Most starts of one pass. They take at most half of the lane that they share with connects.
 const STARTS_PER_PASS_MAX: usize = 128;
@@ -100,8 +101,8 @@ pub struct Placer<'a, R: ReadState, F> {
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
-    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can take keeps no key down,
-    /// but it waits for the final save of the key's files.
+    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can
+    /// take keeps no key down, but it waits for the final save of the key's files.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -212,8 +213,9 @@ pub struct StartLoop {
     is_hurried: bool,
 }
 
-/// The starts of one pass. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
-/// So do the namespaces of each template. Keys that an operator keeps come before those that only their alarm keeps.
+/// The starts of one pass. Templates take turns at random, so one without a drone, or with many failing keys,
+/// blocks no other. So do the namespaces of each template. Keys that an operator keeps come before those that
+/// only their alarm keeps.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,

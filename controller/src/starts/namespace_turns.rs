@@ -1,7 +1,7 @@
 //! Lets namespaces take turns among the keys that wait to be started from one template.
 //!
-//! Such a queue is sorted by time, so one namespace can fill its front. The leader therefore also walks through the rest, a little in
-//! each pass, and remembers a few keys of each namespace that it finds.
+//! Such a queue is sorted by time, so one namespace can fill its front. The leader therefore also walks
+//! through the rest, a little in each pass, and remembers a few keys of each namespace that it finds.
 
 use holdfast_api::KeyConfig;
 use holdfast_core::kv::{ReadState, StateError, keys};

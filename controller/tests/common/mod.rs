@@ -508,7 +508,8 @@ impl Drone {
         drone
     }
 
-    /// As [`Self::connect`], with one more field in the handshake. Waits until the controller has the first heartbeat.
+    /// As [`Self::connect`], with one more field in the handshake. Waits until the controller has the first
+    /// heartbeat.
     pub async fn connect_with(server: &Server, name: &str, field: &str, value: Value) -> Self {
         let mut handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name,
             "incarnation": "one", "data_id": format!("disk of {name}")});

@@ -120,7 +120,8 @@ impl FilesDrone {
         drone
     }
 
-    /// Has an administrator take [`STORE`] over, with this drone doing the job. Returns the reply to its claim.
+    /// Has an administrator take [`STORE`] over, with this drone doing the job. Returns the reply to its
+    /// claim.
     async fn take_over(&mut self, epoch: u64) -> Value {
         let server = self.server.clone();
         let job = async {

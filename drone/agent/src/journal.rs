@@ -18,9 +18,9 @@
 //!
 //! - *A field* is added with `#[serde(default)]` and needs no new version: earlier drones ignore it.
 //! - *A variant* of an end's kind or reason needs none either: an earlier drone reads the note as a soft end.
-//! - *A new version* is for a journal that an earlier drone must not act on. It does not adopt such a backend: the guard ends
-//!   the backend at its deadline, the key expires, and the id is never started again ([`DirVerdict::Newer`]). Raise [`VERSION`],
-//!   and read the earlier versions too.
+//! - *A new version* is for a journal that an earlier drone must not act on. It does not adopt such a
+//!   backend: the guard ends the backend at its deadline, the key expires, and the id is never started again
+//!   ([`DirVerdict::Newer`]). Raise [`VERSION`], and read the earlier versions too.
 
 use holdfast_api::http::{LiveCheck, RunOptions};
 use holdfast_api::{KeyConfig, LeaseConfig, TerminationKind, TerminationReason};

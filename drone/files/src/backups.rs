@@ -5,8 +5,9 @@
 //! controllers/NUMBER       its index, in JSON: the size, and the BLAKE3 hash
 //! ```
 //!
-//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is the time of the backup in
-//! milliseconds since 1970, unless that would not be the largest number. Only one program at a time may write.
+//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is the time of
+//! the backup in milliseconds since 1970, unless that would not be the largest number. Only one program at a
+//! time may write.
 
 use crate::budget::blocking;
 use crate::error::{FilesError, Result};

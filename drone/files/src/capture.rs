@@ -3,8 +3,8 @@
 //! A program can notice a stop, so a capture first tries to do without one:
 //!
 //! 1. It reads the stamps, and makes sure that any later system call that changes an inode moves its stamp.
-//! 2. It checks that no file to read is mapped, since a write to a mapping that exists may move no stamp. That
-//!    check can miss a mapping that is being moved, so it also writes the files back.
+//! 2. It checks that no file to read is mapped, since a write to a mapping that exists may move no stamp.
+//!    That check can miss a mapping that is being moved, so it also writes the files back.
 //! 3. It reads the stamps again. If none has moved, the beginning of this step is the instant.
 //! 4. It reads each file, which must keep its stamp until then. A later change to the file does no harm.
 //!

@@ -23,8 +23,8 @@ pub(crate) fn is_zeros(data: &[u8]) -> bool {
     data == &ZEROS[..data.len()]
 }
 
-/// The first half of a BLAKE3 hash. Keys share nothing, so whoever spends 2^64 steps on a collision can only confuse two chunks
-/// that they wrote themselves.
+/// The first half of a BLAKE3 hash. Keys share nothing, so whoever spends 2^64 steps on a collision can only
+/// confuse two chunks that they wrote themselves.
 pub(crate) type Hash = [u8; 16];
 
 pub(crate) fn hash(data: &[u8]) -> Hash {

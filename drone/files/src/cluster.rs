@@ -51,7 +51,8 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 pub struct ClusterAccess {
     pub tls: ClientTls,
     pub members: Members,
-    /// This machine's address. A controller there is preferred, since its replica is read without the network.
+    /// This machine's address. A controller there is preferred, since its replica is read without the
+    /// network.
     pub near: Option<IpAddr>,
 }
 

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 impl KeyStore {
-    /// Whether `dir`, which nothing may change meanwhile, has what the save has. Excluded entries and the modification times of
-    /// directories do not count. It is false if either is damaged.
+    /// Whether `dir`, which nothing may change meanwhile, has what the save has. Excluded entries and the
+    /// modification times of directories do not count. It is false if either is damaged.
     pub async fn equals(
         &self,
         id: SaveId,

@@ -63,8 +63,8 @@ fn other_objects(manifest: &Manifest) -> Vec<Object> {
 }
 
 impl KeyStore {
-    /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller has it. If neither store
-    /// has a good copy of an object, the error is [`FilesError::Damaged`].
+    /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller
+    /// has it. If neither store has a good copy of an object, the error is [`FilesError::Damaged`].
     pub async fn complete(&self, id: SaveId, given: Option<Bytes>, from: Source<'_>) -> Result<Completed> {
         let (namespace, name) = self.names();
         let source = from.store.key(namespace, name);

@@ -38,8 +38,8 @@ impl Cut {
 
 /// The pieces of the split blocks that were read last, since a database's log is read for every save.
 ///
-/// A block is recognised by XXH3, which is several times as fast as BLAKE3. A program that forges a collision confuses only two of
-/// its own blocks.
+/// A block is recognised by XXH3, which is several times as fast as BLAKE3. A program that forges a collision
+/// confuses only two of its own blocks.
 #[derive(Default)]
 pub(crate) struct PieceMemo(HashMap<u128, Vec<Cut>>);
 

@@ -9,8 +9,8 @@ use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 /// Bounds the memory of decompression to 128 MiB, which is enough for `zstd --ultra -22` and `zstd --long`.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
-/// Returns the uncompressed archive, or an error that says what the input is instead. Checksums are verified only if the result is
-/// read to its end.
+/// Returns the uncompressed archive, or an error that says what the input is instead. Checksums are verified
+/// only if the result is read to its end.
 pub(crate) fn open_archive<'a>(from: impl Read + 'a) -> Result<Box<dyn Read + 'a>> {
     let mut from: Box<dyn Read + 'a> = Box::new(from);
     let mut start = read_up_to(&mut from, HEADER_BYTES)?;

@@ -35,8 +35,8 @@ pub(crate) enum Fetched {
 }
 
 impl KeyStore {
-    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no further request. A long
-    /// prefix is not waited for, since most manifests are short.
+    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no
+    /// further request. A long prefix is not waited for, since most manifests are short.
     pub(crate) async fn listing(
         &self,
         id: SaveId,
@@ -155,8 +155,8 @@ impl KeyStore {
         tree.map_err(|why| self.damaged(manifest.name(), why))
     }
 
-    /// Reads valid chunks in the order of the store, with few requests, and returns their contents in the given order. `known` is
-    /// the beginning of one object.
+    /// Reads valid chunks in the order of the store, with few requests, and returns their contents in the
+    /// given order. `known` is the beginning of one object.
     pub(crate) async fn read_chunks(
         &self,
         chunks: &[Chunk],

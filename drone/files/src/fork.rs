@@ -1,7 +1,8 @@
 //! Forks a save to another key of the same store.
 //!
-//! Every object that the save needs becomes a pack of the new save, with the same bytes and in the same slot, so the listing needs no
-//! change. The two keys share no name afterwards, and each is collected and deleted by itself.
+//! Every object that the save needs becomes a pack of the new save, with the same bytes and in the same slot,
+//! so the listing needs no change. The two keys share no name afterwards, and each is collected and deleted
+//! by itself.
 
 use crate::chunk::Object;
 use crate::error::Result;

@@ -1,8 +1,8 @@
 //! Which saves of a key the store has.
 //!
-//! Each manifest lists the earlier saves that it keeps. If it is damaged or missing, the list of the newest readable manifest before
-//! it stands in. That never reaches past a deletion, which therefore has a second object, its *marker*. The fallback only offers
-//! saves: a key goes back to one only if an operator names it.
+//! Each manifest lists the earlier saves that it keeps. If it is damaged or missing, the list of the newest
+//! readable manifest before it stands in. That never reaches past a deletion, which therefore has a second
+//! object, its *marker*. The fallback only offers saves: a key goes back to one only if an operator names it.
 
 use crate::error::{FilesError, Result};
 use crate::objects::ObjectName;
@@ -61,8 +61,8 @@ impl KeyStore {
         Ok(self.manifest(id).await?.save)
     }
 
-    /// The head and the saves that it keeps at `now_ms`, newest first. A head whose manifest is damaged is left out, unless it is
-    /// `logged_head`, the last save that the cluster has committed.
+    /// The head and the saves that it keeps at `now_ms`, newest first. A head whose manifest is damaged is
+    /// left out, unless it is `logged_head`, the last save that the cluster has committed.
     pub async fn history(
         &self,
         head: SaveId,

@@ -152,8 +152,8 @@ impl LiveFiles {
         Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
     }
 
-    /// Whether every inode still has the stamp that it had when the directory equalled its last save. No watch is trusted for that.
-    /// The backend must have ended. It blocks, and reads no file.
+    /// Whether every inode still has the stamp that it had when the directory equalled its last save. No
+    /// watch is trusted for that. The backend must have ended. It blocks, and reads no file.
     pub fn is_untouched(&self) -> bool {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         if base.is_some() || self.must_save.load(Relaxed) {

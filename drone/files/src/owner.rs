@@ -3,8 +3,9 @@
 //! A cluster claims a store by writing an object named after an epoch and itself. Claims are never changed or
 //! deleted, so no conditional write is needed: if two clusters claim one epoch, neither is the owner.
 //!
-//! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would delete the generations,
-//! takes that for another cluster's and refuses to write there, but still restores from it.
+//! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would
+//! delete the generations, takes that for another cluster's and refuses to write there, but still restores
+//! from it.
 
 use crate::error::{FilesError, Result};
 use crate::objects::Folder;
@@ -103,7 +104,8 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// The name has the source's epoch because a restore by version 0.5 copies the object, after which that version accepts it.
+    /// The name has the source's epoch because a restore by version 0.5 copies the object, after which that
+    /// version accepts it.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

@@ -101,8 +101,8 @@ impl Packer {
         self.step(0).map(|()| chunk)
     }
 
-    /// Returns the pack that is being filled, and its slot. It gives back the room that the pack has not used, so that many small
-    /// saves can upload at once.
+    /// Returns the pack that is being filled, and its slot. It gives back the room that the pack has not
+    /// used, so that many small saves can upload at once.
     pub fn take_pack(&mut self) -> Option<(Pack, u32)> {
         let (mut pack, slot) = self.pack.take()?;
         pack.bytes.shrink_to_fit();

@@ -75,8 +75,9 @@ pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Resu
     Ok(())
 }
 
-/// Makes the catalog equal the mirror with these contents. `store` gets the chunks that the inventory lacks. Returns whether more
-/// has changed than directories' modification times and SQLite's empty logs. After an error the catalog must be dropped.
+/// Makes the catalog equal the mirror with these contents. `store` gets the chunks that the inventory lacks.
+/// Returns whether more has changed than directories' modification times and SQLite's empty logs. After an
+/// error the catalog must be dropped.
 pub(crate) fn apply(
     tracker: &mut Tracker,
     catalog: &mut Catalog,

@@ -9,8 +9,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// What the entries below `dir` take of its disk, as `du` counts. It blocks, follows no link, and enters no other mount. It leaves out what
-/// vanishes meanwhile, cannot be read, or lies much deeper than a save reaches.
+/// What the entries below `dir` take of its disk, as `du` counts. It blocks, follows no link, and enters no
+/// other mount. It leaves out what vanishes meanwhile, cannot be read, or lies much deeper than a save
+/// reaches.
 pub fn measure(dir: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     add(open_root(dir)?, 2 * DEPTH_MAX, &mut usage, &mut HashSet::new())?;

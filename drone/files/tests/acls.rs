@@ -7,7 +7,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The attribute with which the owner and the user running the test may do `mask`, the group `group`, and others nothing.
+/// The attribute with which the owner and the user running the test may do `mask`, the group `group`, and
+/// others nothing.
 fn acl(group: u16, mask: u16) -> Vec<u8> {
     let user = rustix::process::geteuid().as_raw();
     let entries: [(u16, u16, u32); 5] =

@@ -213,7 +213,8 @@ fn gzip(data: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// With a checksum, as the program writes it. The frame does not state its size, so it needs all of its window.
+/// With a checksum, as the program writes it. The frame does not state its size, so it needs all of its
+/// window.
 fn zstd_with_window(data: &[u8], window_log: u32) -> Vec<u8> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
     encoder.include_checksum(true).unwrap();

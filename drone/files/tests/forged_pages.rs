@@ -1,4 +1,5 @@
-//! Manifests of version 2 that are written here from `docs/internals/files-format.md`: valid, damaged and hostile ones.
+//! Manifests of version 2 that are written here from `docs/internals/files-format.md`: valid, damaged and
+//! hostile ones.
 
 use crate::common::{BLOCK, Bench, MIB, id, noise, snapshot};
 use bincode::Encode;
@@ -136,7 +137,8 @@ struct Forged {
 }
 
 impl Forged {
-    /// Has `a/file` with a second name and an extent of each kind, a link to the bench's directory, and a FIFO.
+    /// Has `a/file` with a second name and an extent of each kind, a link to the bench's directory, and a
+    /// FIFO.
     fn valid(bench: &Bench, save: Save) -> Self {
         let pack = noise(1, PIECE);
         let len = PIECE as u64;
@@ -241,7 +243,8 @@ impl Forged {
         self.add_leaf(content, content);
     }
 
-    /// Adds a file of so many extents. Their hash is wrong, so that a reader without limits does not fill the disk.
+    /// Adds a file of so many extents. Their hash is wrong, so that a reader without limits does not fill the
+    /// disk.
     fn add_large_file(&mut self, count: u64, len: usize) {
         let chunk = Chunk { hash: [0; 16], ..self.store(&vec![1; len]) };
         self.items.extend([(5, node(FILE, 0o600, count * len as u64)), (5, name(0, 0, "large"))]);
@@ -321,7 +324,8 @@ impl Forgery {
     }
 }
 
-/// Each of these saves must be refused before anything is created, and must not keep the key from saving again.
+/// Each of these saves must be refused before anything is created, and must not keep the key from saving
+/// again.
 async fn assert_listings_are_refused(changes: &[(&str, Change)]) {
     for (what, change) in changes {
         let forgery = Forgery::new().await;

@@ -1,5 +1,5 @@
-//! Whether a process may have a direct write in flight. Such a write goes on while the process is stopped, for any length of time, and
-//! changes its file's times only when it begins.
+//! Whether a process may have a direct write in flight. Such a write goes on while the process is stopped,
+//! for any length of time, and changes its file's times only when it begins.
 
 use crate::processes::{self, if_there};
 use std::collections::HashSet;

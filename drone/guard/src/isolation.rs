@@ -11,9 +11,10 @@
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
-//! This is done in the backend's own mount namespace, between fork and exec, so every step is a system call alone. A backend
-//! that runs as root loses the rights with which it could undo its mounts, or go round them through its namespace's init,
-//! which has the machine's: see [`capabilities`]. The guard also listens to nothing in its backend's PID namespace.
+//! This is done in the backend's own mount namespace, between fork and exec, so every step is a system call
+//! alone. A backend that runs as root loses the rights with which it could undo its mounts, or go round them
+//! through its namespace's init, which has the machine's: see [`capabilities`]. The guard also listens to
+//! nothing in its backend's PID namespace.
 
 use crate::capabilities;
 use crate::start_error::SetupStage;

@@ -59,8 +59,9 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // After a successful `unshare` there is no way back, so a failure to start init is final.
-            // The command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at once.
+            // After a successful `unshare` there is no way back, so a failure to start init is final. The
+            // command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at
+            // once.
             let namespace =
                 || start_init(deadline, true, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };

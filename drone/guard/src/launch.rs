@@ -1,5 +1,5 @@
-//! What a process goes through between fork and exec to become a part of the backend. The backend's main process and each
-//! [command](crate::commands) take the same steps.
+//! What a process goes through between fork and exec to become a part of the backend. The backend's main
+//! process and each [command](crate::commands) take the same steps.
 
 use crate::clock::boot_ms;
 use crate::isolation::{Isolation, change_dir, set_host_name, show_own_processes};

@@ -78,8 +78,8 @@ pub(crate) fn describe_blindly(arm: &Arm, error: &io::Error) -> String {
     }
 }
 
-/// The search for a program fails with `EACCES` if it was not found, but could not enter some directory of the `PATH`. Returns what a
-/// shell would report, which is what the calling process can see.
+/// The search for a program fails with `EACCES` if it was not found, but could not enter some directory of
+/// the `PATH`. Returns what a shell would report, which is what the calling process can see.
 pub(crate) fn as_a_shell(arm: &Arm, error: io::Error) -> io::Error {
     let was_searched = arm.command.first().is_some_and(|program| !program.contains('/'));
     if error.raw_os_error() == Some(libc::EACCES) && was_searched && find(arm).is_none() {

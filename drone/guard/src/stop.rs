@@ -37,8 +37,9 @@ const SOCKET: &str = "stop.sock";
 /// Guards of version 0.5 lack it.
 const FREEZER_SOCKET: &str = "freezer.sock";
 
-/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them. Later ones say so by giving their
-/// end of the connection an address, since an older guard would take any byte for the end of the capture.
+/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them. Later ones say
+/// so by giving their end of the connection an address, since an older guard would take any byte for the end
+/// of the capture.
 type Mapped = Option<BTreeSet<u64>>;
 
 /// The guard's side. Connections wait until it serves them.

@@ -1,7 +1,8 @@
 //! The commands that run in this drone's backends for `holdfast keys exec`.
 //!
-//! A caller polls. Input has offsets and output has sequence numbers, so any query can be repeated, through any controller and session.
-//! Responses take the session's lane for output, in which they wait for renewals and heartbeats.
+//! A caller polls. Input has offsets and output has sequence numbers, so any query can be repeated, through
+//! any controller and session. Responses take the session's lane for output, in which they wait for renewals
+//! and heartbeats.
 
 mod output;
 mod pace;

@@ -94,8 +94,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them. Root gets only those of
-    /// an import, since it may have chosen other owners itself.
+    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
+    /// Root gets only those of an import, since it may have chosen other owners itself.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();

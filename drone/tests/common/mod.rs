@@ -26,8 +26,8 @@ use tokio::time::timeout;
 
 /// Longest wait for anything that should happen.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest wait for a backend's start. The drone allows a container engine as much for one request, and an engine that shares two
-/// cores with clusters and browsers is several times slower than an idle one.
+/// Longest wait for a backend's start. The drone allows a container engine as much for one request, and an
+/// engine that shares two cores with clusters and browsers is several times slower than an idle one.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub const TOKEN: u64 = 42;
 /// How late a kill may be seen on a loaded machine, in milliseconds.

@@ -1,4 +1,5 @@
-//! `--isolate-backends` for containers, with an engine of the test's own in a network namespace with no way out.
+//! `--isolate-backends` for containers, with an engine of the test's own in a network namespace with no way
+//! out.
 
 use super::isolation::{CAP_NET_RAW, capabilities, reaches};
 use crate::common::*;

@@ -27,7 +27,8 @@ impl Engine {
         Self::with_config("{}")
     }
 
-    /// The same with this `daemon.json`. It may turn `iptables` on only in a network namespace of the test's own.
+    /// The same with this `daemon.json`. It may turn `iptables` on only in a network namespace of the test's
+    /// own.
     pub fn with_config(config: &str) -> Option<Self> {
         if Command::new("dockerd").arg("--version").output().is_err() || !nix::unistd::geteuid().is_root() {
             skip("it needs dockerd and root");
@@ -95,8 +96,8 @@ impl Engine {
         }
     }
 
-    /// A restarted engine gives the IP and MAC addresses of its old containers to new ones. But the old network
-    /// namespaces still respond while another test's mount namespace has a copy of their mounts.
+    /// A restarted engine gives the IP and MAC addresses of its old containers to new ones. But the old
+    /// network namespaces still respond while another test's mount namespace has a copy of their mounts.
     fn unplug_containers(&self) {
         let ports =
             Command::new("ip").args(["-brief", "link", "show", "master", &self.bridge]).output().unwrap();

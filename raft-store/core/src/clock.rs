@@ -1,8 +1,9 @@
 //! The cluster clock, the only source of cluster time. The caller passes in `CLOCK_BOOTTIME`.
 //!
-//! Cluster time is a counter in milliseconds since the epoch. A leader stamps an entry with `base + elapsed boot time`,
-//! where `base` is the last stamp in its log and state at the beginning of its term, plus up to a second of the time since
-//! that entry arrived. So cluster time stands still during a longer outage, and never runs ahead of real time (invariant 3).
+//! Cluster time is a counter in milliseconds since the epoch. A leader stamps an entry with `base + elapsed
+//! boot time`, where `base` is the last stamp in its log and state at the beginning of its term, plus up to a
+//! second of the time since that entry arrived. So cluster time stands still during a longer outage, and
+//! never runs ahead of real time (invariant 3).
 
 use crate::command::Stamp;
 use holdfast_types::planted::{Bug, planted};
@@ -38,9 +39,9 @@ impl ClusterClock {
     /// The stamp for an entry that this node appends as the leader of `term`. An entry is stamped when it is appended, so a
     /// proposal that had to wait for a later term gets a stamp of that term.
     ///
-    /// The last two arguments count only for the first stamp of a term. `last_logged_ms` is its `base`; in a new
-    /// cluster, that is the wall clock of the leader that forms it. `leaderless_ms` is how long this node had heard of no leader before it became one, `None` if that is
-    /// unknown, as after a start.
+    /// The last two arguments count only for the first stamp of a term. `last_logged_ms` is its `base`; in a
+    /// new cluster, that is the wall clock of the leader that forms it. `leaderless_ms` is how long this node
+    /// had heard of no leader before it became one, `None` if that is unknown, as after a start.
     pub fn stamp(
         &mut self,
         term: u64,

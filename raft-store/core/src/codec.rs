@@ -15,11 +15,13 @@
 //!   struct's list in `command/extensible.rs`. Its default value must mean what the command meant without it. A command that sets it
 //!   has that level, and a program that does not know the field refuses the command too. To extend another command, list its struct
 //!   there, and have `command/released.rs`, which reads and writes the layout of levels 1 and 2, convert it.
-//! - **A field of a record.** A last field that is `None` or `false` below the new level needs only `appended_field!`. For any other,
-//!   keep the struct as it was under another name, and implement [`Format`] instead of [`OneVersion`]: write the old struct below the
-//!   new level, and read both. Below the new level the field must always have the value with which an old record is read, since other
-//!   replicas do not store it. A type that is only a part of others has no version: each type that holds it gets a new one, or it
-//!   marks its own new layout with a byte that the old one cannot have, as `added_fields.rs` in `holdfast-types` does.
+//! - **A field of a record.** A last field that is `None` or `false` below the new level needs only
+//!   `appended_field!`. For any other, keep the struct as it was under another name, and implement [`Format`]
+//!   instead of [`OneVersion`]: write the old struct below the new level, and read both. Below the new level
+//!   the field must always have the value with which an old record is read, since other replicas do not store
+//!   it. A type that is only a part of others has no version: each type that holds it gets a new one, or it
+//!   marks its own new layout with a byte that the old one cannot have, as `added_fields.rs` in
+//!   `holdfast-types` does.
 //! - **A variant** is appended to its enum, and needs no new version. [`crate::command::Command::level`] names the first
 //!   level at which a command (or one that holds the new variant) may be proposed. `apply` refuses it before, also in programs
 //!   that do not know it. Proposers check the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
@@ -73,13 +75,16 @@ pub const FORMAT_LEVEL_SITES: u32 = 3;
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// From this level on, a drone's keys of one ttl can be renewed as a round.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
-/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a take-over.
+/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a
+/// take-over.
 pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
-/// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the run that ended it are lost.
+/// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the
+/// run that ended it are lost.
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
-/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes ready.
+/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes
+/// ready.
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
 /// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
 pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;

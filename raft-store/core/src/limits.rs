@@ -126,8 +126,8 @@ pub const ALARMS_MAX: u64 = 10_000_000;
 pub const ALARMS_PER_NAMESPACE_MAX: u64 = 2_000_000;
 /// Most alarms that one entry rings or deletes, unless more templates than that have one due.
 pub const ALARMS_PER_ENTRY_MAX: usize = 256;
-/// Most alarms that wait behind a key's first one; the latest are dropped. Its backend and an operator cause one each, and only repeated
-/// losses of its files cause more.
+/// Most alarms that wait behind a key's first one; the latest are dropped. Its backend and an operator cause
+/// one each, and only repeated losses of its files cause more.
 pub const LATER_ALARMS_MAX: usize = 4;
 /// Most revocations of keys' tokens by administrators that are remembered.
 pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
@@ -153,8 +153,8 @@ pub const KEY_EVENTS_KEPT_DEFAULT: u32 = 65_536;
 /// Tokens stay below 2^53, so that JSON readers that use doubles keep them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 
-/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more rows. With fewer, each release
-/// and each single renewal writes more bytes.
+/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more
+/// rows. With fewer, each release and each single renewal writes more bytes.
 pub const PAGES_PER_DRONE: u8 = 16;
 /// Most leases in a page: about 8 KiB with generated backend ids. Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;

@@ -1,7 +1,8 @@
 //! The commands of scripts for alarms. Their times are milliseconds of the wall clock.
 //!
-//! `wake KEY TEMPLATE TIME` · `cancel_alarm KEY` · `set_alarm BACKEND TIME` · `delete_alarm BACKEND` · `ring TIME` ·
-//! `read_alarm KEY INDEX` · `settle KEY [saved=INDEX]`. `alarm KEY` is no entry, and shows what the key has.
+//! `wake KEY TEMPLATE TIME` · `cancel_alarm KEY` · `set_alarm BACKEND TIME` · `delete_alarm BACKEND` · `ring
+//! TIME` · `read_alarm KEY INDEX` · `settle KEY [saved=INDEX]`. `alarm KEY` is no entry, and shows what the
+//! key has.
 
 use crate::common::Replica;
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};

@@ -775,7 +775,8 @@ fn machine_commands() -> [(&'static str, Command); 4] {
     .map(|(name, command)| (name, Command::Machine(Box::new(command))))
 }
 
-/// The commands that keep or revoke the key URLs of a removed machine, and the one that raises the longest ttl.
+/// The commands that keep or revoke the key URLs of a removed machine, and the one that raises the longest
+/// ttl.
 pub fn commands_of_level_4_for_operators() -> Vec<(&'static str, Command)> {
     let machine = |command| Command::Machine(Box::new(command));
     vec![

@@ -1,4 +1,5 @@
-//! The built-in store: directories on record, confirmed saves, the log of required saves, take-overs and moves.
+//! The built-in store: directories on record, confirmed saves, the log of required saves, take-overs and
+//! moves.
 
 use crate::codec::commands_of_copies;
 use crate::common::files::{STORE, command, condition, executable};
@@ -125,7 +126,8 @@ impl Site {
         self.change(&backend.key.name, open, confirmed_by)
     }
 
-    /// Runs a backend on the record's head until it has ended. Returns its final save, which is not committed.
+    /// Runs a backend on the record's head until it has ended. Returns its final save, which is not
+    /// committed.
     fn run(&mut self, name: &str) -> Save {
         let id = self.start(name);
         assert_eq!(self.open(&id, self.record(name).head, &[]), Verdict::Done);

@@ -1,11 +1,13 @@
 //! The commands of scripts for keys' files. Each takes `store=` (default `store`) and `epoch=` (default 1).
 //!
-//! `own [DATA_ID…]` (those are awaited) · `notes_listed DATA_ID` · `reserve KEY` · `replace KEY SAVE [parent=]` ·
-//! `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY DRONE [head=]` ·
-//! `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` · `collected KEY DRONE SAVE [again=SECONDS]` ·
-//! `rebooted KEY DRONE TOKEN [head=]` · `code TEMPLATE begin|commit SAVE|release`.
+//! `own [DATA_ID…]` (those are awaited) · `notes_listed DATA_ID` · `reserve KEY` · `replace KEY SAVE
+//! [parent=]` · `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY
+//! DRONE [head=]` · `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` ·
+//! `collected KEY DRONE SAVE [again=SECONDS]` · `rebooted KEY DRONE TOKEN [head=]` · `code TEMPLATE
+//! begin|commit SAVE|release`.
 //!
-//! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@running`, `@resume`, `@restore` or `@delete` unless it was made at an end.
+//! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@running`, `@resume`, `@restore` or `@delete` unless it was
+//! made at an end.
 
 use crate::common::{Replica, code, files, key};
 use goldenscript::ArgumentConsumer;

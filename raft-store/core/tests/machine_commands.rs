@@ -1,7 +1,7 @@
 //! The commands of scripts for join tokens and machines.
 //!
-//! `create_join_token NAME HASH ROLE… [controllers= expires=]` · `revoke_join_token NAME` ·
-//! `join NAME HASH ROLE… [seed= address=]` (HASH is the join token's) · `remove_machine SEED` · `retire_machine SEED` ·
+//! `create_join_token NAME HASH ROLE… [controllers= expires=]` · `revoke_join_token NAME` · `join NAME HASH
+//! ROLE… [seed= address=]` (HASH is the join token's) · `remove_machine SEED` · `retire_machine SEED` ·
 //! `revoke_key_urls NAME`.
 //!
 //! SEED, by default the machine's name, is the digest of its own token. Those of its access tokens are `SEED-drone` and so on.

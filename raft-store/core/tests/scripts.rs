@@ -2,28 +2,27 @@
 //! change run with `UPDATE_GOLDENFILES=1` and read the difference. Each entry is also applied in both layouts to a copy of the state
 //! at the newest format level.
 //!
-//! Entries (each takes `idem=KEY digest=N` and `at=TIME`, an own stamp):
-//! `form [renew= soft= hard= expiry= keep= history= admin=HASH level=]` ·
-//! `drone NAME INCARNATION SESSION [take_over=true pool= data= from= labels="NAME:VALUE" max_backends=]` (a Plane drone unless
-//! it gives a data id) · `list DRONE [BACKEND[:STATUS]…]` (the whole list of its session) ·
-//! `listed DRONE SESSION BACKEND@TOKEN…` (one entry of a list) ·
-//! `heartbeat DRONE SESSION LOCAL_TIME` ·
-//! `acquire KEY [BACKEND DRONE…] [ns= tag= supplied= cluster= pool= labels= lifetime= max_idle= subdomain= confined=]` ·
-//! `renew DRONE BACKEND… [token=]` · `allow_renewal KEY` · `prevent_renewal KEY` · `revoke KEY` ·
-//! `report DRONE BACKEND STATUS|lost|failed… [token= data=]` · `ack DRONE ACTION…` · `terminate BACKEND [kind=]` ·
-//! `drain NAME [deadline=]` · `undrain NAME` · `lost NAME INCARNATION` · `undo_lost NAME` ·
-//! `stopping DRONE SESSION` · `enforce_time_limits` · `revoke_tokens BACKEND USER` ·
-//! `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep [KEY INDEXED_AT TOKEN]` · `sweep_records` ·
-//! `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY TOKEN` · `unlock KEY TOKEN` ·
-//! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role= [ns= drone= expires=]` · `revoke_token NAME` ·
-//! `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` · `certificate CLUSTER PROXY lease ID|txt VALUE|release` ·
-//! `put TEMPLATE [pool= labels= lifetime= max_idle= domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` ·
-//! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
-//! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
-//! `tick` · `raise LEVEL MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
-//! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and `acquire` and `put` take
-//! `files=resume|wait|exclude`. For code, `drone` takes `mounts_code=`, and `put` takes `code=SAVE` of `t`.
-//! For isolation, `drone` takes `isolates=`, `put` takes `egress=`, and there is
+//! Entries (each takes `idem=KEY digest=N` and `at=TIME`, an own stamp): `form [renew= soft= hard= expiry=
+//! keep= history= admin=HASH level=]` · `drone NAME INCARNATION SESSION [take_over=true pool= data= from=
+//! labels="NAME:VALUE" max_backends=]` (a Plane drone unless it gives a data id) · `list DRONE
+//! [BACKEND[:STATUS]…]` (the whole list of its session) · `listed DRONE SESSION BACKEND@TOKEN…` (one entry of
+//! a list) · `heartbeat DRONE SESSION LOCAL_TIME` · `acquire KEY [BACKEND DRONE…] [ns= tag= supplied=
+//! cluster= pool= labels= lifetime= max_idle= subdomain= confined=]` · `renew DRONE BACKEND… [token=]` ·
+//! `allow_renewal KEY` · `prevent_renewal KEY` · `revoke KEY` · `report DRONE BACKEND STATUS|lost|failed…
+//! [token= data=]` · `ack DRONE ACTION…` · `terminate BACKEND [kind=]` · `drain NAME [deadline=]` · `undrain
+//! NAME` · `lost NAME INCARNATION` · `undo_lost NAME` · `stopping DRONE SESSION` · `enforce_time_limits` ·
+//! `revoke_tokens BACKEND USER` · `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep
+//! [KEY INDEXED_AT TOKEN]` · `sweep_records` · `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY
+//! TOKEN` · `unlock KEY TOKEN` · `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role=
+//! [ns= drone= expires=]` · `revoke_token NAME` · `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` ·
+//! `certificate CLUSTER PROXY lease ID|txt VALUE|release` · `put TEMPLATE [pool= labels= lifetime= max_idle=
+//! domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` · `start KEY TEMPLATE
+//! BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
+//! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` · `tick` · `raise LEVEL
+//! MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
+//! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and
+//! `acquire` and `put` take `files=resume|wait|exclude`. For code, `drone` takes `mounts_code=`, and `put`
+//! takes `code=SAVE` of `t`. For isolation, `drone` takes `isolates=`, `put` takes `egress=`, and there is
 //! `addresses CONTROLLER PROXY_IP… [own=IP token=HASH]`, whose effect `known_addresses` shows.
 //! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
 //! [`crate::tls_commands`] has those for certificates.

@@ -15,7 +15,8 @@ use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
 
-/// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are not saved yet.
+/// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are
+/// not saved yet.
 struct Site {
     fleet: Fleet,
     old: String,

@@ -207,8 +207,9 @@ impl Founding {
     }
 }
 
-/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its position in the list, from 1. From
-/// [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of peers, which must stay as it is.
+/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its position in the list,
+/// from 1. From [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of
+/// peers, which must stay as it is.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(position, member)| {
         let chosen = member.split_once('=').and_then(|(id, addr)| Some((id.parse().ok()?, addr)));

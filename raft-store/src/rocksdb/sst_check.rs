@@ -4,10 +4,10 @@
 //! damaged filter, and its errors about other blocks name the database and not the file. Here every block of the
 //! description is read and its file named.
 //!
-//! The format (RocksDB, `table/format.cc`, versions 6 and 7 of the footer): the file ends with a footer of 53 bytes, and in
-//! front of it is the *metaindex* block, whose rows give offset and size of every other block of the description. Behind
-//! each block stand a byte (its compression) and four bytes of checksum, which depends on the offset too. The format of a
-//! later RocksDB is not judged: it has checksums of its own.
+//! The format (RocksDB, `table/format.cc`, versions 6 and 7 of the footer): the file ends with a footer of 53
+//! bytes, and in front of it is the *metaindex* block, whose rows give offset and size of every other block
+//! of the description. Behind each block stand a byte (its compression) and four bytes of checksum, which
+//! depends on the offset too. The format of a later RocksDB is not judged: it has checksums of its own.
 
 use crate::rocksdb::wal_check::Damage;
 use std::fs::File;

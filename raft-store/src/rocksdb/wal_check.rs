@@ -16,8 +16,9 @@
 //! write but the last is synced, which the log ensures. A file that was cut at the end of a record *after* its sync
 //! looks whole: that is a disk that lies about what it has stored.
 //!
-//! RocksDB appends several records to a manifest under one sync, each with a write of its own (`ProcessManifestWrites`), so there
-//! whole records can follow a lost page. At most one atomic flush is among them, whose records count down to 0.
+//! RocksDB appends several records to a manifest under one sync, each with a write of its own
+//! (`ProcessManifestWrites`), so there whole records can follow a lost page. At most one atomic flush is
+//! among them, whose records count down to 0.
 //!
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.
@@ -242,7 +243,8 @@ fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
         .find_map(|page| flipped_bit(content, at, page))
 }
 
-/// Such a loss cannot be told from a flipped bit in a record that was synced. Either way the checksum shows what was written.
+/// Such a loss cannot be told from a flipped bit in a record that was synced. Either way the checksum shows
+/// what was written.
 fn restore_lost_bits(file: &Path) -> io::Result<()> {
     let mut content = fs::read(file)?;
     while let Some((at, value)) = lost_bit(&content) {

@@ -24,7 +24,8 @@ pub struct Options {
     /// Locks to hold
     #[arg(long, default_value_t = 1_000_000)]
     locks: u64,
-    /// Backends' keys to compare with, by default as many as locks. Fewer fill sooner, and make the bar harder
+    /// Backends' keys to compare with, by default as many as locks. Fewer fill sooner, and make the bar
+    /// harder
     #[arg(long)]
     backends: Option<u64>,
     /// Clients that hold the locks, and drones that hold the backends' keys

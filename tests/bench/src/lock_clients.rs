@@ -1,8 +1,8 @@
 //! `bench lock-clients`: what many locks over TLS cost one process, with each of the client libraries.
 //!
 //! The three programs, [`hold`], `hold.py` and `hold.mjs`, take a prefix and a number of locks. Each prints
-//! three numbers: its threads before it makes a client, the locks that it has acquired, and, when its standard
-//! input ends, those that it still holds.
+//! three numbers: its threads before it makes a client, the locks that it has acquired, and, when its
+//! standard input ends, those that it still holds.
 
 use crate::child;
 use crate::holdfast::count_keys;

@@ -1,5 +1,6 @@
-//! The targets of `make test-fuzz`. Each gives arbitrary bytes to the decoders of one source, and what they accept to the code that
-//! uses it first. A panic is a finding, and so is a value that changes when it is encoded and decoded again.
+//! The targets of `make test-fuzz`. Each gives arbitrary bytes to the decoders of one source, and what they
+//! accept to the code that uses it first. A panic is a finding, and so is a value that changes when it is
+//! encoded and decoded again.
 //!
 //! This crate is unpublished test code, and its items may change.
 //!

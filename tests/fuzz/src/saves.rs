@@ -1,7 +1,8 @@
-//! Saves of version 2 in a store, as a download, an export and the next save read them (`docs/internals/files-format.md`).
+//! Saves of version 2 in a store, as a download, an export and the next save read them
+//! (`docs/internals/files-format.md`).
 //!
-//! Each level of a save has the hashes of the level below, so the target builds the manifest from the input's parts, which
-//! [`SEPARATOR`] divides:
+//! Each level of a save has the hashes of the level below, so the target builds the manifest from the input's
+//! parts, which [`SEPARATOR`] divides:
 //!
 //! 1. a mask that is XORed onto the summary before it is compressed and hashed
 //! 2. the same for the index page
@@ -89,7 +90,8 @@ fn store(dir: &Path, manifest: &[u8]) -> KeyStore {
     Store::open_with(&format!("file://{}", dir.display()), []).unwrap().key("space", "key")
 }
 
-/// A download creates nothing beside its directory. What it accepts can be exported, and can be the parent of a save that is whole.
+/// A download creates nothing beside its directory. What it accepts can be exported, and can be the parent of
+/// a save that is whole.
 async fn is_restored(root: &Path, manifest: &[u8]) -> bool {
     let key = store(&root.join("store"), manifest);
     let progress = Progress::default();
@@ -129,7 +131,8 @@ pub fn run(input: &[u8]) -> bool {
     is_restored
 }
 
-/// A listing with every type of item and every kind of node, in one leaf and in several, with plain and with compressed data.
+/// A listing with every type of item and every kind of node, in one leaf and in several, with plain and with
+/// compressed data.
 pub fn seeds() -> Seeds {
     let node = |id: u64, kind: u32, mode: u32, size: usize, target: &str| {
         encode((id, 0u32, kind, mode, 0u32, 0u32, 1_700_000_000i64, 5u32, size, target))

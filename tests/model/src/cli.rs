@@ -15,7 +15,8 @@ use crate::{Explored, Holdfast, Limits, Outcome, capture, check, copies, files, 
 use clap::Parser;
 use comfy_table::Table;
 
-/// Explores the models of the membership, the leases, keys' files and the built-in store. Without bounds of its own: all scenarios.
+/// Explores the models of the membership, the leases, keys' files and the built-in store. Without bounds of
+/// its own: all scenarios.
 #[derive(Parser)]
 struct Options {
     /// Only scenarios whose name contains this.

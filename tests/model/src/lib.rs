@@ -24,11 +24,11 @@
 //!
 //! # A step
 //!
-//! A [`RaftStep`] is an event at one process, or a request that one process sends and another handles at once.
-//! *Answers* are not part of that step. A granted vote or an acknowledged append stays in flight, and its
-//! candidate or leader counts it at any later moment or never. So each answer may be lost, may be late, and
-//! may arrive after the disk that gave it is gone, which is the dangerous case. A crash, a lost disk or an
-//! operator's command may come between any two steps. A process that takes no steps is a paused one, and a
+//! A [`RaftStep`] is an event at one process, or a request that one process sends and another handles at
+//! once. *Answers* are not part of that step. A granted vote or an acknowledged append stays in flight, and
+//! its candidate or leader counts it at any later moment or never. So each answer may be lost, may be late,
+//! and may arrive after the disk that gave it is gone, which is the dangerous case. A crash, a lost disk or
+//! an operator's command may come between any two steps. A process that takes no steps is a paused one, and a
 //! pair that exchanges no requests is partitioned. A crash of a member loses its role and nothing else; from
 //! then on it behaves like a candidate or leader that takes no steps until it stands again, so
 //! [`RaftStep::Stand`] covers it. Only the coordinator of an init has a crash of its own.
@@ -41,9 +41,9 @@
 //!
 //! # The rules
 //!
-//! The rules are those of `docs/internals/mechanisms.md`, "Membership". Five of them are not obvious, and each has a
-//! [`Variant`] without it that violates a property. Each prevents a deadlock, or the loss of a new member,
-//! despite a majority of good disks among the voters 1, 2 and 3:
+//! The rules are those of `docs/internals/mechanisms.md`, "Membership". Five of them are not obvious, and
+//! each has a [`Variant`] without it that violates a property. Each prevents a deadlock, or the loss of a new
+//! member, despite a majority of good disks among the voters 1, 2 and 3:
 //!
 //! 1. **A sender's identity is compared with the applied membership.** Leader 1 appends `add 4` for disk y
 //!    only locally. Leader 2 commits `add 4` for disk x and promotes it, then disk 2 is lost. Only 4 can win,

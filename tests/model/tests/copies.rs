@@ -1,5 +1,5 @@
-//! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make test-model` explores larger
-//! bounds.
+//! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make
+//! test-model` explores larger bounds.
 
 use holdfast_model::copies::{restore, scenarios};
 use holdfast_model::scenarios::Scenario;

@@ -1,5 +1,5 @@
-//! No key has two running backends, within small bounds, and each rule of the leases is needed. `make test-model` explores
-//! larger bounds.
+//! No key has two running backends, within small bounds, and each rule of the leases is needed. `make
+//! test-model` explores larger bounds.
 
 use std::fmt::Debug;
 

@@ -40,7 +40,8 @@ pub enum Fault {
     RefusesDeletes,
     /// The next request never gets a response, and has no effect.
     IgnoresOne,
-    /// As on R2 and Google Cloud Storage, a PUT gets status 429 within a second after another to the same name.
+    /// As on R2 and Google Cloud Storage, a PUT gets status 429 within a second after another to the same
+    /// name.
     OneWriteASecond,
     /// As in a bucket with Object Lock, a PUT without a checksum gets status 400.
     RequiresChecksums,

@@ -54,7 +54,8 @@ struct Arguments {
     /// with a lasting fault or a broken drone.
     #[arg(long)]
     files: Option<bool>,
-    /// Give every seed keys with files, which the controllers keep. It then has neither a lasting fault nor a broken drone.
+    /// Give every seed keys with files, which the controllers keep. It then has neither a lasting fault nor a
+    /// broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone", "files"])]
     built_in_store: bool,
     /// Give every seed two keys with alarms. It then has neither a lasting fault nor a broken drone.
@@ -63,7 +64,8 @@ struct Arguments {
     /// Have machines join and leave in every seed. It then has neither a lasting fault nor a broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     joins: bool,
-    /// Have programs renew locks in rounds in every seed. It then has neither a lasting fault nor a broken drone.
+    /// Have programs renew locks in rounds in every seed. It then has neither a lasting fault nor a broken
+    /// drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     lock_rounds: bool,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.

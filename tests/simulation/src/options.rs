@@ -21,14 +21,16 @@ pub struct Options {
     /// Drones have a store, and clients write to keys with files. One seed in five does, unless it has a lasting fault or a broken
     /// drone. The controllers of such a run are never restored.
     pub has_files: bool,
-    /// If the run has files, the controllers keep them in place of a bucket. They do in a fifth of the seeds with files.
+    /// If the run has files, the controllers keep them in place of a bucket. They do in a fifth of the seeds
+    /// with files.
     pub has_built_in_store: bool,
     /// Two more keys have alarms, unless the run has a lasting fault or a broken drone. The controllers of such a run are never
     /// restored.
     pub has_alarms: bool,
     /// Machines join and are removed, unless the run has a lasting fault or a broken drone.
     pub has_joins: bool,
-    /// If the run has files, an operator changes keys' variables, host names and checkpoints, and deletes keys.
+    /// If the run has files, an operator changes keys' variables, host names and checkpoints, and deletes
+    /// keys.
     pub has_key_settings: bool,
     /// Keys join rounds at the format levels that have them, and requests sometimes leave one out.
     pub has_rounds: bool,

@@ -8,9 +8,10 @@
 //! torture --judge HISTORY    judge the history of an earlier run again
 //! ```
 //!
-//! `--programs DIR` runs the programs of another build. `--lasting none` runs only random faults. With `--built-in-store` the
-//! controllers keep the files, and faults of their copies replace those of the S3 server.
-//! `--isolate-backends` gives that flag to the drones of the random faults; `--dir` must then be outside `/tmp`.
+//! `--programs DIR` runs the programs of another build. `--lasting none` runs only random faults. With
+//! `--built-in-store` the controllers keep the files, and faults of their copies replace those of the S3
+//! server. `--isolate-backends` gives that flag to the drones of the random faults; `--dir` must then be
+//! outside `/tmp`.
 //!
 //! Everything happens in network namespaces and a mount namespace of this command. They end with it; what a killed one leaves
 //! is removed by the process that watches it, or by the next run.

@@ -58,7 +58,8 @@ impl DurabilityCheck {
         self.observe(key, token, number);
     }
 
-    /// As [`Self::acknowledge`], for a client that has only seen the write under `save: always`. It is not counted.
+    /// As [`Self::acknowledge`], for a client that has only seen the write under `save: always`. It is not
+    /// counted.
     pub fn observe(&self, key: &str, token: u64, number: u64) {
         let mut acknowledged = self.acknowledged.lock();
         let highest = acknowledged.highest.entry(key.to_owned()).or_default().entry(token).or_default();

@@ -4,10 +4,11 @@
 //! `round-1`, … in that order, with the number of the round and of all writes. So at any instant no such file is ahead of an earlier
 //! one, and none is more than a round or a write behind. A copy that is taken while the backend runs breaks this order.
 //!
-//! With [`WriteStyle::Replace`], each write makes a new `writes-TOKEN.NUMBER` and deletes the old one. Nothing is ever synced.
+//! With [`WriteStyle::Replace`], each write makes a new `writes-TOKEN.NUMBER` and deletes the old one.
+//! Nothing is ever synced.
 //!
-//! Every other round file is written through a shared mapping, which changes neither its size nor its times. A capture that only compared
-//! those before and after reading would otherwise notice each write by itself.
+//! Every other round file is written through a shared mapping, which changes neither its size nor its times.
+//! A capture that only compared those before and after reading would otherwise notice each write by itself.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

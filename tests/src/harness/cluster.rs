@@ -606,8 +606,8 @@ impl Cluster {
         self.controllers[index].start();
     }
 
-    /// Starts a drone like the first one, with a new name and an empty disk, that knows the controllers at these URLs. Waits until it
-    /// can be scheduled to.
+    /// Starts a drone like the first one, with a new name and an empty disk, that knows the controllers at
+    /// these URLs. Waits until it can be scheduled to.
     pub async fn add_drone(&mut self, controllers: &[String]) {
         let index = self.drones.len();
         let label = format!("dr-{index}");

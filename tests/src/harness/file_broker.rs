@@ -1,6 +1,7 @@
 //! Opens a test's journal and lock files for isolated backends, which cannot open a shared file for writing.
 //!
-//! A backend sends a path over a Unix socket and gets a descriptor, so appends and locks work as without isolation.
+//! A backend sends a path over a Unix socket and gets a descriptor, so appends and locks work as without
+//! isolation.
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use std::fs::{self, File};

@@ -33,7 +33,8 @@ impl Answer {
         Ok(Self { status, headers, text: response.text().await? })
     }
 
-    /// Sends the request, and leaves after the first event of the response. That event's data is then the body.
+    /// Sends the request, and leaves after the first event of the response. That event's data is then the
+    /// body.
     pub(crate) async fn first_event(request: RequestBuilder) -> Result<Self, String> {
         let mut response = request.send().await.map_err(|error| format!("{error:?}"))?;
         let mut text = String::new();

@@ -191,8 +191,9 @@ impl ClusterBuilder {
         self.files_dirs().files_store("cluster://", &[])
     }
 
-    /// As [`Self::built_in_files`], but each controller has a machine whose disk holds only its `--files-dir`, and so can fail while
-    /// the log works. The test must ask [`lacks_machines`](super::lacks_machines) first.
+    /// As [`Self::built_in_files`], but each controller has a machine whose disk holds only its
+    /// `--files-dir`, and so can fail while the log works. The test must ask
+    /// [`lacks_machines`](super::lacks_machines) first.
     #[must_use]
     pub fn built_in_files_on_own_disks(self) -> Self {
         Self { files_dirs: Some(FilesDirs::OwnDisks), ..self.built_in_files() }
@@ -234,7 +235,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Each controller has a machine whose power can be cut. The test must ask [`lacks_machines`](super::lacks_machines) first.
+    /// Each controller has a machine whose power can be cut. The test must ask
+    /// [`lacks_machines`](super::lacks_machines) first.
     #[must_use]
     pub fn controller_machines(mut self, file_system: FileSystem) -> Self {
         self.controller_machines = Some(file_system);

@@ -183,7 +183,8 @@ impl Process {
         self.machine = Some(machine);
     }
 
-    /// Runs a controller on a machine from the next start on, with only its `--files-dir` on that machine's disk.
+    /// Runs a controller on a machine from the next start on, with only its `--files-dir` on that machine's
+    /// disk.
     pub fn set_files_disk(&mut self, machine: Arc<Machine>) {
         self.set_flag("--files-dir", &machine.files_dir().display().to_string());
         self.machine = Some(machine);

@@ -23,8 +23,9 @@ impl Cluster {
         self.issue_token(&request).await.secret
     }
 
-    /// Creates an access token with a name that is not in use. During an election the client may give up an attempt that then takes
-    /// effect, and its retry is refused. That token's secret is lost, so it is revoked.
+    /// Creates an access token with a name that is not in use. During an election the client may give up an
+    /// attempt that then takes effect, and its retry is refused. That token's secret is lost, so it is
+    /// revoked.
     pub async fn issue_token(&self, request: &CreateAccessToken) -> CreatedAccessToken {
         let client = self.client();
         match client.issue_access_token(request).await {

@@ -293,7 +293,8 @@ impl Host {
         host
     }
 
-    /// Starts the controllers of these hosts and forms a cluster, with these flags of `holdfast cluster init`.
+    /// Starts the controllers of these hosts and forms a cluster, with these flags of `holdfast cluster
+    /// init`.
     pub async fn form_cluster(controllers: &mut [Self], flags: &[&str]) {
         controllers.iter_mut().for_each(|host| host.process.start());
         for host in &*controllers {

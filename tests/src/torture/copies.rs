@@ -1,6 +1,7 @@
 //! Faults of the controllers' copies of the built-in store, and checks of what each copy can restore alone.
 //!
-//! The store tolerates the loss of one copy. So these faults take turns, and each waits until all copies are complete.
+//! The store tolerates the loss of one copy. So these faults take turns, and each waits until all copies are
+//! complete.
 
 use super::faults::{pick, take};
 use super::schedule::{Fault, Planned};
@@ -27,7 +28,8 @@ use tokio::time::{Instant, sleep};
 const MARKER: &str = "keys/COPY";
 /// How the report of a violation begins.
 const MISSING: &str = "a copy lacks an acknowledged write";
-/// Some keys get no writes around the emptying of a copy, since a new save would bring them back without a rebuild.
+/// Some keys get no writes around the emptying of a copy, since a new save would bring them back without a
+/// rebuild.
 const QUIET_BEFORE: Duration = Duration::from_millis(1_500);
 const QUIET_FOR: Duration = Duration::from_secs(8);
 
@@ -57,7 +59,8 @@ fn flip_bit(path: &Path, choice: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Fails unless this copy, as a `file://` store, restores the key with these writes. The copy's machine must stay on meanwhile.
+/// Fails unless this copy, as a `file://` store, restores the key with these writes. The copy's machine must
+/// stay on meanwhile.
 async fn restore_alone(copy: &Path, key: &str, writes: &BTreeMap<u64, u64>) -> Result<(), String> {
     let folder = key_folder(copy, key).ok_or("it has nothing of the key")?;
     let saves: BTreeSet<SaveId> = entries(&folder).filter_map(|path| name_of(&path).parse().ok()).collect();
@@ -120,7 +123,8 @@ impl Node {
 }
 
 impl Site {
-    /// Waits until the status has shown each voter's copy as complete. They need not be so at once, since keys are being written.
+    /// Waits until the status has shown each voter's copy as complete. They need not be so at once, since
+    /// keys are being written.
     async fn wait_complete(&self) -> Result<(), String> {
         let mut complete = BTreeSet::new();
         let mut turn = 0;
@@ -139,7 +143,8 @@ impl Site {
         .await
     }
 
-    /// Waits until all copies are complete. Each of `nodes` must then restore every key alone, with these earlier writes.
+    /// Waits until all copies are complete. Each of `nodes` must then restore every key alone, with these
+    /// earlier writes.
     pub(super) async fn check_complete(&self, nodes: &[&Node], writes: &HighestWrites) -> Result<(), String> {
         self.wait_complete().await?;
         for node in nodes {
@@ -210,8 +215,8 @@ impl Site {
         Ok(healed_us)
     }
 
-    /// Damages the manifest of each key's last save, which is committed and so on another copy too. After `lasts`, reads those through
-    /// the controller until it has repaired them.
+    /// Damages the manifest of each key's last save, which is committed and so on another copy too. After
+    /// `lasts`, reads those through the controller until it has repaired them.
     async fn flip_bits(
         &self,
         node: &Node,
@@ -247,7 +252,8 @@ impl Site {
         Ok(healed_us)
     }
 
-    /// Leaves one copy that takes saves. A write that is acknowledged by the end must be in one of the other two.
+    /// Leaves one copy that takes saves. A write that is acknowledged by the end must be in one of the other
+    /// two.
     pub(super) async fn make_copies_read_only(
         &self,
         choice: u64,

@@ -235,7 +235,8 @@ impl Site {
         self.replace_disk(node, host, lasts).await
     }
 
-    /// Destroys a member's machine, and replaces the member with one on an empty disk. The caller holds [`Self::membership`].
+    /// Destroys a member's machine, and replaces the member with one on an empty disk. The caller holds
+    /// [`Self::membership`].
     pub(super) async fn replace_disk(
         &self,
         node: &Node,

@@ -1,7 +1,8 @@
 //! Commands that run in the backend of a key with files (`test-backend/command.rs`).
 //!
-//! Each makes a write that only its exit acknowledges, and leaves a process behind that keeps rewriting files. The check of processes
-//! finds that one if it outlives its key, and the check of ledgers if it is not stopped for a save.
+//! Each makes a write that only its exit acknowledges, and leaves a process behind that keeps rewriting
+//! files. The check of processes finds that one if it outlives its key, and the check of ledgers if it is not
+//! stopped for a save.
 
 use super::site::Site;
 use crate::harness::binary;

@@ -1,4 +1,5 @@
-//! Keys with files, the clients that write to them through the proxies, and the operator who ends their waits.
+//! Keys with files, the clients that write to them through the proxies, and the operator who ends their
+//! waits.
 
 use super::faults::Made;
 use super::file_sockets::SocketClient;
@@ -136,8 +137,8 @@ impl<'a> FileKeys<'a> {
         Ok(token)
     }
 
-    /// Writes to each key through each proxy until the run stops. Any write may fail. The keys in [`ALWAYS`] get reads in place of
-    /// the POSTs.
+    /// Writes to each key through each proxy until the run stops. Any write may fail. The keys in [`ALWAYS`]
+    /// get reads in place of the POSTs.
     pub(super) async fn write(&self, stop: &AtomicBool) {
         let pairs = self.urls.iter().flat_map(|url| (0..PROXIES).map(move |proxy| (url, proxy)));
         let socket_pairs = pairs.clone().filter(|(url, _)| ALWAYS.contains(&url.key.as_str()));

@@ -1,4 +1,5 @@
-//! WebSocket clients of the keys with `save: always`. Each writes through its socket, and also sees the other clients' writes.
+//! WebSocket clients of the keys with `save: always`. Each writes through its socket, and also sees the other
+//! clients' writes.
 
 use super::site::Site;
 use crate::harness::{KeySocket, KeyUrl};
@@ -13,7 +14,8 @@ use tokio_tungstenite::tungstenite::Message;
 
 /// Longest pause between two writes of a client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 600;
-/// A client connects again after this long without a 101 or a message. It is long enough for one that waits while its key moves.
+/// A client connects again after this long without a 101 or a message. It is long enough for one that waits
+/// while its key moves.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -28,7 +30,8 @@ pub(super) struct SocketClient<'a> {
 }
 
 impl Site {
-    /// Notes the writes that a response or a message of a key under `save: always` shows. Every later backend must have them.
+    /// Notes the writes that a response or a message of a key under `save: always` shows. Every later backend
+    /// must have them.
     pub(super) fn observe(&self, key: &str, shown: &Value) {
         let token = shown["SESSION_BACKEND_FENCING_TOKEN"].as_str().and_then(|token| token.parse().ok());
         let writes = shown["writes"].as_u64().expect("the number of a backend's writes");

@@ -33,7 +33,8 @@ impl<'a> GreedyTenant<'a> {
         Self { site, takes_part: minutes >= MINUTES_MIN, stopped: AtomicUsize::new(0) }
     }
 
-    /// In each round it rings alarms, fills a new key beyond its limit, and deletes that key. Any request may fail.
+    /// In each round it rings alarms, fills a new key beyond its limit, and deletes that key. Any request may
+    /// fail.
     pub(super) async fn run(&self, stop: &AtomicBool) {
         let mut undeleted = Vec::new();
         for turn in (0..).take_while(|_| self.takes_part && !stop.load(Ordering::Relaxed)) {

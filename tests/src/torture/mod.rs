@@ -15,13 +15,16 @@
 //!   are held by processes and containers under real drones: there the process table tells who lives.
 //! - Keys `kept-…` are started by the leader, and keys `url-…` by requests through proxies (`templates`). The process table and
 //!   the resource judge them too, and a kept key must run again in time, at the end also past a drone that lacks its program.
-//! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
-//!   that were acknowledged, at the end also after every copy on a drone is destroyed. Under `save: always` it must also find all that
-//!   a read or a WebSocket has shown (`file_sockets`). No drone may report a change that it has missed.
+//! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend
+//!   must find all writes that were acknowledged, at the end also after every copy on a drone is destroyed.
+//!   Under `save: always` it must also find all that a read or a WebSocket has shown (`file_sockets`). No
+//!   drone may report a change that it has missed.
 //! - Commands run in the backend of one of them, and count as a part of it in every check (`file_commands`).
 //! - Beside them, a tenant fills its keys beyond their limit and rings many alarms (`greedy`).
-//! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time (`copies`).
-//! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
+//! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time
+//!   (`copies`).
+//! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut
+//!   (`power_cuts`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 

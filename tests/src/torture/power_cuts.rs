@@ -80,7 +80,8 @@ impl Site {
         self.recover(&nodes).await
     }
 
-    /// Lets the keys whose files tear be quiet, then lets writes arrive that cannot be saved, and cuts the power under one of them.
+    /// Lets the keys whose files tear be quiet, then lets writes arrive that cannot be saved, and cuts the
+    /// power under one of them.
     pub(super) async fn tear_copy(
         &self,
         choice: u64,

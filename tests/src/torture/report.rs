@@ -12,7 +12,8 @@ use std::{fs, io};
 
 /// Problems that are shown.
 const SHOWN_MAX: usize = 20;
-/// A panic, and a change of files that a drone's watches have missed. The drone's metric of those would not outlast its restarts.
+/// A panic, and a change of files that a drone's watches have missed. The drone's metric of those would not
+/// outlast its restarts.
 const ALARMING: [&str; 2] = ["panicked at", "was missed"];
 
 /// The judgement of a history.

@@ -49,7 +49,8 @@ pub struct Options {
     pub isolates_backends: bool,
     /// Another schedule than that of the seed.
     pub schedule: Option<Vec<Planned>>,
-    /// Kinds of faults that are left out, which must include [`Fault::impossible`]. A run without restarts of the engine has no containers.
+    /// Kinds of faults that are left out, which must include [`Fault::impossible`]. A run without restarts of
+    /// the engine has no containers.
     pub without: Vec<Fault>,
     /// Where everything is kept that the run leaves: an empty directory.
     pub dir: PathBuf,

@@ -5,8 +5,8 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Waits until SIGSTOP has stopped every thread of a process.
 ///
-/// The kernel gives the signal to one thread. The others work on until that one gets a processor, which on a busy
-/// machine is long enough to answer a request.
+/// The kernel gives the signal to one thread. The others work on until that one gets a processor, which on a
+/// busy machine is long enough to answer a request.
 pub fn wait_until_stopped(pid: u32) {
     let deadline = Instant::now() + STOP_WAIT_MAX;
     while has_running_thread(pid) && Instant::now() < deadline {

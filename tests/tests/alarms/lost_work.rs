@@ -14,7 +14,8 @@ async fn wake(site: &AlarmSite) {
     site.keys_command(&["wake", KEY, "--template", TEMPLATE, "--at", PAST], true).await;
 }
 
-/// Wakes a backend with these fields of its template, and waits until it is at work. `on_alarm` is what it does after [`finish`].
+/// Wakes a backend with these fields of its template, and waits until it is at work. `on_alarm` is what it
+/// does after [`finish`].
 async fn begin_work(site: &AlarmSite, mut fields: Value, on_alarm: &str) -> BackendInfo {
     fs::write(site.cluster.dir().join("hold"), "").unwrap();
     fields["allow"] = json!(["alarm"]);

@@ -1,4 +1,5 @@
-//! Under `save: always` no client sees anything that is not saved, by a read or on a WebSocket, and reading costs no save.
+//! Under `save: always` no client sees anything that is not saved, by a read or on a WebSocket, and reading
+//! costs no save.
 
 use super::database::Engine;
 use super::image::Image;
@@ -198,7 +199,8 @@ async fn check_that_reading_is_free(other_files: usize) {
     service.visitor.write().await;
     assert!(stops_and_requests().await.1 > 0);
 
-    // The first rounds may read the new row again, and the drone uses the store and the log for other work too.
+    // The first rounds may read the new row again, and the drone uses the store and the log for other work
+    // too.
     let deadline = Instant::now() + LONG;
     loop {
         let before = stops_and_requests().await;

@@ -1,4 +1,5 @@
-//! What an unmodified application needs: the same surroundings on every drone, variables and a host name, and a clean end.
+//! What an unmodified application needs: the same surroundings on every drone, variables and a host name, and
+//! a clean end.
 
 use super::exec::{output_of, sleeper, start_backend};
 use super::key::Key;

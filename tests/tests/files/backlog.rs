@@ -37,7 +37,8 @@ async fn an_upload_outlives_its_backend_and_is_reported_once_it_is_overdue() {
     })
     .await;
     assert_eq!((files.head.unwrap().kind, files.problem), (SaveKind::Running, None));
-    // A request without a response is repeated under the same name. An upload that began again would have other names.
+    // A request without a response is repeated under the same name. An upload that began again would have
+    // other names.
     let uploaded: u64 = store.s3.objects().await.iter().map(|(_, bytes)| bytes).sum();
     assert!(uploaded < LARGE_BYTES as u64 * 3 / 2, "{uploaded} bytes were uploaded");
     site.end(&backend.id).await;

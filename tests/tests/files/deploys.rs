@@ -1,4 +1,5 @@
-//! A bad version of a template harms the files of no key if it never becomes ready, and otherwise those of one.
+//! A bad version of a template harms the files of no key if it never becomes ready, and otherwise those of
+//! one.
 
 use super::database::Engine;
 use super::key::{Key, saved_at_the_end};
@@ -29,7 +30,8 @@ fn named(key: &Key, name: &str) -> Key {
     key
 }
 
-/// A kept key with rows that only its backend's final save will have. That save takes longer than the leader needs to restart it.
+/// A kept key with rows that only its backend's final save will have. That save takes longer than the leader
+/// needs to restart it.
 async fn service_with_unsaved_rows() -> Service {
     let service =
         Setup::new(plan().drones(2), Engine::SqliteWal).await.files(saved_at_the_end()).start().await;

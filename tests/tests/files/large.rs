@@ -1,4 +1,5 @@
-//! A save costs what has changed, also in a directory with many files, and keeps up while programs make and delete them.
+//! A save costs what has changed, also in a directory with many files, and keeps up while programs make and
+//! delete them.
 
 use super::shell::{ShellService, make_tree};
 use holdfast_tests::harness::{LONG, skip, wait_slowly};
@@ -51,7 +52,8 @@ async fn keys_show_names_a_large_file_that_saves_have_to_read() {
     .await;
 }
 
-/// Runs the commands while clients write. No write may fail, and the save after each command must equal the directory.
+/// Runs the commands while clients write. No write may fail, and the save after each command must equal the
+/// directory.
 async fn run_under_writes(commands: &[String]) -> ShellService {
     let app = ShellService::start(json!(true)).await;
     let shell = app.shell().await;
@@ -93,7 +95,8 @@ async fn no_write_fails_while_git_clones_and_packs_a_repository() {
     }
     let commit =
         format!("git init -q origin; cd origin; {}; git add .; git commit -qm first", make_tree(500));
-    // A local clone shares its objects with the origin by hard links, which `gc` then deletes one name at a time.
+    // A local clone shares its objects with the origin by hard links, which `gc` then deletes one name at a
+    // time.
     let clone = "git clone -q origin linked; git clone -q --no-local origin fetched";
     let pack = "git -C origin gc -q --prune=now; git -C linked gc -q --prune=now";
     let app =

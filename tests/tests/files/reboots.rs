@@ -1,6 +1,7 @@
 //! A drone's machine loses its power, and boots again on what ext4 or XFS has kept.
 //!
-//! The drone may then use a copy only if it was synced after its last backend had ended, or turns out to equal the last save.
+//! The drone may then use a copy only if it was synced after its last backend had ended, or turns out to
+//! equal the last save.
 
 use super::database::Engine;
 use super::key::Key;
@@ -17,8 +18,9 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
-/// Long enough for a drone to see, at an interval of 1 s, that a running backend's files have stopped changing, and to sync them if it
-/// wanted to. Nothing shows when it has, and what the tests assert holds either way.
+/// Long enough for a drone to see, at an interval of 1 s, that a running backend's files have stopped
+/// changing, and to sync them if it wanted to. Nothing shows when it has, and what the tests assert holds
+/// either way.
 const QUIET_FOR: Duration = Duration::from_secs(4);
 
 /// A service whose files tear, with five acknowledged rows, after a quiet period.
@@ -169,7 +171,8 @@ async fn a_power_cut_after_the_final_save_loses_nothing_and_a_synced_copy_needs_
     }
 }
 
-/// Starts the key on `dr-0`, writes a row that is not saved, and cuts the power. The next backend must have the last save.
+/// Starts the key on `dr-0`, writes a row that is not saved, and cuts the power. The next backend must have
+/// the last save.
 async fn cut_after_a_start(site: &mut Site, key: &mut Key, cut: PowerCut) {
     let backend = site.wake_at(0, key).await;
     key.rows.pop();

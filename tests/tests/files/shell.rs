@@ -1,4 +1,5 @@
-//! A service whose backend runs the shell commands of a test. It starts on the first of two drones, whose metrics the test reads.
+//! A service whose backend runs the shell commands of a test. It starts on the first of two drones, whose
+//! metrics the test reads.
 
 use super::database::Engine;
 use super::key::Key;
@@ -76,7 +77,8 @@ impl ShellService {
         page.lines().find_map(|line| line.strip_prefix(&prefix)).expect(&page).parse().unwrap()
     }
 
-    /// Waits until the first drone watches so many inodes. Only root can see that, and other file systems are never watched.
+    /// Waits until the first drone watches so many inodes. Only root can see that, and other file systems are
+    /// never watched.
     pub async fn wait_watched(&self, inodes: usize) {
         let file_system = self.shell().await.run("stat -f -c %T .").await;
         if !Uid::effective().is_root() || !["ext2/ext3", "xfs", "btrfs"].contains(&file_system.as_str()) {
@@ -94,8 +96,8 @@ impl ShellService {
         .await;
     }
 
-    /// Writes a row, and returns the last save unpacked. It must have every acknowledged row, and otherwise equal the backend's
-    /// directory without the entries whose names match `excluded`.
+    /// Writes a row, and returns the last save unpacked. It must have every acknowledged row, and otherwise
+    /// equal the backend's directory without the entries whose names match `excluded`.
     pub async fn assert_saved(&self, excluded: &[&str]) -> TempDir {
         let Service { site, key, visitor, .. } = &self.service;
         visitor.write().await;
@@ -113,7 +115,8 @@ impl ShellService {
         unpacked
     }
 
-    /// Ends the backend. Its final save reads everything, and must find no change that the earlier saves have missed.
+    /// Ends the backend. Its final save reads everything, and must find no change that the earlier saves have
+    /// missed.
     pub async fn end(&self) {
         let Service { site, key, .. } = &self.service;
         site.end(&self.service.backend().await).await;

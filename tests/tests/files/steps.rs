@@ -18,7 +18,8 @@ const TO_PROPOSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outage {
     Kill,
-    /// The power fails just after a commit of the journal, which keeps the names of files and loses their data.
+    /// The power fails just after a commit of the journal, which keeps the names of files and loses their
+    /// data.
     PowerOff(FileSystem),
 }
 

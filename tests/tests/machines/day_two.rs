@@ -38,7 +38,8 @@ fn key_url(connected: &ConnectResponse) -> (String, [String; 1]) {
     (origin.to_owned(), [format!("x-holdfast-token: {token}")])
 }
 
-/// Adds rows at a key URL, through each proxy in turn. It has a thread, because the commands under test block.
+/// Adds rows at a key URL, through each proxy in turn. It has a thread, because the commands under test
+/// block.
 struct Writer {
     stop: mpsc::Sender<()>,
     thread: JoinHandle<(Vec<u64>, Vec<String>)>,
@@ -67,7 +68,8 @@ impl Writer {
         Self { stop, thread }
     }
 
-    /// Returns the rows that were acknowledged. A few writes may fail, since a busy machine can cause an election.
+    /// Returns the rows that were acknowledged. A few writes may fail, since a busy machine can cause an
+    /// election.
     fn finish(self) -> Vec<u64> {
         drop(self.stop);
         let (acknowledged, failures) = self.thread.join().unwrap();

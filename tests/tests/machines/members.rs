@@ -179,7 +179,8 @@ async fn no_key_or_event_is_lost_while_each_controller_is_stopped_and_then_all_a
     let mut old = [one, two, three];
     wait_for_urls(&old[0], &settings, &old.each_ref().map(Machine::url)).await;
     workload.check("with three controllers", &old[0], &old[0]).await;
-    // The leader is last, so no program has had to reconnect before it loses the controller that it was given.
+    // The leader is last, so no program has had to reconnect before it loses the controller that it was
+    // given.
     for index in [2, 1, 0] {
         old[index].stop("controller", Signal::SIGKILL);
         workload.check(&format!("{} is down", old[index].name), &old[0], &old[(index + 1) % 3]).await;

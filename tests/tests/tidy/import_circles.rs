@@ -1,5 +1,5 @@
-//! The files and folders of a production crate do not import each other in a circle, at any depth. A folder imports whatever
-//! a file below it imports.
+//! The files and folders of a production crate do not import each other in a circle, at any depth. A folder
+//! imports whatever a file below it imports.
 //!
 //! Comments and tests do not count, nor do imports between a module and the files below it.
 
@@ -74,7 +74,8 @@ fn origin(modules: &Modules, module: &str, name: &str) -> Option<String> {
     })
 }
 
-/// The two files or folders with a common parent that hold these modules. `None` if one module is within the other.
+/// The two files or folders with a common parent that hold these modules. `None` if one module is within the
+/// other.
 fn siblings(from: &str, to: &str) -> Option<(String, String)> {
     let depth = from.split("::").zip(to.split("::")).position(|(one, other)| one != other)?;
     let ancestor = |module: &str| module.split("::").take(depth + 1).collect::<Vec<_>>().join("::");

@@ -76,9 +76,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
-/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, those of the
-/// command line and the client a fake controller, and those of the drone and of saved files start an S3 server and report
-/// skipped tests. Every crate may also have `test-features` there.
+/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones,
+/// those of the command line and the client a fake controller, and those of the drone and of saved files
+/// start an S3 server and report skipped tests. Every crate may also have `test-features` there.
 const TEST_ARROWS: &[(&str, &str)] = &[
     ("controller", "tests"),
     ("cli", "fake-controller"),

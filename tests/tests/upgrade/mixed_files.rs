@@ -99,8 +99,9 @@ impl Service {
         self.check().await;
     }
 
-    /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of the old version. Each version of the drone adopts
-    /// the other's backend and downloads the other's save, and serves the key behind each version of the proxy.
+    /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of the old version. Each
+    /// version of the drone adopts the other's backend and downloads the other's save, and serves the key
+    /// behind each version of the proxy.
     async fn mix(&mut self, old: Version) {
         self.replace_drone(0, NEW).await;
         self.replace_proxy(NEW).await;

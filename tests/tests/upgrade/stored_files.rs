@@ -41,7 +41,8 @@ pub(super) const SAVES_OF_0_5: ReleasedSaves = ReleasedSaves {
     stored_at: "@2027-01-01 22:31:00",
 };
 
-/// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another checkout.
+/// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another
+/// checkout.
 pub(super) struct ReleasedStore {
     pub(super) url: String,
     dir: PathBuf,
@@ -86,8 +87,8 @@ fn assert_is_tree(dir: &Path, is_second: bool) {
     assert_eq!(fs::read_link(dir.join("d/soft")).ok(), (!is_second).then(|| "a".into()));
 }
 
-/// Starts each key on the cluster's only drone, and lets it save in format 2 on top of what the release has stored. Saves of
-/// both formats are restored.
+/// Starts each key on the cluster's only drone, and lets it save in format 2 on top of what the release has
+/// stored. Saves of both formats are restored.
 pub(super) async fn assert_keys_wake(cluster: Cluster) {
     let site = Site { cluster };
     let client = site.cluster.client();

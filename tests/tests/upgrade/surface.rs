@@ -1,5 +1,5 @@
-//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them, and `python.txt` and
-//! `js.txt` what those clients exported.
+//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them, and
+//! `python.txt` and `js.txt` what those clients exported.
 
 use super::fixture;
 use holdfast_tests::harness::{Cluster, binary, command};

@@ -63,12 +63,14 @@ pub(crate) struct InitArgs {
     /// Networks that reach the ports of isolated backends without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = isolation::network)]
     allow_inbound: Vec<String>,
-    /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
-    /// on storage that all drones share. Drones that join get the URL and the variables
+    /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_*
+    /// variables, or file:///PATH on storage that all drones share. Drones that join get the URL and the
+    /// variables
     #[arg(long, value_name = "URL", default_value = CLUSTER_STORE)]
     files_store: String,
-    /// Copy the files of cluster:// and a backup of the controllers there every hour: s3://BUCKET/PREFIX with the AWS_* variables, or
-    /// file:///PATH on storage that all controllers share. Only controllers get the URL and the variables
+    /// Copy the files of cluster:// and a backup of the controllers there every hour: s3://BUCKET/PREFIX with
+    /// the AWS_* variables, or file:///PATH on storage that all controllers share. Only controllers get the
+    /// URL and the variables
     #[arg(long, value_name = "URL")]
     files_backup: Option<String>,
     /// How long the machines' certificates are valid; they are renewed after a third of that

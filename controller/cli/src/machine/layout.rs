@@ -245,8 +245,8 @@ pub(crate) fn own_entries(dir: &Path) -> io::Result<Vec<OsString>> {
     Ok(names)
 }
 
-/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot be moved, so its content
-/// goes into such a directory inside it, to which a link leads.
+/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot
+/// be moved, so its content goes into such a directory inside it, to which a link leads.
 pub(crate) fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
     let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
     let aside = parent.join(&folder);

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //!
-//! 1. `init` and `join` write no file until all their checks have passed. Only the trial of an S3 store by `join` comes later,
-//!    since a machine gets the credentials when it is admitted.
+//! 1. `init` and `join` write no file until all their checks have passed. Only the trial of an S3 store by
+//!    `join` comes later, since a machine gets the credentials when it is admitted.
 //! 2. The first thing that they write is the machine's seed, from which all its tokens follow. Every later step can be repeated, and
 //!    the last one deletes the seed. So an interrupted command is finished by running it again.
 //! 3. Every file is replaced atomically, and has its owner and mode before it has its name.

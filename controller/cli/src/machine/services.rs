@@ -143,7 +143,8 @@ fn write_drop_in(path: &str, settings: &str) -> Result<(), CliError> {
     written.map_err(|error| CliError::io(format!("writing {path}"), error))
 }
 
-/// Takes effect when the backups are enabled. If the directory goes missing, the unit still saves the controllers' backup.
+/// Takes effect when the backups are enabled. If the directory goes missing, the unit still saves the
+/// controllers' backup.
 pub(crate) fn let_backups_write(dir: &Path) -> Result<(), CliError> {
     write_drop_in(BACKUP_DROP_IN, &format!(r#"ReadWritePaths="-{}""#, dir.display()))
 }

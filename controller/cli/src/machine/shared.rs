@@ -18,8 +18,8 @@ use std::os::unix::fs::MetadataExt;
 /// The file in its data directory that a drone writes each time it starts.
 const DRONE_START_NOTE: &str = "settings";
 
-/// The content of [`STALE_DRONE`] until [`reload_drone`] is called. A drone that notes its start after a change
-/// may have been given its settings before it, as when both happen during a boot.
+/// The content of [`STALE_DRONE`] until [`reload_drone`] is called. A drone that notes its start after a
+/// change may have been given its settings before it, as when both happen during a boot.
 const EVERY_START: &str = "every start\n";
 
 /// Names the store in a drone's settings.
@@ -66,8 +66,8 @@ pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Resu
     delete(&layout.path(&pending))
 }
 
-/// Changes only what the versions since the applied one have changed, so that an operator's edits of the rest stay. The caller holds
-/// the lock.
+/// Changes only what the versions since the applied one have changed, so that an operator's edits of the rest
+/// stay. The caller holds the lock.
 pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     let Joined { settings, proxy_ca, api_ca, cas } = new;
     let applied = Applied::read(layout)?;
@@ -139,7 +139,8 @@ pub(super) async fn reload_drone(layout: &Layout) -> Result<(), CliError> {
     services::replace(Service::Drone).await
 }
 
-/// If the drone's settings name a store that the cluster has left: writes the present store's CAs, and returns their new text.
+/// If the drone's settings name a store that the cluster has left: writes the present store's CAs, and
+/// returns their new text.
 fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option<String>, CliError> {
     let Some((text, url)) = layout.read(DRONE_ENV)?.zip(settings.files_store.clone()) else {
         return Ok(None);

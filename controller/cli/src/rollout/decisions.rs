@@ -59,13 +59,15 @@ fn ended_itself(backend: &BackendInfo) -> bool {
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Whether a version is broken, by the numbers of keys that were not ready and have newly failed with it, and that work with it.
+/// Whether a version is broken, by the numbers of keys that were not ready and have newly failed with it, and
+/// that work with it.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }
 
-/// Whether to roll back from a version that has just failed on a key that was healthy. After it has worked on many, going back
-/// would put more keys at risk than it protects: the earlier version may be unable to read their files.
+/// Whether to roll back from a version that has just failed on a key that was healthy. After it has worked on
+/// many, going back would put more keys at risk than it protects: the earlier version may be unable to read
+/// their files.
 pub(crate) fn is_worth_going_back(working: usize) -> bool {
     working <= WORKING_KEYS_MAX
 }
@@ -76,7 +78,8 @@ pub(crate) fn suspect_versions(history: &TemplateHistory, also: Option<u64>) -> 
     unreleased.map(|stored| stored.version).chain(also).collect()
 }
 
-/// The keys of these backends, by [`key_id`]. A failure with one of the `suspect` versions is not held against its key.
+/// The keys of these backends, by [`key_id`]. A failure with one of the `suspect` versions is not held
+/// against its key.
 pub(crate) fn keys_of(
     mut backends: Vec<BackendInfo>,
     is_kept: impl Fn(&KeyConfig) -> bool,

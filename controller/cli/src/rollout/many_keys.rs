@@ -49,9 +49,10 @@ impl Setback {
 }
 
 impl Restarter<'_> {
-    /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already; while there is none,
-    /// each new backend must stay ready for `watch_ms` before the next restart. Later ones are watched for as long meanwhile,
-    /// unless the keys `have_data`: a version may ruin that and fail only later, so each of them is watched before the next.
+    /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already;
+    /// while there is none, each new backend must stay ready for `watch_ms` before the next restart. Later
+    /// ones are watched for as long meanwhile, unless the keys `have_data`: a version may ruin that and fail
+    /// only later, so each of them is watched before the next.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,

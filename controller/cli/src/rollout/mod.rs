@@ -1,5 +1,5 @@
-//! Restarts the keys of a template: one here, and many in [`many_keys`]. `keys restart` and `templates deploy`, `rollback` and
-//! `roll` only choose the keys.
+//! Restarts the keys of a template: one here, and many in [`many_keys`]. `keys restart` and `templates
+//! deploy`, `rollback` and `roll` only choose the keys.
 
 pub(crate) mod decisions;
 pub(crate) mod many_keys;
@@ -65,10 +65,11 @@ pub(crate) struct Restarter<'a> {
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
-    /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a key's starts share theirs.
+    /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a
+    /// key's starts share theirs.
     pub(crate) times_each_start: bool,
-    /// False below format level 3, where the cluster stores neither a template's versions nor a key's last backends. The first
-    /// failure then ends a rollout, since there is no version to go back to.
+    /// False below format level 3, where the cluster stores neither a template's versions nor a key's last
+    /// backends. The first failure then ends a rollout, since there is no version to go back to.
     pub(crate) has_history: bool,
 }
 
@@ -127,7 +128,8 @@ impl<'a> Restarter<'a> {
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // The filter by template would hide the keys to leave out: those that are only suspended, or kept with another template.
+        // The filter by template would hide the keys to leave out: those that are only suspended, or kept
+        // with another template.
         let ruled = match self.client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_collect::<Vec<_>>().await
         {
             // A tenant may restart its keys, but not list the kept ones.

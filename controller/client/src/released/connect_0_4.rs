@@ -93,7 +93,8 @@ pub struct SpawnConfig {
     pub allow: Vec<Permission>,
 }
 
-/// Refuses `exclude` and the limits, as version 0.4 does. Dropping them would save what the user wants left out, or lift a limit.
+/// Refuses `exclude` and the limits, as version 0.4 does. Dropping them would save what the user wants left
+/// out, or lift a limit.
 fn read_files<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
     match files::read_config(from)? {
         Some(config) if !config.exclude.is_empty() => {

@@ -167,7 +167,8 @@ pub async fn read(world: &World, key: &KeyConfig) -> Result<(), String> {
         let via = world.any_controller().await;
         let found = via.request(via.copies.get(folder_of(key), name.clone(), None)).await?;
         let found = found.map(|found| found.bytes);
-        // An object without a checksum is served if no better replica responds, and its reader notices if it is short.
+        // An object without a checksum is served if no better replica responds, and its reader notices if it
+        // is short.
         let is_right = |found: &Bytes| {
             found == bytes || (world.exemptions.lock().harmed.is_some() && *found == bytes[..bytes.len() / 2])
         };

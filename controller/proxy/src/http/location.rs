@@ -11,8 +11,8 @@ pub(crate) fn split_authority(url: &str) -> Option<(&str, &str)> {
     is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
 }
 
-/// If a URL names the backend's own port, returns what follows that. nginx, for one, joins the port to the name in `host`, which the
-/// client has sent.
+/// If a URL names the backend's own port, returns what follows that. nginx, for one, joins the port to the
+/// name in `host`, which the client has sent.
 pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: SocketAddr) -> Option<&'a str> {
     let (authority, path) = split_authority(url)?;
     let (name, port) = authority.rsplit_once(':')?;
@@ -23,7 +23,8 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
     let is_local =
         ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"].iter().any(|own| own.eq_ignore_ascii_case(name));
     let is_published = authority.parse() == Ok(backend) || (port == backend.port() && (is_asked || is_local));
-    // That port is common. With `https` it is a proxy's, and on `localhost` it may be another program's, which waits for a sign-in.
+    // That port is common. With `https` it is a proxy's, and on `localhost` it may be another program's,
+    // which waits for a sign-in.
     let is_in_container = port == CONTAINER_PORT && is_asked && !is_local && url.starts_with("http:");
     (is_published || is_in_container).then_some(path)
 }

@@ -189,8 +189,8 @@ pub(crate) struct Origin {
     pub(crate) is_tls: bool,
 }
 
-/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any, and `verified`
-/// are the headers of its route.
+/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any, and
+/// `verified` are the headers of its route.
 pub(crate) fn prepare(
     parts: &mut Parts,
     body: &impl Body,

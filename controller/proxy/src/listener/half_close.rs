@@ -28,8 +28,9 @@ pub(crate) struct Requests {
     pub(crate) unanswered: Arc<()>,
     /// Held until the end of the response's body.
     pub(crate) unfinished: Arc<()>,
-    /// Set for a response whose client would take a FIN for a confirmation. Unless that response is completed, the connection
-    /// then ends with a reset, even if the proxy is killed. Also set when a response is aborted because its save has failed.
+    /// Set for a response whose client would take a FIN for a confirmation. Unless that response is
+    /// completed, the connection then ends with a reset, even if the proxy is killed. Also set when a
+    /// response is aborted because its save has failed.
     pub(crate) must_reset: Arc<AtomicBool>,
 }
 

@@ -65,8 +65,8 @@ impl Route {
         }
     }
 
-    /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of it, and the
-    /// route's subdomain if it has one or [`Self::exact_host`] is set.
+    /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of
+    /// it, and the route's subdomain if it has one or [`Self::exact_host`] is set.
     ///
     /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
     /// 443, since a cluster without a port is reached by HTTPS.

@@ -1,5 +1,5 @@
-//! The routes of connection tokens: what is known, what a controller must be asked, and what can be forgotten. Nothing in here
-//! waits or does IO.
+//! The routes of connection tokens: what is known, what a controller must be asked, and what can be
+//! forgotten. Nothing in here waits or does IO.
 //!
 //! ```text
 //!              lookup                                     answered: a route
@@ -13,8 +13,9 @@
 //! Invariants:
 //!
 //! 1. That a token leads nowhere is never remembered: the next request asks again.
-//! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked token soon leads
-//!    nowhere, and while no controller is connected for longer. But never for longer than [`CachedRoute::trust_ms`].
+//! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked
+//!    token soon leads nowhere, and while no controller is connected for longer. But never for longer than
+//!    [`CachedRoute::trust_ms`].
 //! 3. Each token has at most one lookup in flight, however many requests wait for it. The lookup is repeated
 //!    every [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
 //! 4. Each map has a bound, in number and in bytes.

@@ -4,8 +4,8 @@
 //!   push ──▶ uncovered ──cover──▶ waits for a save ──▶ saved ──▶ poll_next
 //! ```
 //!
-//! A gate does not look at its pieces, and they leave it in their order. Its owner keeps reading from the backend during a save,
-//! as long as [`Gate::has_room`], so that a download moves megabytes with each save.
+//! A gate does not look at its pieces, and they leave it in their order. Its owner keeps reading from the
+//! backend during a save, as long as [`Gate::has_room`], so that a download moves megabytes with each save.
 
 use crate::backend::Backend;
 use crate::saves::{NotSaved, Saves, Wait, Writer};

@@ -1,5 +1,5 @@
-//! The body of a response that waits for saves. Its head, each piece, the trailers and the end all pass through a [`Gate`], since any
-//! of them may tell the client that a write has succeeded.
+//! The body of a response that waits for saves. Its head, each piece, the trailers and the end all pass
+//! through a [`Gate`], since any of them may tell the client that a write has succeeded.
 
 use crate::http::response::Own;
 use crate::saves::NotSaved;
@@ -14,8 +14,9 @@ use tokio::time::{Sleep, sleep, timeout};
 
 /// How long the head waits for a small body, so that one save covers both. This delays a stream's head.
 const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
-/// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change takes a round trip to
-/// the drone and a scan of the files, which is too much for every token of a language model.
+/// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change
+/// takes a round trip to the drone and a scan of the files, which is too much for every token of a language
+/// model.
 const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// When the pieces of a body ask for their save.
@@ -23,8 +24,8 @@ const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) enum Pace {
     /// After [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], which makes saves fewer.
     Batched,
-    /// At once, since under `save: always` a pause would delay reads and events that follow no write. Only the head of a body with
-    /// a known length waits for [`SMALL_BODY_WITHIN`].
+    /// At once, since under `save: always` a pause would delay reads and events that follow no write. Only
+    /// the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
     Prompt,
 }
 

@@ -1,4 +1,5 @@
-//! The backend's side of an upgraded connection under `save: always`. Its bytes and its end pass through a [`Gate`], unparsed.
+//! The backend's side of an upgraded connection under `save: always`. Its bytes and its end pass through a
+//! [`Gate`], unparsed.
 
 use crate::saves::gate::Gate;
 use bytes::Bytes;
@@ -11,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Most bytes in one piece. They are read on the stack, so a quiet connection keeps no buffer for them.
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
-/// Marks a 101 whose connection is held. Since the end of the stream is held too, the client's connection must end with a reset
-/// unless that end was saved.
+/// Marks a 101 whose connection is held. Since the end of the stream is held too, the client's connection
+/// must end with a reset unless that end was saved.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldUpgrade;
 
@@ -37,8 +38,8 @@ impl<S> HeldStream<S> {
         self.has_ended && self.gate.is_empty() && self.saved.is_empty()
     }
 
-    /// A backend that has closed its socket refuses writes while its last bytes still wait for a save. The error would end the
-    /// tunnel without them, so until they have left, what the client sends is discarded.
+    /// A backend that has closed its socket refuses writes while its last bytes still wait for a save. The
+    /// error would end the tunnel without them, so until they have left, what the client sends is discarded.
     fn unless_holding<T>(&self, written: io::Result<T>, discarded: T) -> io::Result<T> {
         if self.is_drained() { written } else { Ok(written.unwrap_or(discarded)) }
     }

@@ -1,8 +1,8 @@
 //! Decides which failed visits are the cluster's problem, and which are a note about some customers.
 //!
-//! Visitors choose which keys they visit and how often, and can crash or overload a program. So the rules count
-//! keys and not requests, compare them with the keys that no one visits, and only note the failures of a
-//! program that became ready.
+//! Visitors choose which keys they visit and how often, and can crash or overload a program. So the rules
+//! count keys and not requests, compare them with the keys that no one visits, and only note the failures of
+//! a program that became ready.
 
 use crate::fleet::failed_visits::{FailedVisits, FailingKey, KeyFault, TemplateSize};
 use crate::health::{first_of_each_kind, some_of};

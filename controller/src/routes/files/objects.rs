@@ -259,7 +259,8 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
 }
 
 /// A drone may make the first claim, and write once the cluster owns the store. Between a restore and the
-/// take-over it may upload saves, for `FilesJob::Rescue`. An administrator also fills it for a take-over or a move.
+/// take-over it may upload saves, for `FilesJob::Rescue`. An administrator also fills it for a take-over or a
+/// move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
     if let Folder::Key { namespace, name: template } = folder

@@ -1,7 +1,8 @@
 //! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
 //!
 //! Schemas are derived from the types of `holdfast-api`, and operations are described beside their handlers
-//! ([`crate::http::operation`]). `docs/reference/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
+//! ([`crate::http::operation`]). `docs/reference/http.md` is made from the document, and `make test-openapi`
+//! compares a live cluster with it.
 
 use crate::http::endpoints::Users;
 use crate::http::operation::{

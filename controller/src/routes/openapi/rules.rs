@@ -1,5 +1,6 @@
-//! The checks of requests that the derived schemas lack: rules that relate fields, and those that hold on only one route of a type.
-//! They are written as JSON, because `utoipa` has no `not`, and no `oneOf` beside the fields of an object.
+//! The checks of requests that the derived schemas lack: rules that relate fields, and those that hold on
+//! only one route of a type. They are written as JSON, because `utoipa` has no `not`, and no `oneOf` beside
+//! the fields of an object.
 
 use crate::http::operation::JSON;
 use holdfast_api::files::STORE_URL_BYTES_MAX;

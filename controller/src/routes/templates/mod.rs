@@ -76,7 +76,8 @@ impl<'de> Visitor<'de> for Written {
 fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Failure> {
     let Written(mut fields) = parse_object(body)?;
     let unset_code = if fields.contains_key("code") { WantedCode::Removed } else { WantedCode::Current };
-    // Only an error needs the text again, to name the field and its column. Serde names none inside a flattened struct.
+    // Only an error needs the text again, to name the field and its column. Serde names none inside a
+    // flattened struct.
     let config = TemplateConfig::deserialize(&fields)
         .or_else(|_| parse_object::<SpawnConfig>(body).and_then(|_| parse_object(body)));
     fields.retain(|_, value| is_set(value));

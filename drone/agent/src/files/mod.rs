@@ -16,8 +16,9 @@
 //! | [`Saver`] | again and again while the backend runs: take the waiting jobs, scan, upload, commit, respond |
 //! | [`WorkingCopyClose`] | review the working copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
 //!
-//! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects. The caller carries them out
-//! in order and stops at the first failure. The outcome is that failure, or else the event of the last effect.
+//! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects.
+//! The caller carries them out in order and stops at the first failure. The outcome is that failure, or else
+//! the event of the last effect.
 //!
 //! Invariants:
 //!
@@ -27,7 +28,8 @@
 //! 3. An open working copy is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
 //! 5. After a reboot a working copy is used only if it is unchanged since its last sync, or equals the head.
-//! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two effects.
+//! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between
+//!    any two effects.
 
 mod backlog;
 mod close;

@@ -87,8 +87,9 @@ impl Review {
         })
     }
 
-    /// Moves away a working copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
-    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the verdict on the working copy that is left.
+    /// Moves away a working copy that cannot be used, and tells the log if the record's files are not here.
+    /// That comes before any download, which could otherwise pass for those files. Once the effects have
+    /// succeeded, the result is the verdict on the working copy that is left.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,

@@ -5,8 +5,8 @@
 //!                       reserve                     3/4 of the reserve
 //! ```
 //!
-//! Measuring a directory is slow, and reading the disk's free space is not. A key cannot have grown by more than the disk has lost, so it
-//! is measured only once the disk has lost as much as the key had left.
+//! Measuring a directory is slow, and reading the disk's free space is not. A key cannot have grown by more
+//! than the disk has lost, so it is measured only once the disk has lost as much as the key had left.
 
 use holdfast_types::files::Usage;
 use serde::{Deserialize, Serialize};
@@ -69,16 +69,17 @@ impl DiskSpace {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// What downloads may take, if `cached` is evicted for them. They may make the disk critical, so that a key that was stopped for
-    /// that can come back to clean up. Small keys still start on a disk that is always nearly full.
+    /// What downloads may take, if `cached` is evicted for them. They may make the disk critical, so that a
+    /// key that was stopped for that can come back to clean up. Small keys still start on a disk that is
+    /// always nearly full.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
             .zip(self.reserve, |free, reserve| free.saturating_sub(reserve / 4).max(free / 4))
     }
 
-    /// The room to tell the controllers of, with `u64::MAX` for ample room. Each change is a log entry, so it is a power of two that
-    /// does not follow small fluctuations.
+    /// The room to tell the controllers of, with `u64::MAX` for ample room. Each change is a log entry, so it
+    /// is a power of two that does not follow small fluctuations.
     pub fn announced_room(&self, cached: Usage, last: Usage) -> Usage {
         let room = self.free.plus(cached).minus(self.critical());
         let step = |room: Usage| {
@@ -92,10 +93,11 @@ impl DiskSpace {
     }
 }
 
-/// How the disk's free space has changed. In a *round* all running keys are measured, and their growth counts from a *baseline* round.
+/// How the disk's free space has changed. In a *round* all running keys are measured, and their growth counts
+/// from a *baseline* round.
 ///
-/// A key is stopped for what it has added since the disk became critical. Only if the disk is about to be full does earlier growth count,
-/// and rounds are frequent enough for that to be recent.
+/// A key is stopped for what it has added since the disk became critical. Only if the disk is about to be
+/// full does earlier growth count, and rounds are frequent enough for that to be recent.
 #[derive(Debug, Default)]
 pub struct DiskTrend {
     free: Usage,

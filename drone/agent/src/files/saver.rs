@@ -29,8 +29,8 @@ const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 #[derive(Debug)]
 pub enum SaverEffect {
     Common(FilesEffect),
-    /// Waits until `not_before`, and then for a job or until `due`. The jobs that have arrived join the pass. Yields an `Answer`:
-    /// whether there are any.
+    /// Waits until `not_before`, and then for a job or until `due`. The jobs that have arrived join the pass.
+    /// Yields an `Answer`: whether there are any.
     AwaitJobs {
         not_before: Instant,
         due: Instant,
@@ -39,8 +39,8 @@ pub enum SaverEffect {
     Scan {
         is_exact: bool,
     },
-    /// Has the file system synced soon. That proves nothing, but after a power loss the working copy of a quiet backend then equals the head,
-    /// however long the kernel would have waited to write it back.
+    /// Has the file system synced soon. That proves nothing, but after a power loss the working copy of a
+    /// quiet backend then equals the head, however long the kernel would have waited to write it back.
     Flush,
     /// Waits for an upload that an earlier backend has left behind.
     JoinEarlierUpload,

@@ -35,8 +35,8 @@ struct IndexedChunk {
 #[derive(Default)]
 pub(crate) struct Inventory {
     slots: Vec<Option<Slot>>,
-    /// One location of each content. A save from the store may have it in others too. A hash table would need up to three times
-    /// the memory while it grows.
+    /// One location of each content. A save from the store may have it in others too. A hash table would need
+    /// up to three times the memory while it grows.
     by_hash: BTreeMap<Hash, IndexedChunk>,
     /// Possibly unreferenced chunks. They stay until the save ends, since their content may only have moved.
     unreferenced: Vec<Hash>,
@@ -112,9 +112,9 @@ impl Inventory {
             .for_each(|slot| slot.is_leaving |= lost.contains(&slot.object.name()));
     }
 
-    /// Chooses the older objects that the save `own` should not keep alive: those that it uses little of, which bounds the
-    /// store's size, and then the least used ones until there are few enough, which bounds a download's requests. `unsent` bytes are
-    /// still to be stored. Returns whether any object is leaving.
+    /// Chooses the older objects that the save `own` should not keep alive: those that it uses little of,
+    /// which bounds the store's size, and then the least used ones until there are few enough, which bounds a
+    /// download's requests. `unsent` bytes are still to be stored. Returns whether any object is leaving.
     ///
     /// Live saves compact seldom, and then make room for many more saves. If they moved a few chunks next to
     /// frequently changing ones, the next save would move them again.
@@ -180,8 +180,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// The commonest object has a database's header, one other block, and some pages. The next save uses just under half of it, and
-    /// with a bound of one half most saves would copy a block.
+    /// The commonest object has a database's header, one other block, and some pages. The next save uses just
+    /// under half of it, and with a bound of one half most saves would copy a block.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }

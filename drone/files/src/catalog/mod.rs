@@ -70,7 +70,8 @@ pub(crate) struct Totals {
 pub(crate) struct Catalog {
     /// Each by the least key that it may have. There is always one for [`FIRST`].
     leaves: BTreeMap<Key, Leaf>,
-    /// Likewise. An index page has the leaves up to the next one's key, and no chunk if any of them has changed.
+    /// Likewise. An index page has the leaves up to the next one's key, and no chunk if any of them has
+    /// changed.
     index: BTreeMap<Key, Option<Chunk>>,
     open: Option<OpenLeaf>,
     pub inventory: Inventory,
@@ -204,8 +205,8 @@ impl Catalog {
         Ok(items)
     }
 
-    /// Returns the leaf for the first of these keys, its items among them, and the key at which its share of them ends. The caller
-    /// must put the leaf back.
+    /// Returns the leaf for the first of these keys, its items among them, and the key at which its share of
+    /// them ends. The caller must put the leaf back.
     fn take_open(&mut self, keys: Range<Key>) -> Result<(OpenLeaf, Range<usize>, Key)> {
         let key = floor(&self.leaves, keys.start);
         let leaf = match self.open.take_if(|open| open.key == key) {

@@ -1,12 +1,13 @@
 //! Finds what has changed in a directory, at a cost that does not depend on what has not.
 //!
-//! A tracker has a [mirror] of the directory's metadata. Each [refresh] compares the *candidates* with the disk. In a
-//! small directory, and without watches, every inode is one. Otherwise an inode is a candidate unless it has a watch, which ends at
-//! its first event. Because that is on the inode, no hard link, bind mount or renamed directory hides a change. A directory also has
-//! a lasting watch that reports its names.
+//! A tracker has a [mirror] of the directory's metadata. Each [refresh] compares the *candidates* with the
+//! disk. In a small directory, and without watches, every inode is one. Otherwise an inode is a candidate
+//! unless it has a watch, which ends at its first event. Because that is on the inode, no hard link, bind
+//! mount or renamed directory hides a change. A directory also has a lasting watch that reports its names.
 //!
-//! AIO, io_uring and mappings write without an event, but they need the file to be open for writing. So opening is an event, and a
-//! file is left to its watch only if the kernel then grants a read lease on it, which shows that it has no writer.
+//! AIO, io_uring and mappings write without an event, but they need the file to be open for writing. So
+//! opening is an event, and a file is left to its watch only if the kernel then grants a read lease on it,
+//! which shows that it has no writer.
 //!
 //! | a file is | if | a capture |
 //! | --- | --- | --- |

@@ -1,7 +1,7 @@
 //! Opens a tracker's files, and decides whether a read of one stays true for as long as its stamp does.
 //!
-//! That needs a stamp that is not fresh, and no write that has begun without being finished. A read lease shows the latter. If the
-//! file is open for writing, each kind of write has to be ruled out:
+//! That needs a stamp that is not fresh, and no write that has begun without being finished. A read lease
+//! shows the latter. If the file is open for writing, each kind of write has to be ruled out:
 //!
 //! | the write | why none is left |
 //! | --- | --- |
@@ -192,8 +192,8 @@ impl Tracker {
         Ok(Some(open))
     }
 
-    /// Passes the blocks in a range to `each`, as [`read_blocks`] does. Returns false if the file's stamp has moved meanwhile, and
-    /// then may not have read them all.
+    /// Passes the blocks in a range to `each`, as [`read_blocks`] does. Returns false if the file's stamp has
+    /// moved meanwhile, and then may not have read them all.
     pub fn read(
         &mut self,
         open: &OpenFile,

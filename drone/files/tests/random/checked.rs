@@ -225,7 +225,8 @@ impl Checked {
         }
     }
 
-    /// Saves until the times of all files are old enough to be trusted, and all events so far have been handled.
+    /// Saves until the times of all files are old enough to be trusted, and all events so far have been
+    /// handled.
     pub async fn settle(&mut self) {
         self.save().await;
         tokio::time::sleep(Duration::from_millis(1_100)).await;
@@ -252,7 +253,8 @@ impl Checked {
         }
     }
 
-    /// Replaces the directory with a download of the head, if there is one. No file in it may be open for writing.
+    /// Replaces the directory with a download of the head, if there is one. No file in it may be open for
+    /// writing.
     pub async fn wake(&mut self) {
         let Some(id) = self.head.as_ref().map(|(save, _)| save.id) else { return };
         self.release_watches();

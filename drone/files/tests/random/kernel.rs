@@ -25,7 +25,8 @@ pub fn open_direct(path: &Path) -> File {
     File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).unwrap()
 }
 
-/// Calls the kernel, and again if it was interrupted. Closing an io_uring interrupts the threads that have used it.
+/// Calls the kernel, and again if it was interrupted. Closing an io_uring interrupts the threads that have
+/// used it.
 ///
 /// # Safety
 ///
@@ -223,7 +224,8 @@ impl InFlight {
 
 /// Sends or receives an empty message with one descriptor, and returns that descriptor.
 fn transfer(call: c_long, socket: &UnixDatagram, fd: c_int, flags: c_int) -> c_int {
-    // SAFETY: zeros are valid for both structures, and the message points only to `rights`, which outlives the call.
+    // SAFETY: zeros are valid for both structures, and the message points only to `rights`, which outlives
+    // the call.
     unsafe {
         let mut rights = Rights { header: std::mem::zeroed(), fd };
         rights.header.cmsg_len = libc::CMSG_LEN(size_of::<c_int>() as u32) as _;
@@ -237,17 +239,19 @@ fn transfer(call: c_long, socket: &UnixDatagram, fd: c_int, flags: c_int) -> c_i
     }
 }
 
-/// A direct write of zeros to a file's first page, which has set the file's times and has not reached the disk.
+/// A direct write of zeros to a file's first page, which has set the file's times and has not reached the
+/// disk.
 ///
-/// It waits for a page fault in its buffer, which a userfaultfd holds up. Reads of the file go on meanwhile, which they would not if
-/// the disk were stalled instead.
+/// It waits for a page fault in its buffer, which a userfaultfd holds up. Reads of the file go on meanwhile,
+/// which they would not if the disk were stalled instead.
 pub struct StalledWrite {
     faults: File,
     writer: JoinHandle<()>,
 }
 
 impl StalledWrite {
-    /// The page must be on the disk already, or the write locks readers out. Fails where there is no userfaultfd.
+    /// The page must be on the disk already, or the write locks readers out. Fails where there is no
+    /// userfaultfd.
     pub fn begin(file: File) -> io::Result<Self> {
         const UFFDIO_API: usize = 0xC018_AA3F;
         const UFFDIO_REGISTER: usize = 0xC020_AA00;

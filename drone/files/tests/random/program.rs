@@ -32,7 +32,8 @@ enum Action {
     MakeFifo,
     Link,
     Remove,
-    /// Removes a file, and makes another of the same size and modification time, probably with the same inode number.
+    /// Removes a file, and makes another of the same size and modification time, probably with the same inode
+    /// number.
     Recreate,
     ReplaceWithDirectory,
     Rename,
@@ -103,7 +104,8 @@ pub struct Program {
     writes_directly: Arc<AtomicBool>,
     has_io_uring: bool,
     handles: Vec<Handle>,
-    /// Everything in both directories before the present action, without the ballast. The two directories come first.
+    /// Everything in both directories before the present action, without the ballast. The two directories
+    /// come first.
     entries: Vec<(PathBuf, FileType)>,
 }
 
@@ -316,7 +318,8 @@ impl Program {
             Action::SetTimes => {
                 let time =
                     Timespec { tv_sec: self.rng.random_range(0..4), tv_nsec: self.rng.random_range(0..2) };
-                // inotify reports a change of both times as one of attributes, and of the modification time alone as a write.
+                // inotify reports a change of both times as one of attributes, and of the modification time
+                // alone as a write.
                 let last_access =
                     if self.rng.random() { time } else { Timespec { tv_nsec: at::UTIME_OMIT, ..time } };
                 let times = Timestamps { last_access, last_modification: time };

@@ -1,4 +1,5 @@
-//! For each rule of finding changes, a change that only this rule finds. `tests/planted/run.sh` breaks the rules one by one.
+//! For each rule of finding changes, a change that only this rule finds. `tests/planted/run.sh` breaks the
+//! rules one by one.
 
 use super::checked::{BALLAST, Checked, Moment, add_ballast, add_empty_files, large_pool};
 use super::disk::{Disk, FileSystem};

@@ -30,7 +30,8 @@ struct Entry {
     owner: (u32, u32),
     modified: (i64, i64),
     content: String,
-    /// The first of the inode's names that are saved. Links outside the directory and excluded ones do not count.
+    /// The first of the inode's names that are saved. Links outside the directory and excluded ones do not
+    /// count.
     first_name: PathBuf,
 }
 
@@ -59,7 +60,8 @@ impl Scan {
 pub struct Scanner {
     root: PathBuf,
     has_patterns: bool,
-    /// Files stay open between scans. Opening one raises an event, which would reveal a change that has raised none.
+    /// Files stay open between scans. Opening one raises an event, which would reveal a change that has
+    /// raised none.
     readers: HashMap<u64, File>,
 }
 
@@ -109,7 +111,8 @@ impl Scanner {
     }
 }
 
-/// Holes count as zeros. The first chunk is read even if the file system calls it a hole, as a check on saves that skip holes.
+/// Holes count as zeros. The first chunk is read even if the file system calls it a hole, as a check on saves
+/// that skip holes.
 fn describe_content(file: &File, size: u64) -> String {
     let mut hasher = blake3::Hasher::new();
     let mut next = Some(0);

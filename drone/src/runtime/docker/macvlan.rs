@@ -6,7 +6,8 @@
 //! ```
 //!
 //! In the mode `private`, the kernel passes no frame between the containers, or from them to the machine. So
-//! nothing depends on the engine's firewall rules, and a container's network works from its first instruction.
+//! nothing depends on the engine's firewall rules, and a container's network works from its first
+//! instruction.
 
 use super::engine::is_not_found;
 use crate::disk::data_id::boot_id;
@@ -21,8 +22,8 @@ use std::ffi::CString;
 use std::io;
 use tokio::sync::Mutex;
 
-/// The label with the [`link_identity`] of the trunk that a network was created on. An engine that has started
-/// while that link was missing, as after a reboot, still lists the network but cannot use it.
+/// The label with the [`link_identity`] of the trunk that a network was created on. An engine that has
+/// started while that link was missing, as after a reboot, still lists the network but cannot use it.
 const LINK_LABEL: &str = "io.holdfast.trunk";
 
 /// Creates the network, which has the name of the trunk's link, unless it exists for that very link.

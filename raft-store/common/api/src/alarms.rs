@@ -138,8 +138,8 @@ pub struct AlarmInfo {
     pub due: bool,
     /// The template that it starts.
     pub template: String,
-    /// Its backend has ended it, but that backend's files are not saved yet. It starts nothing unless they are lost. A backend never
-    /// sees such an alarm on its socket.
+    /// Its backend has ended it, but that backend's files are not saved yet. It starts nothing unless they
+    /// are lost. A backend never sees such an alarm on its socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_save: bool,
 }

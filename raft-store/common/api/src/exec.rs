@@ -204,7 +204,8 @@ pub struct ExecOutput {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecExit {
-    /// As a shell has it: 128 plus the number of a signal, 127 for a program that was not found. Absent if it is unknown.
+    /// As a shell has it: 128 plus the number of a signal, 127 for a program that was not found. Absent if it
+    /// is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<i32>,
     /// Present if the code is unknown, or the key's files could not be saved afterwards.

@@ -99,8 +99,9 @@ pub struct DockerExecutable {
     /// Docker network.
     #[serde(default)]
     pub network_name: Option<String>,
-    /// Whether the engine's init runs as process 1, to reap orphans and pass signals on. By default it does only
-    /// if the image's command is `sleep` or `tail -f /dev/null`. Drones of version 0.5 or older ignore it.
+    /// Whether the engine's init runs as process 1, to reap orphans and pass signals on. By default it does
+    /// only if the image's command is `sleep` or `tail -f /dev/null`. Drones of version 0.5 or older ignore
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
     /// Not supported. It is read only so that a drone with `--backend-user` can refuse it.

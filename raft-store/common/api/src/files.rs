@@ -87,8 +87,8 @@ pub struct FilesInfo {
     /// What slows its saves down although they succeed, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The saves that are kept until they are forgotten, by their names. Those that were asked for without a name, and are kept for an
-    /// hour, stand under their ids.
+    /// The saves that are kept until they are forgotten, by their names. Those that were asked for without a
+    /// name, and are kept for an hour, stand under their ids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
 }
@@ -143,14 +143,16 @@ pub struct FilesRequest {
     /// The URL of the store, for a key without files in a cluster with several stores. Required for `import`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
-    /// The name of a save: for `save` the one to give, for `restore` in place of `save`, and required for `forget`. It has up to 64
-    /// letters, digits, `.`, `_` and `-`. Needs format level 4.
+    /// The name of a save: for `save` the one to give, for `restore` in place of `save`, and required for
+    /// `forget`. It has up to 64 letters, digits, `.`, `_` and `-`. Needs format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
-    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339. Needs format level 4.
+    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339. Needs
+    /// format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For `restore`: first terminate the key's backend and wait for its final save. Starts wait meanwhile. Needs format level 4.
+    /// For `restore`: first terminate the key's backend and wait for its final save. Starts wait meanwhile.
+    /// Needs format level 4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
 }

@@ -14,7 +14,8 @@ pub struct BackupReport {
     /// With `succeeded`: for how long the target keeps generations, in milliseconds. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
-    /// With `succeeded`: how many milliseconds ago, if not just now. A restore reports the last run that it finds.
+    /// With `succeeded`: how many milliseconds ago, if not just now. A restore reports the last run that it
+    /// finds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ms: Option<u64>,
     /// With `failed`: the cause, in human-readable form. The first 512 bytes are kept.
@@ -67,7 +68,8 @@ pub struct BackupStatus {
     /// Why the last run has failed, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// For how long the target keeps generations, in milliseconds, as of the last successful run. Absent if it keeps none.
+    /// For how long the target keeps generations, in milliseconds, as of the last successful run. Absent if
+    /// it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
 }

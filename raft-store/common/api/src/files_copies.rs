@@ -47,7 +47,8 @@ pub struct CopyStatus {
     /// Whether it is reading all its objects for `holdfast files verify`.
     #[serde(default)]
     pub verifying: bool,
-    /// The number of damaged objects that it has repaired since its controller started; 0 below format level 5.
+    /// The number of damaged objects that it has repaired since its controller started; 0 below format level
+    /// 5.
     #[serde(default)]
     pub repaired_objects: u64,
     /// Why it takes no saves, in human-readable form. If the controller does not respond, all numbers are 0.
@@ -97,7 +98,8 @@ pub struct TakeOverPlan {
     pub rollback_count: u64,
     /// The first 10,000 of them, in the order of namespaces and names.
     pub rollbacks: Vec<KeyRollback>,
-    /// The controllers, drones and checkpoints that could not be read, with the causes, in human-readable form.
+    /// The controllers, drones and checkpoints that could not be read, with the causes, in human-readable
+    /// form.
     pub problems: Vec<String>,
 }
 

@@ -1,7 +1,7 @@
 //! The messages about keys' files on the drone socket. They are sent only if both handshakes announce files.
 //!
-//! Each side asks and the other responds, under a number of the caller's choice. Nothing outlives a session: the caller repeats what it
-//! still needs, which is always safe.
+//! Each side asks and the other responds, under a number of the caller's choice. Nothing outlives a session:
+//! the caller repeats what it still needs, which is always safe.
 
 use crate::exec::base64;
 use holdfast_types::KeyConfig;
@@ -117,8 +117,9 @@ pub enum FilesJob {
         /// The key.
         key: KeyConfig,
     },
-    /// Save the files of a running backend. It is done once a committed save has all that the working copy had when the job arrived, and
-    /// takes no new save if nothing has changed. It fails if that attempt does, or if no such backend runs. Jobs share saves.
+    /// Save the files of a running backend. It is done once a committed save has all that the working copy
+    /// had when the job arrived, and takes no new save if nothing has changed. It fails if that attempt does,
+    /// or if no such backend runs. Jobs share saves.
     Save {
         /// The key.
         key: KeyConfig,
@@ -160,8 +161,8 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
-    /// Before a take-over of the built-in store, upload the closed working copies that are newer than its saves.
-    /// Drones of version 0.5 do not respond to this job.
+    /// Before a take-over of the built-in store, upload the closed working copies that are newer than its
+    /// saves. Drones of version 0.5 do not respond to this job.
     Rescue {},
 }
 

@@ -38,8 +38,9 @@ pub fn is_host_name(host: &str) -> bool {
         && !host.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// Whether a host name is that of a cluster or of one of its subdomains, where `/TOKEN/` URLs work. Both are without a port. Names
-/// below `localhost` are the only ones that need no DNS, so there the deeper ones are left to keys.
+/// Whether a host name is that of a cluster or of one of its subdomains, where `/TOKEN/` URLs work. Both are
+/// without a port. Names below `localhost` are the only ones that need no DNS, so there the deeper ones are
+/// left to keys.
 pub fn belongs_to_cluster(host: &str, cluster: &str) -> bool {
     let Some(before) = host.strip_suffix(cluster) else { return false };
     before.is_empty()

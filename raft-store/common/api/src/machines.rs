@@ -22,8 +22,8 @@ pub const JOIN_TOKEN_CONTROLLERS: RangeInclusive<u32> = 1..=8;
 pub const SEED_LENGTH: usize = 64;
 /// Most ports that one check probes.
 pub const PROBED_PORTS_MAX: usize = 4;
-/// Raised by each release that adds a field to [`SharedSettings`]. A program of a lower level drops that field,
-/// so a machine fetches the settings again after its upgrade.
+/// Raised by each release that adds a field to [`SharedSettings`]. A program of a lower level drops that
+/// field, so a machine fetches the settings again after its upgrade.
 pub const SETTINGS_LEVEL: u32 = 1;
 
 /// POST `/ctrl/join-tokens`. An unknown field is rejected.
@@ -279,7 +279,8 @@ pub struct SharedSettings {
     pub version: SettingsVersion,
     /// New URLs are under this domain.
     pub domain: String,
-    /// Every domain that the cluster has had or is about to get, oldest first. Empty while it has only had one.
+    /// Every domain that the cluster has had or is about to get, oldest first. Empty while it has only had
+    /// one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub all_domains: Vec<String>,
     /// How long a machine's certificates are valid, in milliseconds.
@@ -287,7 +288,8 @@ pub struct SharedSettings {
     /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
-    /// The stores that `holdfast files move` has left. A drone that still has one of them is switched to `files_store`.
+    /// The stores that `holdfast files move` has left. A drone that still has one of them is switched to
+    /// `files_store`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_stores: BTreeSet<String>,
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.

@@ -230,7 +230,8 @@ pub struct RouteInfo {
     /// Ours: set if responses to anything but GET, HEAD and OPTIONS must wait for a [`SaveRequest`] that repeats it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save_token: Option<u64>,
-    /// Ours: with a `save_token`, every byte from the backend must wait, also for those methods and on upgraded connections.
+    /// Ours: with a `save_token`, every byte from the backend must wait, also for those methods and on
+    /// upgraded connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
     /// Ours: the backend's `HOLDFAST_PROXY_SECRET`, which it gets back in `x-verified-proxy-secret`.

@@ -21,26 +21,28 @@ pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
 /// Most `allowed_origins` of one template.
 pub const ALLOWED_ORIGINS_MAX: usize = 32;
 
-/// A `spawn_config` to store, of at most 65536 bytes. Other fields are rejected, unless they are `null` or `false`.
+/// A `spawn_config` to store, of at most 65536 bytes. Other fields are rejected, unless they are `null` or
+/// `false`.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 pub struct TemplateConfig {
     /// What its backends are started with.
     #[serde(flatten)]
     pub spawn: SpawnConfig,
-    /// `HOST[:PORT]` under which the template's key URLs are served; by default the controller's `--default-key-domain`. It must not be
-    /// under a cluster's name.
+    /// `HOST[:PORT]` under which the template's key URLs are served; by default the controller's
+    /// `--default-key-domain`. It must not be under a cluster's name.
     pub key_domain: Option<String>,
-    /// Exact origins, such as `https://app.example.com`, whose pages may frame and call the template's key URLs. None may be under a key
-    /// domain or a cluster's name. Needs format level 3.
+    /// Exact origins, such as `https://app.example.com`, whose pages may frame and call the template's key
+    /// URLs. None may be under a key domain or a cluster's name. Needs format level 3.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
     /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
-    /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this template. It needs `files`, and
-    /// format level 4.
+    /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
+    /// template. It needs `files`, and format level 4.
     pub checkpoints: Option<bool>,
-    /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in `env`. Needs format level 4.
+    /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in
+    /// `env`. Needs format level 4.
     #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
     pub key_env: Option<Vec<String>>,
     /// Whether `connect` tokens may add and remove host names for its keys. Needs format level 4.

@@ -80,8 +80,8 @@ pub fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
 }
 
-/// Checks a server's chain as a client would that trusts `cas` and connects to each of `names`. Without `cas` the issuer is not
-/// checked. The error is a sentence that begins with "its certificate".
+/// Checks a server's chain as a client would that trusts `cas` and connects to each of `names`. Without `cas`
+/// the issuer is not checked. The error is a sentence that begins with "its certificate".
 pub fn check_chain(
     chain: &[CertificateDer<'_>],
     cas: &[CertificateDer<'_>],

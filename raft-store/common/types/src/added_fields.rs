@@ -1,8 +1,8 @@
 //! Encodes fields that were added to a type without a version byte, which is part of several stored types.
 //!
-//! The added fields go in front of a released field whose first byte is 0 or 1, such as an `Option`. While they have their defaults
-//! they are left out, so the released bytes stay. Otherwise they follow the byte 2, which a released program refuses as an unknown
-//! variant.
+//! The added fields go in front of a released field whose first byte is 0 or 1, such as an `Option`. While
+//! they have their defaults they are left out, so the released bytes stay. Otherwise they follow the byte 2,
+//! which a released program refuses as an unknown variant.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;

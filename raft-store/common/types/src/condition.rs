@@ -118,14 +118,15 @@ pub struct FilesCondition {
     /// The newest format of saves that it reads. Recorded from format level 4 on.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
-    /// Whether it is short of inotify watches, and so scans some large directories while their backends are stopped. Recorded from
-    /// format level 4 on.
+    /// Whether it is short of inotify watches, and so scans some large directories while their backends are
+    /// stopped. Recorded from format level 4 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_watches: bool,
     /// Why it cannot delete old saves from the store. Recorded from format level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection_problem: Option<String>,
-    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves. Recorded from format level 4 on.
+    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves. Recorded
+    /// from format level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
     /// The same for the number of files.

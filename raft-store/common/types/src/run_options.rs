@@ -30,7 +30,8 @@ const LIVE_EVERY_SECONDS_DEFAULT: u32 = 10;
 /// The default of [`LiveCheck::failures`].
 const LIVE_FAILURES_DEFAULT: u32 = 3;
 
-/// What a `spawn_config` asks of the drone besides the executable, and what the controller adds when it sends the spawn.
+/// What a `spawn_config` asks of the drone besides the executable, and what the controller adds when it sends
+/// the spawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOptions {
     /// Time between SIGTERM and SIGKILL of an end that was asked for.
@@ -69,7 +70,8 @@ pub struct RunOptions {
     /// Controllers have no use for the backend's connections, so the drone need not poll them. Older drones ignore it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_idle_limit: bool,
-    /// The key's own variables. A drone gets them in the executable's `env`, so drones of any version pass them on, and none stores them.
+    /// The key's own variables. A drone gets them in the executable's `env`, so drones of any version pass
+    /// them on, and none stores them.
     #[serde(skip)]
     pub key_env: BTreeMap<String, String>,
     /// Only drones that isolate their backends get a start that has it.

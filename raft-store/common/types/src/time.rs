@@ -1,7 +1,8 @@
 //! Cluster time and wall time, in milliseconds since 1970. Separate types keep them from being mixed up.
 //!
-//! Cluster time stands still while there is no leader, so it falls behind the time of day by the length of every outage. Only an
-//! offset that was measured converts one into the other. In JSON and in bincode both are plain numbers.
+//! Cluster time stands still while there is no leader, so it falls behind the time of day by the length of
+//! every outage. Only an offset that was measured converts one into the other. In JSON and in bincode both
+//! are plain numbers.
 //!
 //! ```compile_fail,E0308
 //! use holdfast_types::time::{ClusterTime, WallTime};

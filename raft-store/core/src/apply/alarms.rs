@@ -7,9 +7,9 @@
 //! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
 //! of any kept key (`key_rules.rs`). A key that an operator keeps stays as it is.
 //!
-//! From [`FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one that was due before its
-//! start and has not been set since, and by a request also one that it has set or read. `unsaved_alarms.rs` brings an alarm back if the
-//! backend's files are lost.
+//! From [`FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
+//! that was due before its start and has not been set since, and by a request also one that it has set or
+//! read. `unsaved_alarms.rs` brings an alarm back if the backend's files are lost.
 //!
 //! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
 //! would read the tombstone of every alarm that has rung since the last compaction.
@@ -200,7 +200,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Writes or deletes an alarm, with its index and counts. Unless the new one is due too, the key stops being kept by the old one.
+    /// Writes or deletes an alarm, with its index and counts. Unless the new one is due too, the key stops
+    /// being kept by the old one.
     pub(super) fn replace_alarm(
         &mut self,
         namespace: &str,

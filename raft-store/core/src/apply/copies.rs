@@ -93,8 +93,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(())
     }
 
-    /// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes nothing, if the change
-    /// must not be applied.
+    /// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes
+    /// nothing, if the change must not be applied.
     pub(super) fn require_head(
         &mut self,
         key: &KeyConfig,

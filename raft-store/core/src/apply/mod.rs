@@ -154,8 +154,8 @@ pub fn apply_blank<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position) ->
     Ok(())
 }
 
-/// Applies a membership entry. The ids of the members that it names can never be given out again. `voters` has two sets
-/// in a joint membership.
+/// Applies a membership entry. The ids of the members that it names can never be given out again. `voters`
+/// has two sets in a joint membership.
 pub fn apply_membership<R: ReadState + ?Sized>(
     txn: &mut Txn<'_, R>,
     at: Position,

@@ -5,9 +5,9 @@
 //!                                          └─ lost ───▶ set again, at its old time
 //! ```
 //!
-//! An unsaved alarm starts nothing, so a slow save repeats no work. Each change of the key's files settles it. The leader proposes
-//! [`crate::command::AlarmCommand::Settle`] for what the log cannot see: that the home has fallen silent, or that a save began after the
-//! alarm had ended while its backend keeps running.
+//! An unsaved alarm starts nothing, so a slow save repeats no work. Each change of the key's files settles
+//! it. The leader proposes [`crate::command::AlarmCommand::Settle`] for what the log cannot see: that the
+//! home has fallen silent, or that a save began after the alarm had ended while its backend keeps running.
 
 use super::applier::{Applier, count_down};
 use crate::kv::{ReadState, StateError, Table, keys};

@@ -27,7 +27,8 @@ pub enum AlarmCommand {
     Ring { wall_ms: u64 },
     /// The key's backend is about to read the alarm that was set at this log index, and may then change it.
     MarkRead { namespace: String, name: String, index: u64 },
-    /// Forgets a key's [`crate::records::UnsavedAlarm`] if its run's files are saved, and sets it again if they count as lost.
+    /// Forgets a key's [`crate::records::UnsavedAlarm`] if its run's files are saved, and sets it again if
+    /// they count as lost.
     Settle {
         namespace: String,
         name: String,

@@ -15,8 +15,8 @@ pub struct FilesCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FilesAction {
-    /// The store names this cluster as its owner in that epoch. An earlier epoch is ignored. From format level 4 on, the
-    /// present one replaces the drones that are awaited.
+    /// The store names this cluster as its owner in that epoch. An earlier epoch is ignored. From format
+    /// level 4 on, the present one replaces the drones that are awaited.
     Own {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,
@@ -35,8 +35,8 @@ pub enum FilesAction {
         drone: Option<(i32, String)>,
         change: FilesChange,
     },
-    /// Points the record of a free key at this store, which has `head`, the key's last save in the store `from`. Below format
-    /// level 5 the record must be closed.
+    /// Points the record of a free key at this store, which has `head`, the key's last save in the store
+    /// `from`. Below format level 5 the record must be closed.
     Move {
         key: KeyConfig,
         from: String,

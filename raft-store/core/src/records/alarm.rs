@@ -21,7 +21,8 @@ pub struct AlarmRecord {
     /// The log index at which the leader found the alarm due, or at which it was set again while due. A
     /// backend with a larger token started after that.
     pub rung_index: Option<u64>,
-    /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token cannot change it.
+    /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token
+    /// cannot change it.
     pub unread_since: Option<u64>,
     /// Such a backend has tried to change it, and so is not kept from idling out.
     pub is_passed_over: bool,

@@ -26,8 +26,8 @@ impl ReplicasRecord {
 
 /// `required_saves/{namespace}\0{name}`: the save that every replica must hold, and the saves that it keeps.
 ///
-/// It is the head of the key's record, except after a take-over: it is then the newest save that was found, and the record may be older
-/// or missing.
+/// It is the head of the key's record, except after a take-over: it is then the newest save that was found,
+/// and the record may be older or missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequiredSave {
     /// Of its entry in `required_save_log`.

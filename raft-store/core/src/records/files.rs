@@ -23,9 +23,11 @@ pub struct FilesStoreRecord {
     pub bytes: u64,
     /// How often one of them has gone on without its home.
     pub losses: u64,
-    /// The id of the last cluster whose operator has given up a drone that might have brought files from an earlier epoch.
+    /// The id of the last cluster whose operator has given up a drone that might have brought files from an
+    /// earlier epoch.
     pub given_up_by: Option<String>,
-    /// The log index at which a drone last turned up after starts had stopped waiting. An earlier start may have missed its saves.
+    /// The log index at which a drone last turned up after starts had stopped waiting. An earlier start may
+    /// have missed its saves.
     pub late_index: u64,
 }
 

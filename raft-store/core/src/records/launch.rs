@@ -1,7 +1,8 @@
 //! What a backend runs, and with which options: the part of a connect or a template that the drone gets.
 //!
-//! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
-//! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
+//! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the
+//! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so its
+//! bytes do not depend on the replica that writes them.
 
 use crate::codec::{
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION,
@@ -82,7 +83,8 @@ impl Launch {
         Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
     }
 
-    /// Reads the layout of levels 1 to 3. The text is kept, since replicas of earlier versions copy it into their records unchanged.
+    /// Reads the layout of levels 1 to 3. The text is kept, since replicas of earlier versions copy it into
+    /// their records unchanged.
     pub fn from_json(json: String) -> Self {
         let fields = serde_json::from_str(&json).unwrap_or_default();
         Self::with_fields(json, fields)

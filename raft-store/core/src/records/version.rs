@@ -49,8 +49,8 @@ pub struct Trial {
     pub strikes: u32,
 }
 
-/// `undos/{namespace}\0{name}`: the save to restore if a backend that tries a version never becomes ready. It outlasts the trial.
-/// A row that has become void stays until any trial next starts a key with files.
+/// `undos/{namespace}\0{name}`: the save to restore if a backend that tries a version never becomes ready. It
+/// outlasts the trial. A row that has become void stays until any trial next starts a key with files.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,

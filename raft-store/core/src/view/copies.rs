@@ -42,8 +42,8 @@ impl<R: ReadState> View<R> {
         rows.iter().map(|(row, required)| Ok((key_of(row)?, decode(required)?))).collect()
     }
 
-    /// Up to `limit` keys whose required save has last changed after this log index, each with the index of that change, the earliest
-    /// first. A key that changes again moves to the end.
+    /// Up to `limit` keys whose required save has last changed after this log index, each with the index of
+    /// that change, the earliest first. A key that changes again moves to the end.
     pub fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
         let rows =
             self.0.scan(Table::RequiredSaveLog, &keys::timed(index.saturating_add(1), &[]), None, limit)?;

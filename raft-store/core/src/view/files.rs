@@ -140,7 +140,8 @@ impl<R: ReadState> View<R> {
                 && self.owned_files_store(url)?.is_some_and(|store| store.epoch < record.generation.epoch)))
     }
 
-    /// The token under which a drone is to restore the files of a free key: that of a pause once they are saved, or that of an undo.
+    /// The token under which a drone is to restore the files of a free key: that of a pause once they are
+    /// saved, or that of an undo.
     pub fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {

@@ -30,7 +30,8 @@ impl<R: ReadState> View<R> {
         Ok(self.number(Table::SettingsBytes, row, "the size of keys' settings")?.unwrap_or(0))
     }
 
-    /// Up to `limit` keys, held or not, whose [`keys::pair`] is from `start` to before `end`. Those with deleted files are among them.
+    /// Up to `limit` keys, held or not, whose [`keys::pair`] is from `start` to before `end`. Those with
+    /// deleted files are among them.
     pub fn known_keys(
         &self,
         start: &[u8],

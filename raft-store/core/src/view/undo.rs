@@ -5,9 +5,9 @@
 //!                                                  └─▶ ends, never ready ─▶ its final save ─▶ undo ─▶ next backend
 //! ```
 //!
-//! The undo restores the save from before the trial. It discards no acknowledged write: that save had closed the record, no proxy
-//! routes to a backend that is not ready, and the undo is void as soon as anyone else has opened or replaced the files. Every wait
-//! here ends with cluster time alone.
+//! The undo restores the save from before the trial. It discards no acknowledged write: that save had closed
+//! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
+//! has opened or replaced the files. Every wait here ends with cluster time alone.
 
 use super::{View, read};
 use crate::codec::{FORMAT_LEVEL_UNDO, decode};
@@ -113,8 +113,8 @@ impl<R: ReadState> View<R> {
             && self.home_state(record, ttl_ms, now_ms)? == HomeState::Present)
     }
 
-    /// Why a start with files must wait because of a trial. `is_trial`: it is to run the version on trial. If that refusal is not
-    /// brief, the proposer starts the current version instead.
+    /// Why a start with files must wait because of a trial. `is_trial`: it is to run the version on trial. If
+    /// that refusal is not brief, the proposer starts the current version instead.
     pub(super) fn held_back_by_trial(
         &self,
         key: &KeyConfig,

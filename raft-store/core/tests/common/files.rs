@@ -55,7 +55,8 @@ pub(super) fn tables_agree(state: &MemState) {
         let row = keys::pair(&key.namespace, &key.name);
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
         assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
-        // An accepted loss can leave a closed record without a head, and a move passes that loss on to the next start.
+        // An accepted loss can leave a closed record without a head, and a move passes that loss on to the
+        // next start.
         let required = view.required_save(key).unwrap().unwrap_or_default();
         let may_be_closed = record.head.is_some() || required.may_have_lost || required.has_moved;
         assert!(if record.is_open { record.home.is_some() } else { may_be_closed }, "{record:?}");

@@ -1,4 +1,5 @@
-//! The bounds, the steps, the properties and the broken rules. A set of members, saves or directories is a bit mask.
+//! The bounds, the steps, the properties and the broken rules. A set of members, saves or directories is a
+//! bit mask.
 
 /// The bounds of a run.
 #[derive(Clone, Copy, Debug)]

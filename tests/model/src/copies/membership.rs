@@ -26,7 +26,8 @@ impl State {
         self.append_membership();
     }
 
-    /// Whether every majority with the predecessor of this member's directory has a voter that has noted the successor.
+    /// Whether every majority with the predecessor of this member's directory has a voter that has noted the
+    /// successor.
     pub(super) fn may_confirm(&self, member: usize) -> bool {
         let own = Some(self.controllers[member].directory);
         let is_witness = |other: &usize| {

@@ -2,40 +2,45 @@
 //!
 //! # The question
 //!
-//! Does a committed save survive the loss of a minority of the copies, while the voters change, the copies collect, and the
-//! controllers are restored? [`Violation`] lists the properties, and each [`Variant`] shows that a rule is needed.
+//! Does a committed save survive the loss of a minority of the copies, while the voters change, the copies
+//! collect, and the controllers are restored? [`Violation`] lists the properties, and each [`Variant`] shows
+//! that a rule is needed.
 //!
-//! The decisions are the real [`holdfast_types::files::Voters`] and [`holdfast_types::files::have_all_saves`]. A silent controller,
-//! or one whose directory fails and stays stale, is one that takes no steps.
+//! The decisions are the real [`holdfast_types::files::Voters`] and
+//! [`holdfast_types::files::have_all_saves`]. A silent controller, or one whose directory fails and stays
+//! stale, is one that takes no steps.
 //!
 //! # The rules that are not obvious
 //!
-//! 1. **A change of the voters waits for the previous one**, even if it was first asked for earlier. Otherwise 2 and 3 are both
-//!    asked for, a save commits on 1 alone, and both are promoted without it.
-//! 2. **A majority of the present voters has noted them before they change again.** So a copy notes the voters before it publishes
-//!    an index. Otherwise 1 still believes that it is the only voter when 2 and 3 commit a save, and a take-over trusts 1 alone.
-//! 3. **The directories of a take-over note the new epoch before it is claimed.** Otherwise one of them and a directory that was
-//!    left out are still a majority of the old voters at the next restore.
+//! 1. **A change of the voters waits for the previous one**, even if it was first asked for earlier.
+//!    Otherwise 2 and 3 are both asked for, a save commits on 1 alone, and both are promoted without it.
+//! 2. **A majority of the present voters has noted them before they change again.** So a copy notes the
+//!    voters before it publishes an index. Otherwise 1 still believes that it is the only voter when 2 and 3
+//!    commit a save, and a take-over trusts 1 alone.
+//! 3. **The directories of a take-over note the new epoch before it is claimed.** Otherwise one of them and a
+//!    directory that was left out are still a majority of the old voters at the next restore.
 //! 4. **A cursor belongs to one log.** The log of a restored cluster uses the same indexes again.
-//! 5. **A save is lost only if the directories that were on record before the first question all lack it.** Otherwise it moves to
-//!    a copy that has already responded, and the emptied source responds last.
-//! 6. **A member that knows of a later save does not respond that it lacks the earlier one**, which it may have collected.
-//! 7. **A directory has caught up only once it is on record and has skipped no lost save.** Until it is on record, its
-//!    predecessor's confirmations still count.
-//! 8. **A directory that replaces another confirms no save until enough other voters have noted it**: those that have not,
-//!    with its predecessor, must be no majority. Otherwise a save commits on it and a second copy, and a take-over that is
-//!    given the *replaced* directory and the third misses the save.
+//! 5. **A save is lost only if the directories that were on record before the first question all lack it.**
+//!    Otherwise it moves to a copy that has already responded, and the emptied source responds last.
+//! 6. **A member that knows of a later save does not respond that it lacks the earlier one**, which it may
+//!    have collected.
+//! 7. **A directory has caught up only once it is on record and has skipped no lost save.** Until it is on
+//!    record, its predecessor's confirmations still count.
+//! 8. **A directory that replaces another confirms no save until enough other voters have noted it**: those
+//!    that have not, with its predecessor, must be no majority. Otherwise a save commits on it and a second
+//!    copy, and a take-over that is given the *replaced* directory and the third misses the save.
 //!
-//! One case does not hold, and a long run shows it. Two of three directories are replaced at once, and one successor is the
-//! other's witness. A take-over that is given just the two *replaced* directories misses the later saves.
+//! One case does not hold, and a long run shows it. Two of three directories are replaced at once, and one
+//! successor is the other's witness. A take-over that is given just the two *replaced* directories misses the
+//! later saves.
 //!
 //! # What is left out
 //!
 //! - *Raft.* The log is atomic. A member that lags catches up in one step, and the leader does not lag.
 //! - *Time.* A collection is due at once, and keeps no history.
 //! - *Damage*, `--accept-loss`, moves between stores, and the records of keys, which [`crate::files`] checks.
-//! - *Faults during a take-over*, which is one step here: it lists exactly the directories that it has counted.
-//!   [`restore`] has the command around it, with interruptions, losses and the other sources.
+//! - *Faults during a take-over*, which is one step here: it lists exactly the directories that it has
+//!   counted. [`restore`] has the command around it, with interruptions, losses and the other sources.
 
 mod config;
 mod follower;

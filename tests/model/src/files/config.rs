@@ -23,7 +23,8 @@ pub struct Limits {
     pub writes: u8,
     /// Captures of a running backend.
     pub captures: u8,
-    /// One bit for each backend that only reads, the lowest for the first. With any, a record can be closed without a save.
+    /// One bit for each backend that only reads, the lowest for the first. With any, a record can be closed
+    /// without a save.
     pub readers: u8,
 }
 
@@ -51,7 +52,8 @@ pub enum Fault {
         /// The latest data have reached the disk.
         keeps_data: bool,
     },
-    /// The machine loses power after a write that was not synced, and the copy is left in a state that it never had.
+    /// The machine loses power after a write that was not synced, and the copy is left in a state that it
+    /// never had.
     Tear,
     /// The machine comes back with an empty disk.
     DiskLost,
@@ -143,7 +145,8 @@ pub enum Variant {
     NoWaitForNotes,
     /// Once the wait after a take-over has ended, a key goes on as if every drone had listed its notes.
     ForgetsLateHomes,
-    /// A start that has read the store before a late drone listed its notes goes on as if that drone had been in time.
+    /// A start that has read the store before a late drone listed its notes goes on as if that drone had been
+    /// in time.
     ForgetsLateListing,
     /// A start builds on what the store had before the drones had listed their notes.
     ChecksStoreEarly,
@@ -151,7 +154,8 @@ pub enum Variant {
     ListsDuringStart,
     /// A record is closed without a save before its copy's note is.
     UnchangedBeforeNote,
-    /// The home of an open record from a backup saves its closed copy, although the key may have run elsewhere since.
+    /// The home of an open record from a backup saves its closed copy, although the key may have run
+    /// elsewhere since.
     ReopensUnchanged,
     /// A drone reopens a damaged record that is not current.
     HealsOldRecord,

@@ -135,7 +135,8 @@ impl Worker<'_> {
         None
     }
 
-    /// Deals with a copy that was in use at a power loss. Returns `None` if there is none, or if it differs from the head.
+    /// Deals with a copy that was in use at a power loss. Returns `None` if there is none, or if it differs
+    /// from the head.
     fn check_after_reboot(&mut self, job: &Job, record: &FilesRecord) -> Option<Option<Stage>> {
         let here = self.state.here(self.drone);
         let is_trusted = self.model.breaks(Variant::TrustsUnsynced);

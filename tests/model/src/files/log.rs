@@ -56,8 +56,8 @@ impl State {
         let copy = self.home().and_then(|home| self.drones[home].copy.as_ref());
         let is_unnoted = record.is_open && copy.is_some_and(|copy| copy.note.opened.is_none());
         let has_other_save = self.store.largest() != record.head || !self.store.in_flight.is_empty();
-        // A record that was closed without a save leaves no trace in the store. Once the home has evicted its copy, no one can tell
-        // that from a copy that was lost with unsaved writes.
+        // A record that was closed without a save leaves no trace in the store. Once the home has evicted its
+        // copy, no one can tell that from a copy that was lost with unsaved writes.
         let may_be_evicted =
             record.is_open && copy.is_none() && record.reusable_head().is_some() && !has_other_save;
         self.truth.has_lost_copy |= record.needs_marker || (is_unnoted && has_other_save) || may_be_evicted;
@@ -264,7 +264,8 @@ impl Files {
             Violation::LossWithoutOperator,
             self.limits.on_loss == OnLoss::Wait && !state.log.is_declared && !state.log.has_given_up,
         );
-        // A record from a backup may name another drone than the one that has the files, so only a late writer is excused.
+        // A record from a backup may name another drone than the one that has the files, so only a late
+        // writer is excused.
         if !record.is_current(epoch) {
             state.truth.is_writer_lost |=
                 state.truth.writer.is_some_and(|(writer, _)| state.truth.is_overdue[writer]);

@@ -13,22 +13,24 @@
 //! [`Violation`] lists them, and each [`Variant`] shows that a rule is needed. The content of a directory is a set of writes.
 //! A backend must find exactly what the previous one left, with these exceptions:
 //!
-//! - After a power loss it finds at least the last save. A copy that was written since its last sync may be torn, and is never used.
+//! - After a power loss it finds at least the last save. A copy that was written since its last sync may be
+//!   torn, and is never used.
 //! - After a recorded loss it finds at least the last committed save.
 //! - After an operator's restore or delete it finds exactly that save.
-//! - After a restore of the controllers it finds at least the last committed save, if the last home has lost its copy or was declared
-//!   lost. That loss is recorded only if the backup names that home, or the backend was saved while it ran. A home that merely lists
-//!   its copy late is waited for, or its loss is recorded.
+//! - After a restore of the controllers it finds at least the last committed save, if the last home has lost
+//!   its copy or was declared lost. That loss is recorded only if the backup names that home, or the backend
+//!   was saved while it ran. A home that merely lists its copy late is waited for, or its loss is recorded.
 //! - After a restore of the controllers an operator's manifest counts although it was never committed, unless a later backend's
 //!   files are in the store or on a present drone.
 //!
 //! In runs with [`Limits::writes`], running backends are saved and responses wait. Once a response is released, every later backend
 //! must find its write and all that came before it. Of the exceptions above, only an operator's restore or delete applies to that.
 //!
-//! [`Violation::Stuck`] is checked by running a fair schedule from every state in which no one holds or works on the key. That
-//! schedule has an operator only for a damaged head, and for a key that waits after a power loss, a copy that is lost or was set
-//! aside after the backup, a copy that was closed without a save and evicted after the backup, or a backup that was made during a
-//! start which then failed, if the store has a save that was never committed.
+//! [`Violation::Stuck`] is checked by running a fair schedule from every state in which no one holds or works
+//! on the key. That schedule has an operator only for a damaged head, and for a key that waits after a power
+//! loss, a copy that is lost or was set aside after the backup, a copy that was closed without a save and
+//! evicted after the backup, or a backup that was made during a start which then failed, if the store has a
+//! save that was never committed.
 //!
 //! Two cases do not hold, and no scenario has them. If the controllers are restored twice, a home that missed the first take-over can
 //! win against one that has not saved since. And an operator's restore that was never committed can be a damaged head after a

@@ -162,14 +162,16 @@ pub(super) struct Truth {
     pub at_most: Writes,
     /// The content of the last committed save.
     pub committed: Writes,
-    /// Every write of a save that was committed, or that a drone has found to be the largest, and those that an operator has deleted.
+    /// Every write of a save that was committed, or that a drone has found to be the largest, and those that
+    /// an operator has deleted.
     pub saved: Writes,
     /// The writes whose responses were released, except those that an operator has turned back.
     pub acknowledged: Writes,
     pub runs: u8,
     /// The drone and the generation of the last backend.
     pub writer: Option<(usize, Generation)>,
-    /// That drone has lost its copy, or was given up after a take-over: by an operator, or with a recorded loss.
+    /// That drone has lost its copy, or was given up after a take-over: by an operator, or with a recorded
+    /// loss.
     pub is_writer_lost: bool,
     /// The drones that have not listed their notes in time after the last take-over.
     pub is_overdue: [bool; DRONES],

@@ -1,5 +1,6 @@
-//! `make test-planted-simulation`: plants one bug after the other in the code that the simulation runs, and says which seed finds it. A bug
-//! that no seed finds shows a hole in the simulation: close that with a fault, an invariant or something that clients do.
+//! `make test-planted-simulation`: plants one bug after the other in the code that the simulation runs, and
+//! says which seed finds it. A bug that no seed finds shows a hole in the simulation: close that with a
+//! fault, an invariant or something that clients do.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this program talks to a person")]
 

@@ -1,4 +1,5 @@
-//! A client's connect, as in `controller/src/connect/mod.rs`: it finds the backend of a key, or acquires the key for a new one.
+//! A client's connect, as in `controller/src/connect/mod.rs`: it finds the backend of a key, or acquires the
+//! key for a new one.
 
 use super::{Controller, propose, read};
 use crate::dice::Dice;

@@ -1,5 +1,5 @@
-//! What a controller does for the built-in store. `apply` and [`Voters`] decide; the requests between the copies are the
-//! simulation's own, and also go to learners.
+//! What a controller does for the built-in store. `apply` and [`Voters`] decide; the requests between the
+//! copies are the simulation's own, and also go to learners.
 
 use super::{Controller, index_of, propose};
 use crate::invariants::observe;
@@ -24,7 +24,8 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// Pause between two scans of the required saves.
 const POLL: Duration = Duration::from_millis(200);
 
-/// The log index that a change of voters waits for, by the index of the membership that it changes and the new voters.
+/// The log index that a change of voters waits for, by the index of the membership that it changes and the
+/// new voters.
 pub type WantedIndexes = BTreeMap<(u64, BTreeSet<u64>), u64>;
 
 impl Controller {
@@ -156,7 +157,8 @@ pub async fn transfer(machine: usize, hosts: usize, request: Transfer) -> bool {
     false
 }
 
-/// Adds confirmations to a command that names a new save in the built-in store. If they are too few, `apply` has to refuse it.
+/// Adds confirmations to a command that names a new save in the built-in store. If they are too few, `apply`
+/// has to refuse it.
 pub async fn with_confirmations(controller: &Controller, command: Command) -> Command {
     let Some(save) = unconfirmed_save(controller, &command) else { return command };
     let Command::Files(files) = command else { return command };
@@ -205,7 +207,8 @@ fn registration(controller: &Controller, copy: ReplicaId) -> Command {
     Command::Copies(Box::new(ReplicasCommand::Directory { member: copy.member, directory, voters }))
 }
 
-/// The cursor moves only at the end of the log: a scan skips the keys that were saved again, until it reaches their later entries.
+/// The cursor moves only at the end of the log: a scan skips the keys that were saved again, until it reaches
+/// their later entries.
 async fn catch_up(controller: &Arc<Controller>, copy: ReplicaId, mut position: u64) -> Option<()> {
     while let Some((index, save)) = next_required(controller, position) {
         if let Some(save) = save {

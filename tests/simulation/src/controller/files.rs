@@ -107,7 +107,8 @@ pub async fn are_writes_saved(controller: &Controller, key: &'static str, token:
     }
 }
 
-/// Settles alarms that wait for a save while this member leads, as in `controller/src/starts/unsaved_alarms.rs`.
+/// Settles alarms that wait for a save while this member leads, as in
+/// `controller/src/starts/unsaved_alarms.rs`.
 pub async fn settle_alarms(controller: Arc<Controller>) {
     let mut cursor = Vec::new();
     loop {

@@ -1,5 +1,5 @@
-//! Starts from templates: the leader's for kept keys, as in `controller/src/starts/mod.rs`, and those for key URLs, as in
-//! `controller/src/proxies/key_urls.rs`.
+//! Starts from templates: the leader's for kept keys, as in `controller/src/starts/mod.rs`, and those for key
+//! URLs, as in `controller/src/proxies/key_urls.rs`.
 
 use super::connect::backend_id;
 use super::{Controller, propose};

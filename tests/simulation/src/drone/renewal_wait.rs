@@ -1,5 +1,6 @@
-//! A drone leaves a controller that does not answer a renewal in time, as in `drone/src/session/mod.rs`: it opens a session at
-//! another one, and uses the old one until then. A released drone closes the old one first.
+//! A drone leaves a controller that does not answer a renewal in time, as in `drone/src/session/mod.rs`: it
+//! opens a session at another one, and uses the old one until then. A released drone closes the old one
+//! first.
 
 use super::discovery::ASK_NS;
 use crate::world::{MS, World};

@@ -1,7 +1,8 @@
-//! Alarms are done: one rings no earlier than its time by the ringing leader's clock, and stays until it is replaced from outside or
-//! by a holder of its key that could know of it, or until a backend that was started after it was set and had rung has really finished
-//! its work. If that work is a write to the key's files, the alarm is not forgotten before a committed save has the write.
-//! `world::heals` waits until no alarm is left.
+//! Alarms are done: one rings no earlier than its time by the ringing leader's clock, and stays until it is
+//! replaced from outside or by a holder of its key that could know of it, or until a backend that was started
+//! after it was set and had rung has really finished its work. If that work is a write to the key's files,
+//! the alarm is not forgotten before a committed save has the write. `world::heals` waits until no alarm is
+//! left.
 
 use super::keys::Keys;
 use super::{Check, Committed, WriteIds};

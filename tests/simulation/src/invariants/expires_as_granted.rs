@@ -1,5 +1,6 @@
-//! The state has the expiry that a key was granted last. With a later one, a round has extended a key that its holder did not
-//! name. With an earlier one, the key could be freed while its backend runs, which `no_early_expiry` sees only if it happens.
+//! The state has the expiry that a key was granted last. With a later one, a round has extended a key that
+//! its holder did not name. With an earlier one, the key could be freed while its backend runs, which
+//! `no_early_expiry` sees only if it happens.
 
 use super::Committed;
 use super::keys::Keys;

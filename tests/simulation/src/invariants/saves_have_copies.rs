@@ -1,8 +1,9 @@
-//! With the built-in store, a save is committed only when a majority of the voters could each restore it alone. A copy that
-//! publishes an index has every key's head as of that index, or a later one. When the voters change, a majority of the new ones has
-//! every head from before the change was asked for.
+//! With the built-in store, a save is committed only when a majority of the voters could each restore it
+//! alone. A copy that publishes an index has every key's head as of that index, or a later one. When the
+//! voters change, a majority of the new ones has every head from before the change was asked for.
 //!
-//! A destroyed directory counts with what it had for as long as the log has it on record, since the log cannot know better.
+//! A destroyed directory counts with what it had for as long as the log has it on record, since the log
+//! cannot know better.
 
 use super::files_follow_their_key::files_change;
 use super::{Check, Committed};

@@ -14,7 +14,8 @@ use holdfast_core::records::Template;
 
 /// The last is used only in runs with files.
 pub const ALARM_KEYS: [&str; 3] = ["alarm-0", "alarm-1", ALARM_FILES_KEY];
-/// The name and the executable of the template for keys without files, and of the one for [`ALARM_FILES_KEY`].
+/// The name and the executable of the template for keys without files, and of the one for
+/// [`ALARM_FILES_KEY`].
 const JOB: (&str, &str) = ("job", r#"{"command":["backend"]}"#);
 const JOB_WITH_FILES: (&str, &str) =
     ("job-with-files", r#"{"command":["backend"],"run_options":{"files":{"every_seconds":60}}}"#);

@@ -1,5 +1,5 @@
-//! The controllers' copies of the built-in store, and their faults. The design tolerates any number of silent copies, and the loss
-//! of one while the others are complete and no voter is being replaced.
+//! The controllers' copies of the built-in store, and their faults. The design tolerates any number of silent
+//! copies, and the loss of one while the others are complete and no voter is being replaced.
 
 use super::{SECOND, World};
 use crate::controller::{Controller, commit_upload};
@@ -125,8 +125,8 @@ impl World {
         spawn_in(running.process, commit_upload(controller, save, command));
     }
 
-    /// Sends a request from any machine to a host's controller, which runs `work`. `respond` is dropped if that fails, or if a message is
-    /// lost.
+    /// Sends a request from any machine to a host's controller, which runs `work`. `respond` is dropped if
+    /// that fails, or if a message is lost.
     pub fn send_copy_request<T: Send + 'static, F: Future<Output = Option<T>> + Send + 'static>(
         &mut self,
         from: usize,

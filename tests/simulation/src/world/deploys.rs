@@ -1,5 +1,6 @@
-//! In a run with a broken drone, the operator tries, withdraws and rolls back versions of the kept key's template. In half of the
-//! runs with files, one of those keys tries versions, and the controllers undo the trials that never became ready.
+//! In a run with a broken drone, the operator tries, withdraws and rolls back versions of the kept key's
+//! template. In half of the runs with files, one of those keys tries versions, and the controllers undo the
+//! trials that never became ready.
 
 use super::files::FILES_KEYS;
 use super::registration::DRONE_CLUSTER;
@@ -124,7 +125,8 @@ impl World {
         self.restart_soon(host, TRYING_KEY);
     }
 
-    /// Mostly starts the trying key from its template, and returns whether it has. Other connects compete with those starts.
+    /// Mostly starts the trying key from its template, and returns whether it has. Other connects compete
+    /// with those starts.
     pub(super) fn starts_from_template(&mut self, host: usize, key: &str) -> bool {
         if key != TRYING_KEY || !self.deploys_on_files() || self.dice.chance(150) {
             return false;
@@ -138,7 +140,8 @@ impl World {
         true
     }
 
-    /// As `controller/src/files/undo.rs`, but by any replica however stale, and without waiting for an earlier job.
+    /// As `controller/src/files/undo.rs`, but by any replica however stale, and without waiting for an
+    /// earlier job.
     pub(super) fn undo_trials(&mut self) {
         self.after(UNDO_POLL_NS, Self::undo_trials);
         let host = self.dice.index(self.hosts.len());

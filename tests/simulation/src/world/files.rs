@@ -26,7 +26,8 @@ const STORE_STATE_NS_MAX: u64 = 90 * SECOND;
 
 #[derive(Default)]
 pub struct Files {
-    /// The saves of each key, whether they were committed or not. With the built-in store, the hosts' copies say which can be read.
+    /// The saves of each key, whether they were committed or not. With the built-in store, the hosts' copies
+    /// say which can be read.
     pub saves: BTreeMap<&'static str, BTreeMap<SaveId, (Save, WriteIds)>>,
     is_slow: bool,
     /// The machines that cannot reach the store.
@@ -121,7 +122,8 @@ impl World {
         self.note(|| format!("{backend} of {key} makes write {write}"));
         let Some(running) = &self.hosts[host].running else { return };
         let Some(controller) = running.controller.clone() else { return };
-        // No proxy routes to a backend before it is ready, so a trial has made this write by itself, as a migration does.
+        // No proxy routes to a backend before it is ready, so a trial has made this write by itself, as a
+        // migration does.
         let record = controller.state.read(|view| view.backend(backend)).expect("the state can be read");
         if self.deploys_on_files() && !record.is_some_and(|it| it.was_ready()) {
             return;

@@ -1,6 +1,8 @@
-//! An operator changes variables and host names, deletes keys, and names, keeps and pauses the saves of the keys with files.
+//! An operator changes variables and host names, deletes keys, and names, keeps and pauses the saves of the
+//! keys with files.
 //!
-//! Only keys that never run get host names and are deleted: the invariants do not know that a deletion ends a backend.
+//! Only keys that never run get host names and are deleted: the invariants do not know that a deletion ends a
+//! backend.
 
 use super::files::FILES_KEYS;
 use super::registration::DRONE_CLUSTER;

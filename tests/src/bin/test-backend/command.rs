@@ -15,7 +15,8 @@ pub const WRITER: &str = "write";
 pub const REWRITER: &str = "rewrite";
 const ROUND_PAUSE: Duration = Duration::from_millis(2);
 
-/// Adds a write to the backend's ledger, and prints the response. No proxy is between them, so only the command's exit waits for a save.
+/// Adds a write to the backend's ledger, and prints the response. No proxy is between them, so only the
+/// command's exit waits for a save.
 pub fn write() -> io::Result<()> {
     let mut child = Command::new(std::env::current_exe()?);
     child.arg(REWRITER).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -28,7 +29,8 @@ pub fn write() -> io::Result<()> {
     writeln!(io::stdout(), "{body}")
 }
 
-/// Rewrites a ledger of its own until it is terminated. Each later one in the same backend fails to open that ledger, and exits.
+/// Rewrites a ledger of its own until it is terminated. Each later one in the same backend fails to open that
+/// ledger, and exits.
 pub fn rewrite() -> io::Result<()> {
     let dir = Path::new(&env("HOLDFAST_FILES_DIR")).join(COMMAND_DIR);
     std::fs::create_dir_all(&dir)?;

@@ -1,6 +1,7 @@
-//! The backend that tests run. It serves HTTP, records its start and end in a journal, and detects a second running backend of
-//! its key. Every HTTP answer is its environment as JSON, with a random `instance` and the `pid`. `POST /events` gets that as the one
-//! event of a stream that stays open, and `/socket` is a WebSocket (see [`sockets`]).
+//! The backend that tests run. It serves HTTP, records its start and end in a journal, and detects a second
+//! running backend of its key. Every HTTP answer is its environment as JSON, with a random `instance` and the
+//! `pid`. `POST /events` gets that as the one event of a stream that stays open, and `/socket` is a WebSocket
+//! (see [`sockets`]).
 //!
 //! | variable | meaning |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! WebSockets at `/socket`. Each message is taken for a request line, and the response's body goes to all open sockets.
+//! WebSockets at `/socket`. Each message is taken for a request line, and the response's body goes to all
+//! open sockets.
 
 use parking_lot::Mutex;
 use std::io;

@@ -1,6 +1,7 @@
 //! A disk with a real file system: an image in memory, on a loop device.
 //!
-//! The image has no name, and the loop device detaches itself when its last user ends, so a killed test leaves neither.
+//! The image has no name, and the loop device detaches itself when its last user ends, so a killed test
+//! leaves neither.
 
 use nix::mount::{MsFlags, mount};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -145,7 +146,8 @@ impl LoopDevice {
         Ok(mount(Some(&self.path), at, Some(name.as_str()), MsFlags::empty(), Some(options))?)
     }
 
-    /// Stops all writing to the file system of `dir`, at once and permanently. Refuses any but the one on this device.
+    /// Stops all writing to the file system of `dir`, at once and permanently. Refuses any but the one on
+    /// this device.
     pub(super) fn shut_down(&self, dir: &File) -> io::Result<()> {
         if dir.metadata()?.dev() != self.number {
             return Err(io::Error::other(format!("{dir:?} is not on {}", self.path.display())));

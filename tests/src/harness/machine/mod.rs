@@ -5,8 +5,9 @@
 //!   power cut:  stop and kill those processes ──▶ shut the file system down without a flush ──▶ wait until it is unmounted
 //! ```
 //!
-//! The disk is mounted nowhere else, so it disappears with the test and the machine's processes. The test reads it through
-//! [`Machine::reach`]. The kernel's own file system decides what survives a cut, but the device loses no write that it has received.
+//! The disk is mounted nowhere else, so it disappears with the test and the machine's processes. The test
+//! reads it through [`Machine::reach`]. The kernel's own file system decides what survives a cut, but the
+//! device loses no write that it has received.
 
 mod drive;
 mod stall;
@@ -39,7 +40,8 @@ const POLL: Duration = Duration::from_millis(2);
 pub enum PowerCut {
     /// All changes since its last commit are lost.
     Sudden,
-    /// It has just been committed, as it is every few seconds. New names and deletions then survive without the data, which tears files.
+    /// It has just been committed, as it is every few seconds. New names and deletions then survive without
+    /// the data, which tears files.
     AfterCommit,
 }
 
@@ -103,7 +105,8 @@ impl MachineBoot {
         pids.filter(has_disk).map(Pid::from_raw).collect()
     }
 
-    /// Returns whether there was a process to kill. All are stopped first, so that none reacts to the death of another.
+    /// Returns whether there was a process to kill. All are stopped first, so that none reacts to the death
+    /// of another.
     fn kill_processes(&self) -> bool {
         let pids = self.processes();
         for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
@@ -146,7 +149,8 @@ impl Machine {
         drive::check_support()
     }
 
-    /// A machine that is off, with an empty disk that takes memory only as it fills. `mount_point` is made, and stays empty for the test.
+    /// A machine that is off, with an empty disk that takes memory only as it fills. `mount_point` is made,
+    /// and stays empty for the test.
     pub fn new(mount_point: &Path, file_system: FileSystem, size_mib: u32) -> Arc<Self> {
         fs::create_dir_all(mount_point).expect("a mount point");
         let state = Mutex::new(MachineState::new(file_system, size_mib).expect("a machine's disk"));
@@ -183,8 +187,8 @@ impl Machine {
         free_disk(&self.reach(&self.mount_point).expect("power")).expect("freeing a disk");
     }
 
-    /// Translates a path on its disk into one that the test and its children can use until the next power cut. `None` for any other
-    /// path, and while the power is off.
+    /// Translates a path on its disk into one that the test and its children can use until the next power
+    /// cut. `None` for any other path, and while the power is off.
     pub fn reach(&self, path: &Path) -> Option<PathBuf> {
         let root = self.state.lock().boot.as_ref()?.root.as_raw_fd();
         let root = PathBuf::from(format!("/proc/{}/fd/{root}", std::process::id()));

@@ -1,7 +1,7 @@
 //! A disk that completes no write for a while.
 //!
-//! Each write to an image takes that file's lock. A thread holds the lock, in a write from memory whose page fault is never served.
-//! Unlike a frozen file system, this ends by itself if the test is killed.
+//! Each write to an image takes that file's lock. A thread holds the lock, in a write from memory whose page
+//! fault is never served. Unlike a frozen file system, this ends by itself if the test is killed.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -38,7 +38,8 @@ impl DiskStall {
         let address = region as usize;
         let mut api = [UFFD_API, 0, 0];
         let mut range = [address as u64, REGION_BYTES as u64, MODE_MISSING, 0];
-        // SAFETY: the descriptor is open, and the arrays have the layouts of `uffdio_api` and `uffdio_register`.
+        // SAFETY: the descriptor is open, and the arrays have the layouts of `uffdio_api` and
+        // `uffdio_register`.
         let is_registered = region != libc::MAP_FAILED
             && unsafe {
                 libc::ioctl(faults.as_raw_fd(), UFFDIO_API, api.as_mut_ptr()) == 0

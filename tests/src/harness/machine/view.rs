@@ -1,4 +1,5 @@
-//! What a machine's processes see: the files of the test's machine, but another firmware UUID and boot id, and no mark of a container.
+//! What a machine's processes see: the files of the test's machine, but another firmware UUID and boot id,
+//! and no mark of a container.
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -14,7 +15,8 @@ pub(super) fn random_uuid() -> io::Result<String> {
     fs::read_to_string("/proc/sys/kernel/random/uuid")
 }
 
-/// Fails where a drone would not recognise its machine after a reboot, for reasons that [`enter`] cannot hide.
+/// Fails where a drone would not recognise its machine after a reboot, for reasons that [`enter`] cannot
+/// hide.
 pub(super) fn check_identity() -> io::Result<()> {
     let is_contained = fs::read_link("/proc/self/ns/pid")? != Path::new(FIRST_PID_NAMESPACE)
         || ["/run/.containerenv", "/run/systemd/container"].iter().any(|mark| Path::new(mark).exists());
@@ -37,7 +39,8 @@ fn set_propagation(at: &Path, flags: MsFlags) -> nix::Result<()> {
     mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
 }
 
-/// Moves the calling thread permanently into a new mount namespace with a new boot id. The root is assembled on `scratch`.
+/// Moves the calling thread permanently into a new mount namespace with a new boot id. The root is assembled
+/// on `scratch`.
 pub(super) fn enter(scratch: &Path, product_uuid: &str) -> io::Result<()> {
     let root = Path::new("/");
     unshare(CloneFlags::CLONE_NEWNS)?;

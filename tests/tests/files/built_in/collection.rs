@@ -1,4 +1,5 @@
-//! A copy deletes what no kept save needs. That takes an hour, or a minute while its disk is short, as it is here.
+//! A copy deletes what no kept save needs. That takes an hour, or a minute while its disk is short, as it is
+//! here.
 
 use super::copies::plan;
 use super::full::leave_room;
@@ -22,7 +23,8 @@ async fn expired_saves_and_a_failed_upload_go_and_every_kept_save_stays_whole() 
         return;
     }
     let mut site = Site::start(plan().drones(1).controller_machines(FileSystem::Ext4)).await;
-    // Later saves need the objects of the first, which expires. Those of the others are mostly data that the next save replaces.
+    // Later saves need the objects of the first, which expires. Those of the others are mostly data that the
+    // next save replaces.
     let mut key = Key::plain(&site.cluster, "k");
     key.config["executable"]["env"]["ROW_BYTES"] = json!("100");
     key.script = format!(

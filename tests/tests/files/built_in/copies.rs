@@ -90,7 +90,8 @@ impl Site {
         Ok(dir)
     }
 
-    /// Waits until the copy at `index` could restore the key's last save alone, and returns that save's files.
+    /// Waits until the copy at `index` could restore the key's last save alone, and returns that save's
+    /// files.
     pub async fn wait_head_in(&self, index: usize, key: &Key) -> TempDir {
         let store = self.copy_url(index);
         wait_slowly(&format!("{store} has {}", key.name), LONG, async || self.unpack_head(&store, key).await)

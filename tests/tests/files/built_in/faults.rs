@@ -1,4 +1,5 @@
-//! One copy fails while clients write. No write fails, the status reports the copy, and it catches up once it can.
+//! One copy fails while clients write. No write fails, the status reports the copy, and it catches up once it
+//! can.
 
 use super::app::App;
 use super::copies::plan;
@@ -34,7 +35,8 @@ async fn wait_repaired(site: &Site, app: &App, index: usize) {
     site.wait_copies(3).await;
 }
 
-/// Makes everything below `dir` immutable, or undoes that. Unlike a read-only remount, this works while files are open for writing.
+/// Makes everything below `dir` immutable, or undoes that. Unlike a read-only remount, this works while files
+/// are open for writing.
 async fn set_read_only(dir: &Path, is_read_only: bool) {
     // It fails if a file disappears meanwhile.
     wait_until("chattr succeeds", LONG, async || {

@@ -91,7 +91,8 @@ async fn a_second_controller_votes_only_once_its_copy_is_complete() {
     site.wait_copies(2).await;
 }
 
-/// Returns a cluster whose third copy is full and lacks the key, and which has refused to remove member 2 for that reason.
+/// Returns a cluster whose third copy is full and lacks the key, and which has refused to remove member 2 for
+/// that reason.
 async fn refuse_a_removal() -> (Site, Key) {
     let site = Site::start(plan().drones(1).built_in_files_on_own_disks()).await;
     site.wait_copies(3).await;

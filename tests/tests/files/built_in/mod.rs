@@ -1,6 +1,7 @@
 //! The built-in store, `cluster://`, in which each controller has a copy of every save.
 //!
-//! The status is not taken as proof that a copy is complete. The proof is an export from that directory alone, with no cluster.
+//! The status is not taken as proof that a copy is complete. The proof is an export from that directory
+//! alone, with no cluster.
 
 mod absences;
 mod access;

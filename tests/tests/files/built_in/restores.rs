@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 /// After a restore no key starts for one expiry.
 pub const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 
-/// Three complete copies and a backup of the controllers. The first key has changed since that backup, and the second is newer.
+/// Three complete copies and a backup of the controllers. The first key has changed since that backup, and
+/// the second is newer.
 async fn outdate_a_backup() -> (Site, PathBuf, [Key; 2]) {
     let site = Site::start(plan().lease(LEASE)).await;
     let mut keys = ["old", "new"].map(|name| Key::plain(&site.cluster, name));

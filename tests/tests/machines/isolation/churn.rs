@@ -146,7 +146,8 @@ async fn live(client: &Client, key: String) -> Option<u16> {
     info.address.map(|address| address.port())
 }
 
-/// The guards on this machine, except those of one backend. A guard's standard error is in its backend's directory.
+/// The guards on this machine, except those of one backend. A guard's standard error is in its backend's
+/// directory.
 fn guards(machine: &Machine, except: &str) -> Vec<Pid> {
     let backends = machine.dir.join("lib/drone/backends");
     let is_guard = |pid: &i32| {

@@ -41,7 +41,8 @@ Example:
         /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
         #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
-        /// Longest --ttl of a key; by default the lease's expiry. A restored cluster acquires no key for this long
+        /// Longest --ttl of a key; by default the lease's expiry. A restored cluster acquires no key for this
+        /// long
         #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
         max_ttl_ms: Option<u64>,
     },
@@ -68,7 +69,8 @@ Example:
             value_parser = duration_ms("wait-timeout", ANY_MS)
         )]
         wait_timeout_ms: u64,
-        /// Let it vote before a majority has all saves of the built-in store; the loss of one controller can then lose saves
+        /// Let it vote before a majority has all saves of the built-in store; the loss of one controller can
+        /// then lose saves
         #[arg(long)]
         accept_loss: bool,
     },
@@ -84,7 +86,8 @@ Example:
     Remove {
         /// Id of the member
         id: u64,
-        /// Do not wait until the other controllers have all saves of the built-in store; those that only this one has are lost
+        /// Do not wait until the other controllers have all saves of the built-in store; those that only this
+        /// one has are lost
         #[arg(long)]
         accept_loss: bool,
     },

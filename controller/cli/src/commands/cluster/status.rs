@@ -192,8 +192,8 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
         .collect()
 }
 
-/// What the `findings` lack about a member: its own report, if the judging controller could not ask for it, or that it does not
-/// respond here, unless it is `hidden`.
+/// What the `findings` lack about a member: its own report, if the judging controller could not ask for it,
+/// or that it does not respond here, unless it is `hidden`.
 fn seen_from_here(
     member: &MemberInfo,
     findings: &[Finding],

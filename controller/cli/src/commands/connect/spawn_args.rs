@@ -58,8 +58,9 @@ struct How {
     /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones
     #[arg(long, conflicts_with = "mount")]
     files: bool,
-    /// What waits until --files are saved: responses to methods other than GET, HEAD and OPTIONS (response, the default), nothing
-    /// (interval), or every byte for a client, also of reads, streams and WebSockets (always)
+    /// What waits until --files are saved: responses to methods other than GET, HEAD and OPTIONS (response,
+    /// the default), nothing (interval), or every byte for a client, also of reads, streams and WebSockets
+    /// (always)
     #[arg(long, value_name = "response|interval|always", value_parser = save_mode, requires = "files")]
     save: Option<SaveMode>,
     /// Save what has changed in --files this often, with any --save; by default 10

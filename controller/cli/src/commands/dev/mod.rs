@@ -78,7 +78,8 @@ pub(crate) struct DevArgs {
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
     pub(crate) max_ttl_ms: Option<u64>,
-    /// Give each backend its own /tmp, terminals and network; needs root, and adds firewall rules to this machine
+    /// Give each backend its own /tmp, terminals and network; needs root, and adds firewall rules to this
+    /// machine
     #[arg(long)]
     pub(crate) isolate_backends: bool,
 }

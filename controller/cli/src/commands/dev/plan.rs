@@ -60,8 +60,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Plans the cluster that `args` describe, with all its files below `dir`. The controllers keep the keys' files, unless
-    /// `dir` has a [`DIRECTORY_STORE`].
+    /// Plans the cluster that `args` describe, with all its files below `dir`. The controllers keep the keys'
+    /// files, unless `dir` has a [`DIRECTORY_STORE`].
     pub(crate) fn new(args: &DevArgs, dir: &Path, has_directory_store: bool) -> Result<Self, CliError> {
         let address = |offset: u16| match args.base_port.checked_add(offset) {
             Some(port) if args.base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),

@@ -63,7 +63,8 @@ pub(crate) enum FilesCommand {
     History {
         #[command(flatten)]
         key: KeyArgs,
-        /// Read this store directly, which needs no drone, and a cluster only for cluster://; by default $HOLDFAST_FILES_STORE
+        /// Read this store directly, which needs no drone, and a cluster only for cluster://; by default
+        /// $HOLDFAST_FILES_STORE
         #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
         files_store: Option<String>,
     },
@@ -87,7 +88,8 @@ pub(crate) enum FilesCommand {
     Backup(BackupArgs),
     /// List the generations of a backup, or what it has of one key; this needs no cluster
     Generations(GenerationsArgs),
-    /// Read everything in a backup, or in the controllers' copies, and exit with 1 if anything cannot be restored
+    /// Read everything in a backup, or in the controllers' copies, and exit with 1 if anything cannot be
+    /// restored
     Verify {
         /// The backup, which needs no cluster. Without it, the controllers read and repair their copies
         url: Option<String>,
@@ -109,10 +111,12 @@ pub(crate) struct TakeOverArgs {
     /// The store, if the cluster has several; by default $HOLDFAST_FILES_STORE
     #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
     pub(super) files_store: Option<String>,
-    /// Take the built-in store over although too few of the controllers' directories are left; keys may go back to earlier saves
+    /// Take the built-in store over although too few of the controllers' directories are left; keys may go
+    /// back to earlier saves
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// First copy what `holdfast files backup` has put into this store to the built-in one; needs --accept-loss
+    /// First copy what `holdfast files backup` has put into this store to the built-in one; needs
+    /// --accept-loss
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<String>,
     /// Do not ask for confirmation
@@ -133,10 +137,12 @@ pub(crate) struct BackupArgs {
     /// The store to copy from, if several have keys
     #[arg(long, value_name = "URL")]
     pub(super) files_store: Option<String>,
-    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept, and those of the generations
+    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept, and
+    /// those of the generations
     #[arg(long)]
     pub(super) with_controllers: bool,
-    /// Keep hourly generations for a day, and daily ones for this long. The target records it for later runs; 0 ends it
+    /// Keep hourly generations for a day, and daily ones for this long. The target records it for later runs;
+    /// 0 ends it
     #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", 0..=u64::MAX))]
     pub(super) keep_ms: Option<u64>,
     /// Read and repair everything in the target, and not only this run's share
@@ -197,13 +203,16 @@ pub(crate) struct RestoreArgs {
     /// Name of the save, or its id from `holdfast files history`; by default the last one
     #[arg(long, value_name = "SAVE")]
     pub(super) save: Option<SaveArg>,
-    /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
+    /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as
+    /// 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
-    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done, or with --from are suspended
+    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done,
+    /// or with --from are suspended
     #[arg(long)]
     pub(super) restart: bool,
-    /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what it has
+    /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what
+    /// it has
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<String>,
 }
@@ -244,7 +253,8 @@ pub(crate) struct ExportArgs {
     /// The drones' store: cluster://, s3://BUCKET/PREFIX or file:///PATH; $HOLDFAST_FILES_STORE sets it too
     #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true, default_value = CLUSTER_STORE)]
     pub(super) files_store: String,
-    /// Id of the save, from `holdfast files history`, or its name, which needs the cluster; by default the newest in the store
+    /// Id of the save, from `holdfast files history`, or its name, which needs the cluster; by default the
+    /// newest in the store
     #[arg(long, value_name = "SAVE")]
     pub(super) save: Option<SaveArg>,
     /// File to write, which is replaced only once the archive is complete; - for standard output

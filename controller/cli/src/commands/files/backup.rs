@@ -1,7 +1,7 @@
 //! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
-//! The target is a valid store with the source's claims, so `files export` reads it, and a take-over gets a later epoch than any of
-//! its saves has.
+//! The target is a valid store with the source's claims, so `files export` reads it, and a take-over gets a
+//! later epoch than any of its saves has.
 
 use super::args::BackupArgs;
 use super::backup_target::{Locked, check_claims, refuse_store_in_use, while_locked};
@@ -88,7 +88,8 @@ async fn back_up(
     check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;
 
-    // Taken before the keys are listed and stored after they are copied, so that it names no later save than the target has.
+    // Taken before the keys are listed and stored after they are copied, so that it names no later save than
+    // the target has.
     let controllers =
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;

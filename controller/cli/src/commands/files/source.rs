@@ -112,7 +112,8 @@ impl<'a> SourceStore<'a> {
         Ok(keys)
     }
 
-    /// The save from which the key would start. After a take-over, a bucket or a directory may have a later one than the record.
+    /// The save from which the key would start. After a take-over, a bucket or a directory may have a later
+    /// one than the record.
     pub(super) async fn last_save(&self, key: &SourceKey) -> Result<Option<Save>, CliError> {
         let known = key.known.map(|save| save.id);
         if self.store.url() == CLUSTER_STORE || known.is_some_and(|id| id.generation.epoch == self.epoch) {

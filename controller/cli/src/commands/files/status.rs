@@ -108,7 +108,8 @@ pub(super) fn shown(status: &FilesStatus, stores: &[FilesStoreInfo]) -> String {
     format!("{}{lost}\n\n{}", summary(status), table(status.controllers.iter().map(row)))
 }
 
-/// The store that the cluster has claimed last, if all keys have left the built-in one and no drone waits for it after a restore.
+/// The store that the cluster has claimed last, if all keys have left the built-in one and no drone waits for
+/// it after a restore.
 fn moved_to(stores: &[FilesStoreInfo]) -> Option<&str> {
     let left = stores
         .iter()

@@ -1,5 +1,5 @@
-//! Frees a key for `holdfast files restore --from --restart`. An import needs the key's lock, which a kept key gives up only
-//! while its starts are suspended.
+//! Frees a key for `holdfast files restore --from --restart`. An import needs the key's lock, which a kept
+//! key gives up only while its starts are suspended.
 
 use super::{POLL, known_key};
 use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 /// How long the backend may take to end, together with its final save.
 const STOP_DEADLINE: Duration = Duration::from_secs(300);
 
-/// Suspends the key and terminates its backend for `work`, which must handle interruptions itself. A key that was
-/// suspended before stays so.
+/// Suspends the key and terminates its backend for `work`, which must handle interruptions itself. A key that
+/// was suspended before stays so.
 pub(super) async fn while_stopped<T>(
     client: &Client,
     of: &KeyArgs,

@@ -36,7 +36,8 @@ Example:
         /// Tag with which the key is acquired
         #[arg(long, default_value = "", hide_default_value = true)]
         tag: String,
-        /// Let everyone in without a token, for an application with a login of its own; by default requests need a key URL's token
+        /// Let everyone in without a token, for an application with a login of its own; by default requests
+        /// need a key URL's token
         #[arg(long)]
         public: bool,
     },

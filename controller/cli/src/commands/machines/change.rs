@@ -1,5 +1,5 @@
-//! The commands that change the shared settings. Each writes a new version into this controller's directory, from where it spreads,
-//! and waits until every machine reports that it uses it.
+//! The commands that change the shared settings. Each writes a new version into this controller's directory,
+//! from where it spreads, and waits until every machine reports that it uses it.
 
 use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
@@ -55,7 +55,8 @@ pub(crate) enum ChangeCommand {
     /// Replace the cluster's three CAs and all certificates, while everything keeps running
     #[command(after_help = "Run it on a controller's machine, and again if it is interrupted.")]
     RotateCa {
-        /// Stop once ca.pem and proxy-ca.pem have both the old and the new CA, so that clients can be given them first
+        /// Stop once ca.pem and proxy-ca.pem have both the old and the new CA, so that clients can be given
+        /// them first
         #[arg(long)]
         prepare: bool,
         /// Do not ask for confirmation
@@ -64,7 +65,8 @@ pub(crate) enum ChangeCommand {
         #[command(flatten)]
         place: DirArgs,
     },
-    /// Give all machines the S3 credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; backends keep running
+    /// Give all machines the S3 credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; backends keep
+    /// running
     #[command(
         after_help = "Run it on a controller's machine. Keep the old credentials valid until it has succeeded."
     )]

@@ -36,7 +36,8 @@ pub(crate) enum MachinesCommand {
         /// Name of the machine
         #[arg(value_parser = checked("name", check_machine_name))]
         name: String,
-        /// Do not wait until the other controllers have all saves of the built-in store; those that only its controller has are lost
+        /// Do not wait until the other controllers have all saves of the built-in store; those that only its
+        /// controller has are lost
         #[arg(long)]
         accept_loss: bool,
         /// Also revoke the key URLs that were requested with its command line
@@ -58,7 +59,8 @@ pub(crate) enum MachinesCommand {
     Change(ChangeCommand),
     /// Give each new backend its own /tmp, terminals and network, on all machines
     IsolateBackends(isolate::IsolateArgs),
-    /// Renew this machine's certificates if they are due, update its settings, and report the results of its checks
+    /// Renew this machine's certificates if they are due, update its settings, and report the results of its
+    /// checks
     Renew {
         /// Keep doing so, as holdfast-renew.service does
         #[arg(long)]

@@ -21,20 +21,23 @@ pub(crate) struct RestoreArgs {
     /// Archive from `holdfast machines save-settings`, for a new machine that has the address of that one
     #[arg(long, value_name = "FILE")]
     pub(super) settings: Option<PathBuf>,
-    /// Backup of the controllers to restore; by default the newest of this controller's state, this machine's backups, and
-    /// those in the backup of the files
+    /// Backup of the controllers to restore; by default the newest of this controller's state, this machine's
+    /// backups, and those in the backup of the files
     #[arg(long, value_name = "FILE")]
     pub(super) backup: Option<PathBuf>,
-    /// Backup of the files, with the AWS_* variables, or none; by default that of this machine's hourly backups
+    /// Backup of the files, with the AWS_* variables, or none; by default that of this machine's hourly
+    /// backups
     #[arg(long, value_name = "URL|none")]
     pub(super) from: Option<String>,
-    /// Machines to remove instead of waiting for them, besides the controllers' machines that cannot be reached
+    /// Machines to remove instead of waiting for them, besides the controllers' machines that cannot be
+    /// reached
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = checked("lost", check_machine_name))]
     pub(super) lost: Vec<String>,
     /// How long to wait for the other machines
     #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
     pub(super) wait_timeout_ms: u64,
-    /// How long to refuse acquisitions; needed if the longest ttl was raised after both the backup and the settings were saved
+    /// How long to refuse acquisitions; needed if the longest ttl was raised after both the backup and the
+    /// settings were saved
     #[arg(long, value_name = "DURATION")]
     pub(super) quarantine: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
@@ -43,7 +46,8 @@ pub(crate) struct RestoreArgs {
     /// Go on although keys may lose writes
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// Confirm that the controllers that cannot be reached stay off, and ask nothing; a loss still needs --accept-loss
+    /// Confirm that the controllers that cannot be reached stay off, and ask nothing; a loss still needs
+    /// --accept-loss
     #[arg(long)]
     pub(super) yes: bool,
     /// Bring this machine into the cluster that another one is restoring, which prints the value

@@ -51,14 +51,17 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
         keep: Option<usize>,
     },
-    /// Get the newest backup that `holdfast files backup --with-controllers` has put into a store; this needs no cluster
+    /// Get the newest backup that `holdfast files backup --with-controllers` has put into a store; this needs
+    /// no cluster
     Fetch {
         /// The store, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
         url: String,
-        /// File to write, which only its owner can read; an existing file is replaced only after the backup is verified
+        /// File to write, which only its owner can read; an existing file is replaced only after the backup
+        /// is verified
         #[arg(long, short, value_name = "FILE")]
         output: PathBuf,
-        /// Get the newest backup that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
+        /// Get the newest backup that was made by this time, in RFC 3339 with an offset, such as
+        /// 2027-01-31T12:00:00Z
         #[arg(long = "at", value_name = "TIME", value_parser = |at: &str| AlarmTime::at(at).resolve(0))]
         at_ms: Option<u64>,
     },
@@ -100,8 +103,8 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// How long to refuse acquisitions after startup; needed if the longest ttl was raised after the backup. On a
-    /// controller's machine that has joined, by default the longest ttl that it has known
+    /// How long to refuse acquisitions after startup; needed if the longest ttl was raised after the backup.
+    /// On a controller's machine that has joined, by default the longest ttl that it has known
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -141,7 +144,8 @@ pub(crate) async fn run(
     }
 }
 
-/// The longest ttl that this machine has known, if `data_dir` is in its place for data. The backup may be from before it was raised.
+/// The longest ttl that this machine has known, if `data_dir` is in its place for data. The backup may be
+/// from before it was raised.
 fn known_max_ttl(data_dir: &Path) -> Option<String> {
     let parent = std::path::absolute(data_dir).ok()?.parent()?.to_owned();
     let places = [None, parent.parent().map(Path::to_owned)].into_iter();

@@ -1,5 +1,5 @@
-//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. `deploy` supersedes it, but it also works below
-//! format level 3.
+//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. `deploy` supersedes it,
+//! but it also works below format level 3.
 //!
 //! The cluster's state alone says what is left to restart, so the command can be interrupted and rerun.
 
@@ -167,8 +167,9 @@ impl KeptKeys {
         key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)
     }
 
-    /// The key that must work with the newest version before a healthy one is restarted. One that is down or failing anyway is
-    /// the cheapest to try. While no key is `working`, one that has the version already must settle.
+    /// The key that must work with the newest version before a healthy one is restarted. One that is down or
+    /// failing anyway is the cheapest to try. While no key is `working`, one that has the version already
+    /// must settle.
     fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
         let unhealthy =
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));

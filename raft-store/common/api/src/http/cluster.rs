@@ -130,8 +130,8 @@ pub struct InitCluster {
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It can be raised later.
-    /// After a restore no key can be acquired for this long.
+    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It
+    /// can be raised later. After a restore no key can be acquired for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }

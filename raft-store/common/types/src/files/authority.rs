@@ -1,6 +1,8 @@
-//! Which changes a drone may ask for. Its token must not reach keys that were never placed on it, nor do what needs an administrator.
+//! Which changes a drone may ask for. Its token must not reach keys that were never placed on it, nor do what
+//! needs an administrator.
 //!
-//! [`FilesRecord::change`] itself fences the changes of a start and of a home. The controller checks the others before it proposes them.
+//! [`FilesRecord::change`] itself fences the changes of a start and of a home. The controller checks the
+//! others before it proposes them.
 
 use super::{FilesChange, FilesRecord, SaveKind};
 

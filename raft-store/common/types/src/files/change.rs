@@ -18,9 +18,10 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 /// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// The drone's working copy is ready for the backend with this token. If the working copy `continues`, it is that of [`super::WorkingCopyVerdict::Home`];
-    /// otherwise it equals the head. Before a working copy that does not continue takes the place of an open one, the drone must have shown
-    /// that it can write to the store. Without `continues`, a record that is not current needs a `head` that was asked for after
+    /// The drone's working copy is ready for the backend with this token. If the working copy `continues`, it
+    /// is that of [`super::WorkingCopyVerdict::Home`]; otherwise it equals the head. Before a working copy
+    /// that does not continue takes the place of an open one, the drone must have shown that it can write to
+    /// the store. Without `continues`, a record that is not current needs a `head` that was asked for after
     /// the store was settled: until then a home may still add a save that closes its own note.
     Open { token: u64, head: Option<Save>, continues: bool },
     /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record. The home of an open record that is
@@ -38,11 +39,13 @@ pub enum FilesChange {
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// An operator's save, under the token of a lock, outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// The home of a current record has found its open working copy after a reboot. The working copy has all that `head` has, but may lack later writes
-    /// whose responses still wait for a save. It precedes any other change that relies on that working copy.
+    /// The home of a current record has found its open working copy after a reboot. The working copy has all
+    /// that `head` has, but may lack later writes whose responses still wait for a save. It precedes any
+    /// other change that relies on that working copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
-    /// Closes the record without a save, since the home's working copy still equals the head. The working copy's note must be durably closed, or a
-    /// take-over would take it for unsaved files. No save may have been attempted since the head, since it would be the store's largest.
+    /// Closes the record without a save, since the home's working copy still equals the head. The working
+    /// copy's note must be durably closed, or a take-over would take it for unsaved files. No save may have
+    /// been attempted since the head, since it would be the store's largest.
     Unchanged { generation: Generation, head: SaveId },
 }
 
@@ -130,8 +133,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at a store that has its head, and whose epoch is later. A record that was not current stays so. An open one
-    /// keeps its home, which saves to the new store.
+    /// Points the record at a store that has its head, and whose epoch is later. A record that was not
+    /// current stays so. An open one keeps its home, which saves to the new store.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -207,7 +210,8 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // A late report of a failed save must not make a download pass for the working copy that is missing.
+                // A late report of a failed save must not make a download pass for the working copy that is
+                // missing.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -288,7 +292,8 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // The request may be older than the report. A working copy that has reappeared is saved first, which ends the problem.
+            // The request may be older than the report. A working copy that has reappeared is saved first,
+            // which ends the problem.
             return Verdict::Unavailable;
         }
         let leaves_home =

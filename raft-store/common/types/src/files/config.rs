@@ -51,8 +51,8 @@ pub enum SaveMode {
     Response,
     /// Responses do not wait.
     Interval,
-    /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are saved. Needs format
-    /// level 4.
+    /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are
+    /// saved. Needs format level 4.
     Always,
 }
 
@@ -68,12 +68,12 @@ pub struct FilesConfig {
     /// What has changed is saved this often while the backend runs; by default 10.
     #[schema(minimum = 1, maximum = 86_400)]
     pub every_seconds: u32,
-    /// Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. At most 128 patterns of 256
-    /// bytes each, and 4096 bytes together. Needs format level 4.
+    /// Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. At
+    /// most 128 patterns of 256 bytes each, and 4096 bytes together. Needs format level 4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// A backend is killed if the directory grows beyond so many bytes of its drone's disk, excluded files included. Needs format
-    /// level 4.
+    /// A backend is killed if the directory grows beyond so many bytes of its drone's disk, excluded files
+    /// included. Needs format level 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_bytes: Option<u64>,

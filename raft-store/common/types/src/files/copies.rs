@@ -61,11 +61,13 @@ impl Voters {
 
     /// Whether the voters may become `next`. Each replica has all saves up to its log index in `complete`.
     ///
-    /// The caller fixes `wanted` when the change is first asked for. A later save is on a majority of the present voters, which
-    /// overlaps every majority of `next`, and the change after this one waits for it, even if that was asked for earlier.
+    /// The caller fixes `wanted` when the change is first asked for. A later save is on a majority of the
+    /// present voters, which overlaps every majority of `next`, and the change after this one waits for it,
+    /// even if that was asked for earlier.
     ///
-    /// A majority of the present voters must also have reached [`Self::index`]. A replica notes the voters before it publishes an index,
-    /// so [`have_all_saves`] cannot then be satisfied by voters that are two changes old.
+    /// A majority of the present voters must also have reached [`Self::index`]. A replica notes the voters
+    /// before it publishes an index, so [`have_all_saves`] cannot then be satisfied by voters that are two
+    /// changes old.
     pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(ReplicaId, u64)]) -> bool {
         let have_reached = |set: &[u64], wanted: u64| {
             is_majority(set, |member| {
@@ -101,8 +103,8 @@ pub struct RecordedVoters {
     pub was_complete: bool,
 }
 
-/// Whether these directories together have every save that their cluster committed: they include a majority of the latest voters
-/// that any of them knows of.
+/// Whether these directories together have every save that their cluster committed: they include a majority
+/// of the latest voters that any of them knows of.
 pub fn have_all_saves(found: &[(DirectoryId, Option<RecordedVoters>)]) -> bool {
     let recorded = found.iter().filter_map(|(_, voters)| voters.as_ref());
     let Some(latest) = recorded.max_by_key(|voters| (voters.epoch, voters.index)) else { return false };

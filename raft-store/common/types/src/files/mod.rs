@@ -1,7 +1,8 @@
 //! Which copy of a key's files is current: the rules, without IO.
 //!
-//! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`] beside each working copy, and the
-//! store has saves that are named by [`SaveId`]. `apply`, the drones and the model all decide with the functions of this module.
+//! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`]
+//! beside each working copy, and the store has saves that are named by [`SaveId`]. `apply`, the drones and
+//! the model all decide with the functions of this module.
 
 mod authority;
 mod change;

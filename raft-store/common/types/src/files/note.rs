@@ -11,11 +11,13 @@ pub struct Note {
     pub boot_id: String,
     /// The save that the working copy equals, or has gone on from; `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The working copy may be ahead of its base, by writes of this generation or earlier ones. It is set after the log has opened the record,
-    /// and is durable before a program starts. So a working copy never claims a generation that it did not get.
+    /// The working copy may be ahead of its base, by writes of this generation or earlier ones. It is set
+    /// after the log has opened the record, and is durable before a program starts. So a working copy never
+    /// claims a generation that it did not get.
     pub opened: Option<Generation>,
-    /// The file system was synced after the last write to the working copy, so a power loss leaves all of it. It is durably cleared before a
-    /// program gets the working copy: one write after the sync can make a file system lose data that the sync had covered.
+    /// The file system was synced after the last write to the working copy, so a power loss leaves all of it.
+    /// It is durably cleared before a program gets the working copy: one write after the sync can make a file
+    /// system lose data that the sync had covered.
     pub is_synced: bool,
 }
 
@@ -61,11 +63,13 @@ impl Note {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The record may have been closed without a save since the backup, and the key have run elsewhere.
+                // The record may have been closed without a save since the backup, and the key have run
+                // elsewhere.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone ended between the log's entry and its own note. A working copy in place of a missing one is no such case.
+                // The drone ended between the log's entry and its own note. A working copy in place of a
+                // missing one is no such case.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -89,8 +93,9 @@ impl Note {
         }
     }
 
-    /// Whether the working copy was in use at a power loss, and would be usable otherwise. If its content equals the head, it is whole after
-    /// all, and its note may be closed with the head as its base. An open record must first get [`super::FilesChange::Rebooted`].
+    /// Whether the working copy was in use at a power loss, and would be usable otherwise. If its content
+    /// equals the head, it is whole after all, and its note may be closed with the head as its base. An open
+    /// record must first get [`super::FilesChange::Rebooted`].
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
@@ -103,8 +108,9 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Whether a take-over has gone on from an earlier save than the base, of which the working copy may be all that
-    /// is left. The record has only its last loss, and one from before the take-over errs towards keeping.
+    /// Whether a take-over has gone on from an earlier save than the base, of which the working copy may be
+    /// all that is left. The record has only its last loss, and one from before the take-over errs towards
+    /// keeping.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

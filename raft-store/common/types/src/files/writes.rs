@@ -9,8 +9,9 @@ use super::{FilesRecord, Generation};
 pub enum Writes {
     /// The backend has ended, and a committed save has them all.
     Saved,
-    /// The home's working copy has them. They are saved once the home has committed a capture that began after it was asked for one under this
-    /// token, which is the backend's own or that of a successor on the same working copy.
+    /// The home's working copy has them. They are saved once the home has committed a capture that began
+    /// after it was asked for one under this token, which is the backend's own or that of a successor on the
+    /// same working copy.
     AtHome { token: u64 },
     /// The record does not know the backend yet.
     Unknown,

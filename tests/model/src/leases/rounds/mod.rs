@@ -11,9 +11,9 @@
 //! A grant counts from the moment at which its command is applied. A drone counts from its request, which is earlier. Each
 //! property compares the expiries before and after one entry, so a state needs no history.
 //!
-//! A client does the same. It may also renew a lock by itself or under another id, release it, and acquire its
-//! name again while requests with the earlier token are in flight. Each step of its plan gets an entry of its
-//! own here, so more can come between them than in production.
+//! A client does the same. It may also renew a lock by itself or under another id, release it, and acquire
+//! its name again while requests with the earlier token are in flight. Each step of its plan gets an entry of
+//! its own here, so more can come between them than in production.
 //!
 //! Clocks, leader changes and the next holder of a backend's key are left to the model of one key.
 
@@ -281,7 +281,8 @@ impl LeaseRounds {
         self.judge(next, &granted_ms, 0);
     }
 
-    /// Applies a command that renews nothing. It may free the keys of the set `ended`, whose holders are gone.
+    /// Applies a command that renews nothing. It may free the keys of the set `ended`, whose holders are
+    /// gone.
     fn enter(&self, next: &mut State, command: Command, ended: u8) {
         next.store.apply(command);
         self.judge(next, &vec![0; self.keys.len()], ended);

@@ -80,7 +80,8 @@ impl Proposed {
         Request { plan: AnyPlan::new(store, renewer, &items), positions, items }.proposals()
     }
 
-    /// What this outcome means for each of its keys; or the command that follows, if it is the refusal of a round.
+    /// What this outcome means for each of its keys; or the command that follows, if it is the refusal of a
+    /// round.
     pub fn answer(&self, outcome: &Outcome) -> (Vec<(usize, RenewOutcome)>, Option<Proposed>) {
         let request = self.request.after(self.at, outcome);
         let outcomes = request.outcomes().filter(|(at, _)| self.covers & (1 << at) != 0).collect();

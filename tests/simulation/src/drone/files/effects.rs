@@ -27,7 +27,8 @@ pub fn now() -> Instant {
     *START + Duration::from_nanos(now_ns())
 }
 
-/// The task of one key in one process of a drone. It can be cancelled, or its machine lose power, whenever it waits.
+/// The task of one key in one process of a drone. It can be cancelled, or its machine lose power, whenever it
+/// waits.
 #[derive(Clone, Copy)]
 pub struct KeyTask {
     pub machine: usize,
@@ -144,7 +145,8 @@ impl KeyTask {
                 }
                 return self.upload(plan.generation, SaveKind::End, plan.parent, writes).await;
             }
-            // No operator changes a copy or the store's owner, and neither a write nor an upload outlives its backend.
+            // No operator changes a copy or the store's owner, and neither a write nor an upload outlives its
+            // backend.
             FilesEffect::Refresh | FilesEffect::FailIfDisowned => {}
             FilesEffect::CheckStrayWriters | FilesEffect::CountSetback => {}
         }

@@ -123,7 +123,8 @@ impl World {
         });
     }
 
-    /// `respond` is called once a save pass that begins later has succeeded. It is dropped if no such backend is being saved here.
+    /// `respond` is called once a save pass that begins later has succeeded. It is dropped if no such backend
+    /// is being saved here.
     pub fn save_job_arrives(&mut self, machine: usize, key: &str, token: u64, respond: Job) {
         let drone = self.machines[machine].process.as_mut().filter(|drone| drone.session.is_some());
         if let Some(slot) =

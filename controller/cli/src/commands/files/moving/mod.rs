@@ -1,8 +1,8 @@
 //! `holdfast files move`: copies every key with its history to another store, and switches the records.
 //!
-//! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the copied ones. Every step can
-//! be repeated, and nothing is deleted from a bucket or a directory. A key whose last changes the source has refused moves with
-//! its last save, and its drone saves the rest to the target.
+//! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the
+//! copied ones. Every step can be repeated, and nothing is deleted from a bucket or a directory. A key whose
+//! last changes the source has refused moves with its last save, and its drone saves the rest to the target.
 
 mod machines;
 
@@ -317,7 +317,8 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // The record is right if it was used since the take-over: the later save is then an upload of the former owner.
+                // The record is right if it was used since the take-over: the later save is then an upload of
+                // the former owner.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),

@@ -1,5 +1,5 @@
-//! The files of the key that tries a version. From format level 4 on, the cluster restores them if the version never becomes
-//! ready. Otherwise a failed deploy names the save from before the trial.
+//! The files of the key that tries a version. From format level 4 on, the cluster restores them if the
+//! version never becomes ready. Otherwise a failed deploy names the save from before the trial.
 
 use crate::commands::files::text::described;
 use crate::common::format::{named, shell_word};
@@ -53,8 +53,9 @@ impl TrialFiles {
         Ok(())
     }
 
-    /// Waits for the final save of the terminated backend `old`, which the next start would abort. Below format level 4 the cluster
-    /// does not: the leader starts a kept key without waiting, and so does a request to a key URL.
+    /// Waits for the final save of the terminated backend `old`, which the next start would abort. Below
+    /// format level 4 the cluster does not: the leader starts a kept key without waiting, and so does a
+    /// request to a key URL.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
         while began.elapsed() < SAVE_WAIT
@@ -71,8 +72,8 @@ impl TrialFiles {
         }
     }
 
-    /// What has become of the files, and how to get those from before the trial back. `None` if the key has no files, if it has
-    /// not run the version, or if there is nothing new to say.
+    /// What has become of the files, and how to get those from before the trial back. `None` if the key has
+    /// no files, if it has not run the version, or if there is nothing new to say.
     pub(super) async fn advice(&mut self, restarter: &Restarter<'_>) -> Option<String> {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
