@@ -13,8 +13,10 @@ use holdfast_api::files::FilesState;
 use holdfast_api::files_record::Note;
 use holdfast_test_s3::Fault;
 use holdfast_tests::harness::{FileSystem, LONG, PowerCut, lacks_machines, wait_until};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
@@ -34,6 +36,16 @@ async fn quiet_service(file_system: FileSystem) -> Service {
     service
 }
 
+/// Replaces a file by an equal one that is only in the page cache. A capture without a stop has written the
+/// original to the disk, so a power cut would not tear it.
+fn unsync(service: &Service, name: &str) {
+    service.site.cluster.drones[0].signal(Signal::SIGSTOP);
+    let path = service.site.copies(0, "copies", &service.key)[0].join(name);
+    let content = fs::read(&path).unwrap();
+    fs::remove_file(&path).unwrap();
+    File::create_new(&path).unwrap().write_all(&content).unwrap();
+}
+
 /// Cuts the power while one more write waits for its save, and boots the machine again.
 async fn cut_under_a_waiting_write(service: &mut Service) {
     let visitor = service.visitor.clone();
@@ -43,6 +55,7 @@ async fn cut_under_a_waiting_write(service: &mut Service) {
             (service.s3.held() > 0).then_some(()).ok_or(())
         })
         .await;
+        unsync(service, "rows.6");
         service.site.cluster.drones[0].power_off(PowerCut::AfterCommit);
         service.s3.set_fault(None);
         service.site.restart(0).await;
@@ -99,6 +112,7 @@ async fn an_idle_backends_copy_is_used_after_a_power_cut_if_it_is_whole_and_othe
     assert!(service.site.copies(0, "unsaved", &service.key).is_empty());
 
     service.visitor.write().await;
+    unsync(&service, "rows.2");
     service.site.reboot(0, PowerCut::AfterCommit).await;
     let Service { site, key, visitor, .. } = &service;
     site.wait_state(key, FilesState::Lost).await;
