@@ -12,10 +12,7 @@ import math
 import os
 import re
 import select
-import signal
 import socket
-import sys
-import tempfile
 import threading
 import time
 from collections import defaultdict
@@ -38,10 +35,13 @@ from harness import (
     print_head,
     print_row,
     require,
+    require_programs,
+    run_main,
     say,
+    temporary_machine,
     wait_until,
 )
-from process_tree import cpu_s, killing_leftovers
+from process_tree import cpu_s
 from saves_site import Metrics, positive
 
 #: Appends its key and the time to the file that its argument names. One write with O_APPEND cannot mix with another.
@@ -385,26 +385,11 @@ def main() -> None:
     args = parser.parse_args()
     require(sum(args.due) <= args.alarms, f"--due adds up to {sum(args.due)}, which is more than --alarms {args.alarms}")
     require(args.bystanders <= 1_000, f"--bystanders must be at most 1000, got {args.bystanders}")
-    for program in ("holdfast-controller", "holdfast-drone"):
-        require((args.programs / program).exists(), f"{args.programs / program} is missing. `make build` builds the programs.")
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="alarms-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        machine = Machine(stack, Path(directory))
-        try:
-            faults = measure(machine, args)
-            require(not faults, "; ".join(faults))
-        except Exception:
-            machine.show_logs()
-            raise
+    require_programs(args.programs, "holdfast-controller", "holdfast-drone")
+    with temporary_machine("alarms-", args.dir) as machine:
+        faults = measure(machine, args)
+        require(not faults, "; ".join(faults))
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-alarms: {failure}")
+    run_main("bench-alarms", main)

@@ -13,13 +13,12 @@ parts:
 """
 
 import argparse
-import sys
 from pathlib import Path
 
 from built_in_bulk import measure_bulk
 from built_in_many import FEW_KEYS, measure_many
 from built_in_writes import measure_faults, measure_latency, measure_rate
-from harness import ROOT, Failure, require
+from harness import ROOT, require, run_main
 from parts import Parts, run_parts
 from saves_site import CLIENTS, positive
 
@@ -48,7 +47,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-built-in: {failure}")
+    run_main("bench-built-in", main)

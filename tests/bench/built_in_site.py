@@ -20,7 +20,7 @@ BULK_POLL_S = 0.25
 
 
 def wait_long(what: str, is_done: Callable[[], object]) -> None:
-    """As `wait_until`, with more patience, and with polls that are too rare to disturb a measurement."""
+    """As `wait_until`, with a longer timeout, and with polls that are too rare to disturb a measurement."""
     give_up_at, error = time.monotonic() + BULK_WAIT_S_MAX, ""
     while time.monotonic() < give_up_at:
         try:

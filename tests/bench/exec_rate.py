@@ -8,20 +8,16 @@ import argparse
 import json
 import os
 import re
-import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 import tomllib
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 
-from harness import MB, PROGRAMS, ROOT, Failure, Machine, print_head, print_row, require, wait_until
+from harness import MB, PROGRAMS, ROOT, Machine, print_head, print_row, require, run_main, temporary_machine, wait_until
 from isolation import CLONE_NEWNET, LIBC
-from process_tree import killing_leftovers
 from saves_site import positive
 
 sys.path.insert(0, str(ROOT / "controller/client/python/src"))
@@ -149,16 +145,11 @@ def main() -> None:
     # The ports of `init` are fixed.
     require(LIBC.unshare(CLONE_NEWNET) == 0, "it needs root, for a network namespace")
     subprocess.run(f"ip link set lo up && ip address add {ADDRESS}/32 dev lo", shell=True, check=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="exec-") as directory, killing_leftovers(), ExitStack() as stack:
+    with temporary_machine("exec-") as root, root.part("site") as machine:
         # The backend has a user of its own.
-        os.chmod(directory, 0o755)
-        machine = stack.enter_context(Machine(stack, Path(directory)).part("site"))
+        root.directory.chmod(0o755)
         compare(Workspace(machine, args.programs.resolve(), args.megabytes * MB), args.rounds)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-exec: {failure}")
+    run_main("bench-exec", main)

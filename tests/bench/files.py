@@ -10,20 +10,19 @@ import json
 import os
 import shlex
 import shutil
-import signal
 import sqlite3
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from harness import BUCKET, CLUSTER, MB, PROGRAMS, REGION, ROOT, ROW_BYTES, TOOLS, WAIT_S_MAX
-from harness import Backend, Cluster, Drone, Failure, Machine, Minio, Samples
+from harness import Backend, Cluster, Drone, Machine, Minio, Samples
 from harness import digest, install_tools, make_database, print_head, print_row, print_setup, require, say, stop, wait_until
+from harness import require_programs, run_main, temporary_machine
 from saves_site import copy_of
 
 SIZES_MB = (1, 10, 100)
@@ -283,22 +282,11 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where to keep 8 GB during the run")
     args = parser.parse_args()
     require(args.repeat > 0, "--repeat must be at least 1")
-    for program in (PROGRAMS / "holdfast-controller", PROGRAMS / "holdfast-drone"):
-        require(program.exists(), f"{program} is missing. Run `make build`, or give PROGRAMS=DIR.")
+    require_programs(PROGRAMS, "holdfast-controller", "holdfast-drone")
     install_tools()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="files-", dir=args.dir.resolve()) as directory, ExitStack() as stack:
-        machine = Machine(stack, Path(directory))
-        try:
-            measure(machine, args.controllers, args.repeat)
-        except Exception:
-            machine.show_logs()
-            raise
+    with temporary_machine("files-", args.dir) as machine:
+        measure(machine, args.controllers, args.repeat)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-files: {failure}")
+    run_main("bench-files", main)

@@ -7,24 +7,19 @@ checked to get it. One client alternates between the two clusters. A missed bar 
 
 import argparse
 import json
-import os
 import random
-import signal
 import socket
 import ssl
 import statistics
 import subprocess
-import sys
-import tempfile
 import time
 import tomllib
-from contextlib import ExitStack, closing
+from contextlib import closing
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from harness import PROGRAMS, Failure, Machine, memory_mib, print_head, print_row, require, stop, wait_until
+from harness import PROGRAMS, Machine, memory_mib, print_head, print_row, require, run_main, stop, temporary_machine, wait_until
 from isolation import CLONE_NEWNET, LIBC
-from process_tree import killing_leftovers
 from saves_site import positive
 
 #: Allows for noise.
@@ -122,19 +117,14 @@ def main() -> None:
     # The ports of `init` are fixed.
     require(LIBC.unshare(CLONE_NEWNET) == 0, "it needs root, for a network namespace")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="tls-") as directory, killing_leftovers(), ExitStack() as stack:
-        os.chmod(directory, 0o755)
-        machine = Machine(stack, Path(directory))
+    with temporary_machine("tls-") as machine:
+        machine.directory.chmod(0o755)
         clusters = [
-            Cluster(stack.enter_context(machine.part(address)), args.programs.resolve(), address, hosts)
+            Cluster(machine.stack.enter_context(machine.part(address)), args.programs.resolve(), address, hosts)
             for address, hosts in (("127.0.0.11", 1), ("127.0.0.12", args.hosts))
         ]
         compare(clusters, args.handshakes)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-handshakes: {failure}")
+    run_main("bench-handshakes", main)

@@ -10,11 +10,13 @@ import secrets
 import select
 import shlex
 import shutil
+import signal
 import socket
 import sqlite3
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +24,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
+
+from process_tree import killing_leftovers
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("PROGRAMS") or ROOT / "target/release").resolve()
@@ -66,6 +70,19 @@ class Failure(Exception):
 def require(condition: object, problem: str) -> None:
     if not condition:
         raise Failure(problem)
+
+
+def require_programs(directory: Path, *names: str) -> None:
+    for name in names:
+        require((directory / name).exists(), f"{directory / name} is missing. `make build` builds the programs.")
+
+
+def run_main(name: str, main: Callable[[], None]) -> None:
+    """Exits with the message of a `Failure`, without a traceback."""
+    try:
+        main()
+    except Failure as failure:
+        sys.exit(f"{name}: {failure}")
 
 
 def wait_until(what: str, is_done: Callable[[], object]) -> Any:
@@ -150,6 +167,22 @@ class Machine:
     def show_logs(self) -> None:
         for log in sorted(self.directory.glob("*.log")):
             print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-12:], sep="\n", file=sys.stderr)
+
+
+@contextmanager
+def temporary_machine(prefix: str, parent: Path | None = None) -> Iterator[Machine]:
+    """Leaves no process or file behind, also after SIGTERM. Shows the logs if the block fails."""
+    if parent:
+        parent = parent.resolve()
+        parent.mkdir(parents=True, exist_ok=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix=prefix, dir=parent) as directory, killing_leftovers(), ExitStack() as stack:
+        machine = Machine(stack, Path(directory))
+        try:
+            yield machine
+        except Exception:
+            machine.show_logs()
+            raise
 
 
 def stop(process: "subprocess.Popen[bytes]") -> None:

@@ -8,17 +8,12 @@ import argparse
 import ctypes
 import os
 import re
-import signal
 import statistics
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
-from harness import PROGRAMS, ROOT, Backend, Failure, Machine, print_head, print_row, require, wait_until
-from process_tree import killing_leftovers
+from harness import PROGRAMS, ROOT, Backend, Machine, print_head, print_row, require, run_main, temporary_machine, wait_until
 from saves_site import CLIENTS, positive
 from wake import SERVER, Sleepers
 
@@ -129,26 +124,16 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="for data; backends must see it")
     args = parser.parse_args()
     require(os.geteuid() == 0, "it needs root")
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="isolation-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        machine = Machine(stack, Path(directory))
+    with temporary_machine("isolation-", args.dir) as machine:
         server = machine.directory / "server"
         server.with_suffix(".c").write_text(SERVER.replace("INADDR_LOOPBACK", "INADDR_ANY"))
         machine.run("cc", "-O2", "-static", "-o", server, server.with_suffix(".c"))
         both = [
-            Contender(stack.enter_context(machine.part(name)), server, args.programs.resolve(), variables)
+            Contender(machine.stack.enter_context(machine.part(name)), server, args.programs.resolve(), variables)
             for name, variables in (("shared", {}), ("isolated", {"HOLDFAST_ISOLATE_BACKENDS": "true"}))
         ]
         compare(both, args)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-isolation: {failure}")
+    run_main("bench-isolation", main)

@@ -6,23 +6,35 @@ import itertools
 import json
 import multiprocessing
 import os
-import signal
 import socket
-import sys
 import tarfile
-import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
 from threading import Event, Lock, Thread
 
 from built_in_site import wait_long
-from harness import BUCKET, MB, PROGRAMS, ROOT, Backend, Failure, Http, Machine, Minio, install_tools, print_head, print_row, require, say
-from process_tree import killing_leftovers
+from harness import (
+    BUCKET,
+    MB,
+    PROGRAMS,
+    ROOT,
+    Backend,
+    Http,
+    Machine,
+    Minio,
+    install_tools,
+    print_head,
+    print_row,
+    require,
+    run_main,
+    say,
+    temporary_machine,
+)
 from saves_site import App, Site, Target, positive
 
 GREEDY = "greedy"
@@ -210,19 +222,9 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where to keep 13 GB during the run")
     args = parser.parse_args()
     install_tools()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="neighbours-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-        Machine(stack, Path(directory)).part("neighbours") as machine,
-    ):
+    with temporary_machine("neighbours-", args.dir) as root, root.part("neighbours") as machine:
         measure(machine, args)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-neighbours: {failure}")
+    run_main("bench-neighbours", main)

@@ -2,22 +2,17 @@
 
 import argparse
 import shutil
-import signal
-import tempfile
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import ExitStack
-from pathlib import Path
 
 from built_in_site import CONTROLLERS
-from harness import PROGRAMS, Failure, Machine, install_tools, print_setup, require, say
-from process_tree import killing_leftovers
+from harness import PROGRAMS, Failure, Machine, install_tools, print_setup, require, require_programs, say, temporary_machine
 
 Parts = dict[str, Callable[[Machine, argparse.Namespace], None]]
 
 
-def measure(machine: Machine, parts: Parts, args: argparse.Namespace) -> None:
+def measure_parts(machine: Machine, parts: Parts, args: argparse.Namespace) -> None:
     failed = []
     for name in dict.fromkeys(args.parts):
         say(f"part {name}")
@@ -38,19 +33,10 @@ def measure(machine: Machine, parts: Parts, args: argparse.Namespace) -> None:
 
 
 def run_parts(parts: Parts, args: argparse.Namespace) -> None:
-    for name in ("holdfast", "holdfast-controller", "holdfast-drone", "holdfast-proxy"):
-        program = PROGRAMS / name
-        require(program.exists(), f"{program} is missing. `make build` builds the programs.")
+    require_programs(PROGRAMS, "holdfast", "holdfast-controller", "holdfast-drone", "holdfast-proxy")
     install_tools()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        machine = Machine(stack, Path(directory))
+    with temporary_machine("bench-", args.dir) as machine:
         # Backends that run as another user must reach their directories.
         machine.directory.chmod(0o711)
         print_setup(machine, CONTROLLERS, args.repeat)
-        measure(machine, parts, args)
+        measure_parts(machine, parts, args)

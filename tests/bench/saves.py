@@ -21,19 +21,22 @@ parts that run only if --parts names them:
 """
 
 import argparse
-import shutil
-import signal
-import sys
-import tempfile
-import time
-import traceback
-from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from harness import PROGRAMS, ROOT, Failure, Machine, Minio, install_tools, print_setup, require, say
-from process_tree import killing_leftovers
+from harness import (
+    PROGRAMS,
+    ROOT,
+    Machine,
+    Minio,
+    install_tools,
+    print_setup,
+    require,
+    require_programs,
+    run_main,
+    temporary_machine,
+)
+from parts import Parts, measure_parts
 from saves_always import measure_always
 from saves_beside import measure_beside, measure_most_bytes, measure_most_entries
 from saves_databases import measure_databases
@@ -49,7 +52,7 @@ OTHER_PARTS = ("bytes", "idle-plain", "plain")
 
 def measure(machine: Machine, args: argparse.Namespace) -> None:
     store = Minio(machine)
-    parts: dict[str, Callable[[Machine, argparse.Namespace], None]] = {
+    parts: Parts = {
         "beside": measure_beside,
         "latency": partial(measure_latency, store),
         "always": measure_always,
@@ -63,21 +66,7 @@ def measure(machine: Machine, args: argparse.Namespace) -> None:
         "plain": measure_plain,
     }
     print_setup(machine, args.controllers, args.repeat)
-    failed = []
-    for name in dict.fromkeys(args.parts):
-        say(f"part {name}")
-        began = time.monotonic()
-        try:
-            with machine.part(name) as part:
-                parts[name](part, args)
-        except Exception as error:
-            if not isinstance(error, Failure):
-                traceback.print_exc()
-            print(f"\n**The part `{name}` failed:** {error}", flush=True)
-            failed.append(name)
-        shutil.rmtree(machine.directory / name, ignore_errors=True)
-        say(f"part {name} took {time.monotonic() - began:.0f} s")
-    require(not failed, f"these parts failed: {' '.join(failed)}")
+    measure_parts(machine, parts, args)
 
 
 def main() -> None:
@@ -93,27 +82,12 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where to keep 8 GB during the run")
     args = parser.parse_args()
     for directory in filter(None, (PROGRAMS, args.earlier)):
-        for program in ("holdfast-controller", "holdfast-drone", "holdfast-proxy"):
-            require((directory / program).exists(), f"{directory / program} is missing. `make build` builds the programs.")
+        require_programs(directory, "holdfast-controller", "holdfast-drone", "holdfast-proxy")
     require((PROGRAMS / "holdfast").exists(), f"{PROGRAMS / 'holdfast'} is missing. It exports the saves that are verified.")
     install_tools()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="saves-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        machine = Machine(stack, Path(directory))
-        try:
-            measure(machine, args)
-        except Exception:
-            machine.show_logs()
-            raise
+    with temporary_machine("saves-", args.dir) as machine:
+        measure(machine, args)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-saves: {failure}")
+    run_main("bench-saves", main)

@@ -8,20 +8,28 @@ import argparse
 import json
 import os
 import random
-import signal
 import socket
-import sys
-import tempfile
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from built_in_site import BUILT_IN, BuiltInCluster
-from harness import MB, PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
-from process_tree import killing_leftovers
+from harness import (
+    MB,
+    PROGRAMS,
+    ROOT,
+    WAIT_S_MAX,
+    Http,
+    Machine,
+    print_head,
+    print_row,
+    require,
+    run_main,
+    temporary_machine,
+    wait_until,
+)
 from saves_site import positive
 from wake import PAUSE_S, SERVER, first_byte
 
@@ -142,14 +150,7 @@ def main() -> None:
     parser.add_argument("--repeat", type=positive, default=100, help="wakes of each template")
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where the data is kept")
     args = parser.parse_args()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="code-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-        Machine(stack, Path(directory)).part("site") as machine,
-    ):
+    with temporary_machine("code-", args.dir) as root, root.part("site") as machine:
         source = machine.directory / "source"
         paths = make_source(machine, source, args.files)
         site = CodeSite(machine, source)
@@ -158,7 +159,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-code: {failure}")
+    run_main("bench-code", main)

@@ -6,20 +6,29 @@ docs/reference/performance.md has the method. A missed bar does not fail the run
 
 import argparse
 import json
-import signal
 import socket
 import statistics
 import subprocess
-import sys
-import tempfile
 import time
 from collections import defaultdict
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from harness import PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
-from process_tree import killing_leftovers
+from harness import (
+    PROGRAMS,
+    ROOT,
+    WAIT_S_MAX,
+    Failure,
+    Http,
+    Machine,
+    print_head,
+    print_row,
+    require,
+    run_main,
+    temporary_machine,
+    wait_until,
+)
 from saves_site import Site, positive
 
 #: Responds to each request with its process's start time, so that two starts differ.
@@ -150,18 +159,9 @@ def main() -> None:
     )
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where the data directories are")
     args = parser.parse_args()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="wake-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        measure(Machine(stack, Path(directory)), args)
+    with temporary_machine("wake-", args.dir) as machine:
+        measure(machine, args)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-wake: {failure}")
+    run_main("bench-wake", main)

@@ -17,11 +17,10 @@ parts:
 
 import argparse
 import os
-import sys
 from functools import partial
 from pathlib import Path
 
-from harness import ROOT, Failure, require
+from harness import ROOT, require, run_main
 from parts import Parts, run_parts
 from saves_site import positive
 from writes_databases import measure_databases
@@ -62,7 +61,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"bench-writes: {failure}")
+    run_main("bench-writes", main)
