@@ -1,7 +1,8 @@
 //! The controller's process: what must not end it.
 
 use crate::common::free_addr;
-use holdfast_tests::harness::controller_flags;
+use holdfast_api::http::InitCluster;
+use holdfast_tests::harness::{HostClient, Http, controller_flags, wait_until};
 use serde_json::json;
 use std::fs::OpenOptions;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -48,11 +49,7 @@ impl Drop for Process {
 }
 
 async fn wait_for(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let end = tokio::time::Instant::now() + WAIT_MAX;
-    while !done().await {
-        assert!(tokio::time::Instant::now() < end, "in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until(what, WAIT_MAX, async || done().await.then_some(()).ok_or("not yet")).await;
 }
 
 /// A controller of a new cluster of one.
@@ -93,9 +90,8 @@ impl Controller {
     /// Forms the cluster and waits until it serves.
     async fn form(&mut self) {
         self.wait_until_it_listens().await;
-        let init = self.client.post(format!("{}/ctrl/cluster/init", self.url));
-        let formed = init.json(&json!({"members": [self.peer]})).send().await.unwrap();
-        assert!(formed.status().is_success(), "{}", formed.text().await.unwrap());
+        let client = HostClient::local(Http { raw: self.client.clone() });
+        client.init(&self.url, &InitCluster::new(vec![self.peer.clone()])).await.unwrap();
         self.wait_until_ready().await;
     }
 

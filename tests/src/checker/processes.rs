@@ -218,9 +218,9 @@ impl ProcessWatch {
     }
 
     /// Waits until a look that began after now has found nothing of a backend, and gives the last moment at which one had.
-    pub async fn gone(&self, backend: &str, patience: Duration) -> u64 {
+    pub async fn gone(&self, backend: &str, timeout: Duration) -> u64 {
         let from_ms = boot_ms();
-        crate::harness::wait_until(&format!("nothing of {backend} is left"), patience, async || {
+        crate::harness::wait_until(&format!("nothing of {backend} is left"), timeout, async || {
             let seen = self.seen.lock();
             let life = seen.lives.get(backend).cloned();
             match life {

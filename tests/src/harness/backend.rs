@@ -178,8 +178,8 @@ impl Journal {
     }
 
     /// Waits for an event of a backend.
-    pub async fn wait_for(&self, backend: &str, kind: EventKind, patience: Duration) -> Event {
-        wait_until(&format!("{kind:?} of {backend}"), patience, async || {
+    pub async fn wait_for(&self, backend: &str, kind: EventKind, timeout: Duration) -> Event {
+        wait_until(&format!("{kind:?} of {backend}"), timeout, async || {
             let events = self.events();
             events.iter().find(|e| e.backend == backend && e.kind == kind).cloned().ok_or(events)
         })

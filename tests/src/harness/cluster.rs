@@ -2,16 +2,17 @@
 
 use super::backend::{Journal, TestBackend};
 use super::certificates::Certificates;
+use super::host_client::HostClient;
 use super::http::Http;
 use super::machine::{FileSystem, Machine};
 use super::plan::{Clock, ClusterBuilder, FilesDirs, FilesStore, Who};
 use super::ports::PortBlock;
-use super::process::{Process, binary, controller_flags, kill_writers_below, libfaketime, target_tmp};
+use super::process::{Process, binary, flag, kill_writers_below, libfaketime, target_tmp};
 use super::proxy::ProxySet;
 use super::wait::{LONG, SHORT, wait_until};
 use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_api::http::{
-    BackendInfo, ClusterInfo, ConnectResponse, DronePage, InitCluster, KeyInfo, KeyPage, MemberInfo,
+    BackendInfo, ClusterInfo, ConnectResponse, InitCluster, KeyInfo, KeyPage, MemberInfo,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl};
 use holdfast_client::{Client, RequestOptions};
@@ -23,6 +24,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 /// How often a start is tried on other ports.
 const STARTS_MAX: usize = 4;
@@ -30,8 +32,8 @@ const STARTS_MAX: usize = 4;
 const ADDRESS_IN_USE: &str = "Address already in use";
 /// Longest wait for one controller's answer about the cluster.
 const INFO_WITHIN: Duration = Duration::from_secs(2);
-/// Longest wait for one attempt to form the cluster, in milliseconds.
-const FORM_ATTEMPT_MS: u64 = 10_000;
+/// Longest wait for one attempt to form the cluster.
+const INIT_WITHIN: Duration = Duration::from_secs(10);
 /// The disk of a machine.
 const DISK_MIB: u32 = 1_024;
 
@@ -69,10 +71,6 @@ pub(super) fn peer_addr(controller: &Process) -> String {
     addr.expect("every controller has one").to_owned()
 }
 
-fn flag(name: &str, value: impl ToString) -> (String, String) {
-    (name.to_owned(), value.to_string())
-}
-
 impl Cluster {
     /// Three controllers and a drone, unless the builder is given other numbers.
     pub fn builder() -> ClusterBuilder {
@@ -107,7 +105,6 @@ impl Cluster {
     }
 
     async fn prepare(plan: &ClusterBuilder) -> Self {
-        let (controller, drone) = (binary("holdfast-controller"), binary("holdfast-drone"));
         binary("test-backend");
         let parent = if plan.is_dir_public { std::env::temp_dir() } else { target_tmp() };
         let dir = tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("a directory");
@@ -130,7 +127,8 @@ impl Cluster {
         for (index, (listen, peer)) in addrs.iter().enumerate() {
             let label = format!("controller-{}", index + 1);
             let url = format!("{scheme}://{listen}");
-            let mut flags = controller_flags(&path(label.clone()), &url, &peer.to_string());
+            let mut process = Process::controller(&label, dir.path(), &url, &peer.to_string());
+            let flags = &mut process.flags;
             if !plan.election_timeout.is_empty() {
                 flags.push(flag("--election-timeout", &plan.election_timeout));
             }
@@ -139,11 +137,11 @@ impl Cluster {
             }
             flags.extend(plan.controller_flags.iter().cloned());
             flags.extend(certificates.iter().flat_map(Certificates::controller_flags));
-            let log = path(format!("{label}.log"));
-            flags.extend(token.iter().map(|_| flag("--bootstrap-token-file", token_file.display())));
-            let mut process = Process::new(label, controller.clone(), flags, log);
-            // For those that join later.
-            token.iter().for_each(|token| process.set_env("HOLDFAST_TOKEN", token));
+            if let Some(token) = &token {
+                flags.push(flag("--bootstrap-token-file", token_file.display()));
+                // For those that join later.
+                process.set_env("HOLDFAST_TOKEN", token);
+            }
             controllers.push(process);
         }
         let addrs: Vec<SocketAddr> = addrs.into_iter().map(|(listen, _)| listen).collect();
@@ -164,19 +162,11 @@ impl Cluster {
             } else {
                 addrs.iter().map(|addr| format!("{scheme}://{addr}")).collect()
             };
-            let mut flags = vec![
-                flag("--name", &label),
-                flag("--controller", urls.join(",")),
-                flag("--cluster", &name),
-                flag("--data-dir", path(label.clone()).display()),
-                flag("--ip", "127.0.0.1"),
-                // For those who run the tests without root.
-                flag("--shared-user", "true"),
-            ];
-            let log = path(format!("{label}.log"));
-            flags.extend(certificates.iter().map(|made| flag("--ca", made.ca().display())));
-            flags.extend(files_store.iter().map(|url| flag("--files-store", url)));
-            let mut process = Process::new(label, drone.clone(), flags, log);
+            let mut process = Process::drone(&label, dir.path(), &urls, &name, "127.0.0.1");
+            // For those who run the tests without root.
+            process.set_flag("--shared-user", "true");
+            process.flags.extend(certificates.iter().map(|made| flag("--ca", made.ca().display())));
+            process.flags.extend(files_store.iter().map(|url| flag("--files-store", url)));
             let env = plan.drone_env.iter().filter(|(only, ..)| only.is_none_or(|only| only == index));
             env.for_each(|(_, name, value)| process.set_env(name, value));
             drones.push(process);
@@ -247,17 +237,10 @@ impl Cluster {
         let lease = plan.lease.parse().unwrap_or_else(|e| panic!("the lease {}: {e}", plan.lease));
         let mut init = InitCluster::new(members).with_lease(lease);
         init.max_ttl_ms = plan.max_ttl_ms;
-        let (client, first) = (self.hasty_client(), self.url(0));
-        wait_until("the cluster is formed", LONG, async || {
-            if let Some(problem) = self.problem() {
-                return Ok(Err(problem));
-            }
-            match client.init_cluster_at(&first, &init).await {
-                Ok(_) => Ok(Ok(())),
-                // An earlier attempt was carried out, and its answer lost.
-                Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => Ok(Ok(())),
-                Err(error) => Err(error),
-            }
+        let client = self.local_client();
+        let first = self.url(0);
+        self.wait_while_running("the cluster is formed", async || {
+            timeout(INIT_WITHIN, client.init(&first, &init)).await.map_err(|late| late.to_string())?
         })
         .await?;
         self.ids = (1..=self.controllers.len() as u64).map(Some).collect();
@@ -272,47 +255,51 @@ impl Cluster {
 
     /// Waits until all controllers answer.
     async fn wait_waiting(&mut self) -> Result<(), String> {
-        let (http, urls) = (self.http.clone(), self.urls());
-        wait_until("the controllers answer", LONG, async || {
-            if let Some(problem) = self.problem() {
-                return Ok(Err(problem));
-            }
+        let client = self.local_client();
+        let urls = self.urls();
+        self.wait_while_running("the controllers answer", async || {
             for url in &urls {
-                http.send(Method::GET, &format!("{url}/pub/health"), &[], None).await?;
+                client.get(&format!("{url}/pub/health")).await?;
             }
-            Ok::<_, reqwest::Error>(Ok(()))
+            Ok(())
         })
         .await
-    }
-
-    /// What a process that has ended has said.
-    fn problem(&mut self) -> Option<String> {
-        self.controllers.iter_mut().chain(&mut self.drones).find_map(|process| {
-            let status = process.ended()?;
-            Some(format!("{} ended ({status}): {}", process.label, process.log()))
-        })
     }
 
     async fn wait_ready(&mut self, plan: &ClusterBuilder) -> Result<(), String> {
-        let http = self.http.clone();
+        let client = self.local_client();
         let urls = self.urls();
-        wait_until("the cluster is ready", LONG, async || {
-            if let Some(problem) = self.problem() {
-                // Said inside, since it ends the wait.
-                return Ok(Err(problem));
-            }
+        self.wait_while_running("the cluster is ready", async || {
             for url in &urls {
-                let ready = http.send(Method::GET, &format!("{url}/ctrl/ready"), &[], None).await;
-                match ready {
-                    Ok(answer) if answer.status.is_success() => {}
-                    other => return Err(format!("{url}: {other:?}")),
-                }
+                client.is_ready(url).await?;
             }
-            let drones: DronePage = http.get(&format!("{}/ctrl/drones", urls[0])).await.success()?;
-            let count = drones.drones.iter().filter(|drone| drone.ready).count();
-            if count == plan.drones { Ok(Ok(())) } else { Err(format!("drones: {drones:?}")) }
+            for index in 0..plan.drones {
+                client.is_drone_ready(&urls[0], &format!("dr-{index}")).await?;
+            }
+            Ok(())
         })
         .await
+    }
+
+    /// As [`wait_until`], but stops as soon as a process has ended, and returns its log as the error.
+    async fn wait_while_running(
+        &mut self,
+        what: &str,
+        mut poll: impl AsyncFnMut() -> Result<(), String>,
+    ) -> Result<(), String> {
+        wait_until(what, LONG, async || {
+            for process in self.controllers.iter_mut().chain(&mut self.drones) {
+                if let Some(status) = process.ended() {
+                    return Ok(Err(format!("{} ended ({status}): {}", process.label, process.log())));
+                }
+            }
+            poll().await.map(Ok)
+        })
+        .await
+    }
+
+    fn local_client(&self) -> HostClient {
+        HostClient::local(self.http.clone())
     }
 
     /// A client of all controllers. It also waits for a drone that can be chosen: on a busy machine a heartbeat may be late.
@@ -334,16 +321,6 @@ impl Cluster {
             None => Client::new(urls),
         };
         client.expect("URLs of controllers").with_options(options)
-    }
-
-    /// A client that makes one short attempt, to be repeated by the test.
-    fn hasty_client(&self) -> Client {
-        self.client().with_options(RequestOptions {
-            deadline_ms: FORM_ATTEMPT_MS,
-            attempt_ms: FORM_ATTEMPT_MS,
-            all_unreachable_ms: 0,
-            ..RequestOptions::default()
-        })
     }
 
     /// Member id of the controller at `index`. Panics if it has none, or none that the test has asked about.
@@ -432,7 +409,7 @@ impl Cluster {
 
     async fn ask_for_info(&self, index: usize) -> Result<ClusterInfo, String> {
         let url = format!("{}/ctrl/cluster", self.url(index));
-        match tokio::time::timeout(INFO_WITHIN, self.http.send(Method::GET, &url, &[], None)).await {
+        match timeout(INFO_WITHIN, self.http.send(Method::GET, &url, &[], None)).await {
             Ok(Ok(answer)) if answer.status.is_success() => {
                 let info: ClusterInfo = answer.read();
                 if info.leader.is_some() { Ok(info) } else { Err(format!("{url}: no leader")) }
@@ -482,14 +459,8 @@ impl Cluster {
 
     /// Waits until the controller at `index` serves linearizable reads.
     pub async fn wait_controller(&self, index: usize) {
-        let url = format!("{}/ctrl/ready", self.url(index));
-        wait_until(&format!("{url} is 200"), LONG, async || {
-            match self.http.send(Method::GET, &url, &[], None).await {
-                Ok(answer) if answer.status.is_success() => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })
-        .await;
+        let url = self.url(index);
+        wait_until(&format!("{url} is ready"), LONG, async || self.local_client().is_ready(&url).await).await;
     }
 
     /// Waits until a drone can be scheduled to.
@@ -561,7 +532,7 @@ impl Cluster {
     pub async fn key(&self, name: &str) -> Option<KeyInfo> {
         match self.client().get_key(name, "").await {
             Ok(key) => Some(key),
-            Err(e) if e.kind() == Some(holdfast_api::ApiErrorKind::NotFound) => None,
+            Err(e) if e.kind() == Some(ApiErrorKind::NotFound) => None,
             Err(e) => panic!("key {name}: {e}"),
         }
     }
@@ -592,13 +563,7 @@ impl Cluster {
     /// As [`Cluster::start_proxy`], but the proxy does not run yet, so its flags can be changed.
     pub fn prepare_proxy(&mut self) -> (Process, SocketAddr) {
         let address = self.free_addr();
-        let flags = vec![
-            flag("--controller", self.urls().join(",")),
-            flag("--cluster", &self.name),
-            flag("--listen", address),
-        ];
-        let log = self.dir().join("proxy.log");
-        (Process::new("proxy".to_owned(), binary("holdfast-proxy"), flags, log), address)
+        (Process::proxy("proxy", &self.dir(), &self.urls(), &self.name, address), address)
     }
 
     /// Starts a controller that does not run, on its old data and ports.

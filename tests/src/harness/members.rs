@@ -8,7 +8,7 @@ use holdfast_api::http::{MemberChangeResult, SetMember};
 use holdfast_client::{Client, ClientError};
 
 /// Whether a refused change of the membership is to be asked for again: another one is in progress, or `kind`.
-fn is_passing(error: &ClientError, kind: ApiErrorKind) -> bool {
+fn is_transient(error: &ClientError, kind: ApiErrorKind) -> bool {
     error.kind().is_some_and(|found| found == kind || found == ApiErrorKind::ChangeInProgress)
 }
 
@@ -54,7 +54,7 @@ impl Cluster {
             match client.set_member(&request).await {
                 Ok(done) => Ok(done),
                 // Its peer port may not listen yet.
-                Err(error) if is_passing(&error, ApiErrorKind::InvalidRequest) => Err(error),
+                Err(error) if is_transient(&error, ApiErrorKind::InvalidRequest) => Err(error),
                 Err(error) => panic!("adding {}: {error}", request.peer_addr),
             }
         })
@@ -73,7 +73,7 @@ impl Cluster {
         wait_until(&format!("member {id} is removed"), LONG, async || match client.remove_member(id).await {
             Ok(done) => Ok(done),
             // Whether enough of the others answer is known only after some heartbeats.
-            Err(error) if is_passing(&error, ApiErrorKind::ChangeUnsafe) => Err(error),
+            Err(error) if is_transient(&error, ApiErrorKind::ChangeUnsafe) => Err(error),
             Err(error) => panic!("removing member {id}: {error}"),
         })
         .await

@@ -9,6 +9,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
 use std::fs::OpenOptions;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -73,6 +74,10 @@ pub fn command(program: &Path, namespace: Option<&Namespace>) -> Command {
     command
 }
 
+pub(super) fn flag(name: &str, value: impl ToString) -> (String, String) {
+    (name.to_owned(), value.to_string())
+}
+
 /// The flags that tell one controller from another. It serves `url`, and its peers at `peer`.
 pub fn controller_flags(data_dir: &Path, url: &str, peer: &str) -> Vec<(String, String)> {
     let (_, listen) = url.split_once("://").expect("a URL");
@@ -108,9 +113,9 @@ pub struct Process {
     pub label: String,
     program: PathBuf,
     /// Flags and their values, changed by [`Process::set_flag`] for the next start.
-    flags: Vec<(String, String)>,
+    pub(super) flags: Vec<(String, String)>,
     env: Vec<(String, String)>,
-    namespace: Option<Namespace>,
+    pub(crate) namespace: Option<Namespace>,
     machine: Option<Arc<Machine>>,
     user: Option<User>,
     log: PathBuf,
@@ -118,7 +123,7 @@ pub struct Process {
 }
 
 impl Process {
-    pub(super) fn new(label: String, program: PathBuf, flags: Vec<(String, String)>, log: PathBuf) -> Self {
+    fn new(label: String, program: PathBuf, flags: Vec<(String, String)>, log: PathBuf) -> Self {
         Self {
             label,
             program,
@@ -130,6 +135,35 @@ impl Process {
             log,
             child: None,
         }
+    }
+
+    /// One of our programs, with its log in `dir`. It does not run yet.
+    fn ours(program: &str, label: &str, dir: &Path, flags: Vec<(String, String)>) -> Self {
+        Self::new(label.to_owned(), binary(program), flags, dir.join(format!("{label}.log")))
+    }
+
+    /// A controller with its data and log below `dir`.
+    pub(crate) fn controller(label: &str, dir: &Path, url: &str, peer: &str) -> Self {
+        Self::ours("holdfast-controller", label, dir, controller_flags(&dir.join(label), url, peer))
+    }
+
+    /// A drone with its data and log below `dir`.
+    pub(crate) fn drone(name: &str, dir: &Path, controllers: &[String], cluster: &str, ip: &str) -> Self {
+        let flags = vec![
+            flag("--name", name),
+            flag("--controller", controllers.join(",")),
+            flag("--cluster", cluster),
+            flag("--data-dir", dir.join(name).display()),
+            flag("--ip", ip),
+        ];
+        Self::ours("holdfast-drone", name, dir, flags)
+    }
+
+    /// A `holdfast-proxy` with its log in `dir`.
+    pub(crate) fn proxy(label: &str, dir: &Path, urls: &[String], cluster: &str, listen: SocketAddr) -> Self {
+        let flags =
+            vec![flag("--controller", urls.join(",")), flag("--cluster", cluster), flag("--listen", listen)];
+        Self::ours("holdfast-proxy", label, dir, flags)
     }
 
     /// A process in a network namespace, without flags.
@@ -304,9 +338,9 @@ impl Process {
     }
 
     /// Waits for its end.
-    pub async fn wait(&mut self, patience: Duration) -> ExitStatus {
+    pub async fn wait(&mut self, timeout: Duration) -> ExitStatus {
         let what = format!("{} ends", self.label);
-        let status = wait_until(&what, patience, async || self.ended().ok_or("it runs")).await;
+        let status = wait_until(&what, timeout, async || self.ended().ok_or("it runs")).await;
         self.child = None;
         status
     }
@@ -324,8 +358,8 @@ impl Process {
     }
 
     /// Waits until it has written something after that many bytes of its log.
-    pub async fn wait_log(&self, from: usize, text: &str, patience: Duration) {
-        wait_until(&format!("{} writes {text:?}", self.label), patience, async || {
+    pub async fn wait_log(&self, from: usize, text: &str, timeout: Duration) {
+        wait_until(&format!("{} writes {text:?}", self.label), timeout, async || {
             let log = self.log();
             if log.get(from..).is_some_and(|new| new.contains(text)) { Ok(()) } else { Err(self.log_tail()) }
         })

@@ -1,4 +1,4 @@
-//! Waiting for what can be looked at.
+//! Waiting for a condition by polling it.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -11,46 +11,46 @@ pub const LONG: Duration = Duration::from_secs(60);
 /// connect waits: what happens within it did not wait for either.
 pub const SHORT: Duration = Duration::from_secs(20);
 
-/// Time between two looks.
+/// Time between two polls.
 pub(super) const POLL: Duration = Duration::from_millis(20);
 /// Time between two polls of [`wait_slowly`].
 const SLOW_POLL: Duration = Duration::from_millis(150);
 
-/// Looks again and again until `look` says `Ok`. Panics after `patience` and shows what was seen last.
+/// Calls `poll` until it returns `Ok`. Panics after `timeout` and shows what was seen last.
 pub async fn wait_until<T, E: Debug>(
     what: &str,
-    patience: Duration,
-    look: impl AsyncFnMut() -> Result<T, E>,
+    timeout: Duration,
+    poll: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
-    poll_every(POLL, what, patience, look).await
+    poll_every(POLL, what, timeout, poll).await
 }
 
 /// As [`wait_until`], for a condition that takes seconds, stays true, and is not timed. Polling the controllers at the full rate
 /// would take the CPU from the tests that run in parallel.
 pub async fn wait_slowly<T, E: Debug>(
     what: &str,
-    patience: Duration,
-    look: impl AsyncFnMut() -> Result<T, E>,
+    timeout: Duration,
+    poll: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
-    poll_every(SLOW_POLL, what, patience, look).await
+    poll_every(SLOW_POLL, what, timeout, poll).await
 }
 
 async fn poll_every<T, E: Debug>(
     pause: Duration,
     what: &str,
-    patience: Duration,
-    mut look: impl AsyncFnMut() -> Result<T, E>,
+    timeout: Duration,
+    mut poll: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
     let begin = Instant::now();
-    let end = begin + patience;
+    let end = begin + timeout;
     let mut last: Option<E> = None;
     loop {
-        match timeout_at(end, look()).await {
+        match timeout_at(end, poll()).await {
             Ok(Ok(value)) => return value,
             Ok(Err(seen)) => last = Some(seen),
-            Err(_) => panic!("{what}: not within {patience:?}; a look did not end; seen before: {last:#?}"),
+            Err(_) => panic!("{what}: not within {timeout:?}; a poll did not end; seen before: {last:#?}"),
         }
-        assert!(Instant::now() < end, "{what}: not within {patience:?}; last seen: {last:#?}");
+        assert!(Instant::now() < end, "{what}: not within {timeout:?}; last seen: {last:#?}");
         sleep(pause).await;
     }
 }

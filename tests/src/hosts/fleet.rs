@@ -1,5 +1,6 @@
 //! A cluster on hosts of its own.
 
+use super::forming::{find_leader, form_cluster, init_cluster, make_hosts};
 use super::host::{CLUSTER, Host, Said};
 use super::net::Network;
 use crate::checker::{Checker, Resource};
@@ -47,7 +48,7 @@ pub struct Hosts {
     pub checker: Checker,
     /// The lease with which the cluster is formed.
     pub lease: &'static str,
-    dir: Option<TempDir>,
+    dir: TempDir,
 }
 
 impl Hosts {
@@ -56,14 +57,10 @@ impl Hosts {
         binary("test-backend");
         let net = Network::make(members + drones);
         let dir = tempfile::Builder::new().prefix("hosts-").tempdir_in(target_tmp()).expect("a directory");
-        let controllers: Vec<Host> = (0..members).map(|at| Host::controller(&net, at, dir.path())).collect();
-        let urls: Vec<String> = controllers.iter().map(Host::url).collect();
-        let drones = (0..drones)
-            .map(|n| Host::drone(&net, members + n, &format!("dr-{n}"), &urls, dir.path()))
-            .collect();
+        let (controllers, drones) = make_hosts(&net, members, drones, dir.path());
         let mut checker = Checker::new(&dir.path().join("journal"), Resource::on(net.listener()));
-        controllers.iter().for_each(|host| host.client().poll_for(&mut checker, host.url()));
-        Self { members: controllers, drones, net, checker, lease: LEASE, dir: Some(dir) }
+        controllers.iter().for_each(|host| host.poll_for(&mut checker));
+        Self { members: controllers, drones, net, checker, lease: LEASE, dir }
     }
 
     /// Makes the hosts, starts everything, and forms a cluster of all controllers.
@@ -87,19 +84,12 @@ impl Hosts {
 
     /// Starts the first `members` controllers, forms a cluster of them, and starts the drones.
     pub async fn form(&mut self, members: usize) {
-        let all: Vec<usize> = (0..members).collect();
-        self.start(&all);
-        self.init(0, &all).await.ok();
-        self.wait_ready(&all).await;
-        self.drones.iter_mut().for_each(|drone| drone.process.start());
-        for drone in 0..self.drones.len() {
-            self.wait_drone(0, drone).await;
-        }
+        form_cluster(&mut self.members[..members], &mut self.drones, &["--lease", self.lease]).await;
     }
 
     /// This test's directory.
     pub fn dir(&self) -> PathBuf {
-        self.dir.as_ref().expect("there until it is dropped").path().to_owned()
+        self.dir.path().to_owned()
     }
 
     /// Starts controllers.
@@ -123,15 +113,12 @@ impl Hosts {
 
     /// `holdfast cluster init` at one controller.
     pub async fn init_now(&self, at: usize, members: &[usize]) -> Said {
-        let addrs = self.peer_addrs(members);
-        self.members[at].cli(&["cluster", "init", "--members", &addrs, "--lease", self.lease]).await
+        init_cluster(&self.members[at], &self.peer_addrs(members), &["--lease", self.lease]).await
     }
 
     /// Waits until a controller answers anything at all, on its own host.
     pub async fn wait_answers(&self, at: usize) {
-        let member = &self.members[at];
-        let what = format!("{} answers", member.process.label);
-        wait_until(&what, LONG, async || member.get("/pub/health").await).await;
+        self.members[at].wait_answers().await;
     }
 
     /// Waits until all of these serve linearizable reads.
@@ -141,30 +128,12 @@ impl Hosts {
 
     /// Waits until a controller sees that a drone can be scheduled to.
     pub async fn wait_drone(&self, at: usize, drone: usize) {
-        let (name, member) = (format!("dr-{drone}"), &self.members[at]);
-        let is_ready = async || member.client().is_drone_ready(&member.url(), &name).await;
-        wait_until(&format!("{name} is ready"), LONG, is_ready).await;
+        self.members[at].wait_drone(&format!("dr-{drone}")).await;
     }
 
     /// Waits until one of these leads by its own linearizable read, and gives it.
     pub async fn leader_of(&self, members: &[usize]) -> usize {
-        wait_until(&format!("one of {members:?} leads"), LONG, async || {
-            let asked = members.iter().map(|at| async move {
-                let answer = self.members[*at].get("/ctrl/cluster").await?;
-                let view: Value = if answer.status.is_success() { answer.json() } else { Value::Null };
-                let own = format!("{}:", self.members[*at].peer_host);
-                let leads = view["members"].as_array().is_some_and(|all| {
-                    let is_own =
-                        |member: &&Value| member["peer_addr"].as_str().is_some_and(|a| a.starts_with(&own));
-                    all.iter().find(is_own).is_some_and(|member| member["role"] == "leader")
-                });
-                if leads { Ok(*at) } else { Err(format!("{answer:?}")) }
-            });
-            let answers: Vec<Result<usize, String>> = join_all(asked).await;
-            let leader = answers.iter().find_map(|answer| answer.as_ref().ok().copied());
-            leader.ok_or(answers)
-        })
-        .await
+        find_leader(members.iter().map(|at| &self.members[*at])).await
     }
 
     /// Cuts the lines between two groups of hosts, by their place in the network; lines within a group stay.
@@ -261,8 +230,9 @@ impl Hosts {
         let id = id.to_string();
         wait_until(&format!("member {id} is removed"), LONG, async || {
             let said = self.members[at].cli(&["cluster", "remove", &id]).await;
-            let is_passing = ["ChangeInProgress", "ChangeUnsafe"].iter().any(|kind| said.err.contains(kind));
-            assert!(said.code == 0 || is_passing, "{said:?}");
+            let is_transient =
+                ["ChangeInProgress", "ChangeUnsafe"].iter().any(|kind| said.err.contains(kind));
+            assert!(said.code == 0 || is_transient, "{said:?}");
             if said.code == 0 { Ok(()) } else { Err(said) }
         })
         .await;

@@ -3,19 +3,15 @@
 use super::net::Network;
 use crate::checker::Checker;
 use crate::harness::{
-    Answer, Http, KeySocket, KeyUrl, LONG, Namespace, Process, binary, command, controller_flags, copy_dir,
-    wait_until,
+    Answer, HostClient, Http, LONG, Namespace, Process, binary, command, copy_dir, wait_until,
 };
-use holdfast_api::LeaseConfig;
-use holdfast_api::http::{ClusterInfo, DronePage, InitCluster};
-use reqwest::Method;
-use serde_json::{Value, json};
+use holdfast_api::http::ClusterInfo;
+use serde_json::Value;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio_util::task::AbortOnDropHandle;
 
 /// Port of every controller's HTTP API.
 pub(super) const HTTP_PORT: u16 = 7100;
@@ -34,128 +30,6 @@ const STATUS_TIMEOUT: &str = "1s";
 pub const CLUSTER: &str = "test.local:9090";
 /// Where a proxy serves the clients on its own host.
 pub const LOCAL_PROXY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
-
-/// Why a request has no answer.
-#[derive(Debug, thiserror::Error)]
-pub enum NoAnswer {
-    /// There was no connection, so nothing was done.
-    #[error("not sent: {0}")]
-    NotSent(String),
-    /// It was sent, or a part of it was, and may take effect at any later time.
-    #[error("sent, without an answer: {0}")]
-    Unknown(String),
-}
-
-/// An HTTP client whose connections begin in a host's namespace. Cloning it is cheap.
-#[derive(Debug, Clone)]
-pub struct HostClient {
-    handle: Handle,
-    http: Http,
-}
-
-impl HostClient {
-    /// A client in the test's own namespace.
-    pub fn local(http: Http) -> Self {
-        Self { handle: Handle::current(), http }
-    }
-
-    /// Sends one request to a key URL through a proxy. Dropping the future closes the connection.
-    pub async fn open(
-        &self,
-        url: &KeyUrl,
-        proxy: SocketAddr,
-        method: Method,
-        path: &str,
-    ) -> Result<Answer, String> {
-        let request = url.request(&self.http, proxy, method, path);
-        let sending = AbortOnDropHandle::new(self.handle.spawn(Answer::to(request)));
-        sending.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:?}"))
-    }
-
-    /// As [`Self::open`], for a POST whose response is a stream of events. Returns the first.
-    pub(crate) async fn open_events(
-        &self,
-        url: &KeyUrl,
-        proxy: SocketAddr,
-        path: &str,
-    ) -> Result<Answer, String> {
-        let request = url.request(&self.http, proxy, Method::POST, path);
-        let sending = AbortOnDropHandle::new(self.handle.spawn(Answer::first_event(request)));
-        sending.await.map_err(|error| error.to_string())?
-    }
-
-    /// Opens the WebSocket of a `test-backend` at a key URL through a proxy.
-    pub async fn open_socket(&self, url: &KeyUrl, proxy: SocketAddr) -> Result<KeySocket, String> {
-        let opening = AbortOnDropHandle::new(self.handle.spawn(url.clone().open_socket(proxy)));
-        opening.await.map_err(|error| error.to_string())?
-    }
-
-    /// Sends a request; `Err` if no answer came.
-    pub async fn send(&self, method: Method, url: &str, body: Option<Value>) -> Result<Answer, String> {
-        self.try_send(method, url, body).await.map_err(|error| error.to_string())
-    }
-
-    /// GET at any URL.
-    pub async fn get(&self, url: &str) -> Result<Answer, String> {
-        self.send(Method::GET, url, None).await
-    }
-
-    /// POST of JSON to any URL.
-    pub async fn post(&self, url: &str, body: Value) -> Result<Answer, String> {
-        self.send(Method::POST, url, Some(body)).await
-    }
-
-    /// Asks a controller to form a cluster. It is no error if an earlier attempt has done so.
-    pub async fn init(
-        &self,
-        controller: &str,
-        members: Vec<String>,
-        lease: Option<LeaseConfig>,
-    ) -> Result<(), String> {
-        let mut init = InitCluster::new(members);
-        init.lease = lease;
-        let answer = self.post(&format!("{controller}/ctrl/cluster/init"), json!(init)).await?;
-        let is_formed = answer.status.is_success() || answer.text.contains("AlreadyInitialised");
-        if is_formed { Ok(()) } else { Err(format!("{answer:?}")) }
-    }
-
-    /// Succeeds if a controller serves linearizable reads.
-    pub async fn is_ready(&self, controller: &str) -> Result<(), String> {
-        let answer = self.get(&format!("{controller}/ctrl/ready")).await?;
-        if answer.status.is_success() { Ok(()) } else { Err(format!("{answer:?}")) }
-    }
-
-    /// Succeeds if a controller says that a drone can be scheduled to.
-    pub async fn is_drone_ready(&self, controller: &str, name: &str) -> Result<(), String> {
-        let page: DronePage = self.get(&format!("{controller}/ctrl/drones?limit=100")).await?.success()?;
-        let is_ready = page.drones.iter().any(|drone| drone.name == name && drone.ready);
-        if is_ready { Ok(()) } else { Err(format!("{page:?}")) }
-    }
-
-    /// What a controller knows of its cluster, confirmed by a majority or not.
-    pub async fn local_view(&self, controller: &str) -> Result<ClusterInfo, String> {
-        self.get(&format!("{controller}/ctrl/cluster?consistency=local")).await?.success()
-    }
-
-    /// Lets the checker ask a controller from this host who holds the keys. On the controller's own host that also reaches an
-    /// isolated leader.
-    pub(crate) fn poll_for(&self, checker: &mut Checker, controller: String) {
-        checker.poll(&self.handle, self.http.clone(), vec![controller], HOLDERS_EVERY);
-    }
-
-    /// As [`Self::send`], with an error that tells whether the request may have taken effect.
-    pub async fn try_send(&self, method: Method, url: &str, body: Option<Value>) -> Result<Answer, NoAnswer> {
-        let (http, url, body) =
-            (self.http.clone(), url.to_owned(), body.map(|body| body.to_string().into_bytes()));
-        let sending = self.handle.spawn(async move { http.send(method, &url, &[], body).await });
-        match sending.await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) if error.is_connect() => Err(NoAnswer::NotSent(format!("{error:?}"))),
-            Ok(Err(error)) => Err(NoAnswer::Unknown(format!("{error:?}"))),
-            Err(error) => Err(NoAnswer::Unknown(error.to_string())),
-        }
-    }
-}
 
 /// What the command line answered.
 #[derive(Debug, Clone)]
@@ -221,11 +95,8 @@ impl HostThreads {
 
     /// Starts `holdfast-proxy` on this host, at [`LOCAL_PROXY`] and with its log in `dir`.
     pub fn start_proxy(&self, label: &str, controllers: &[String], dir: &Path) -> Process {
-        let log = dir.join(format!("{label}.log"));
-        let mut proxy = Process::in_namespace(label, binary("holdfast-proxy"), self.namespace.clone(), log);
-        proxy.set_flag("--controller", &controllers.join(","));
-        proxy.set_flag("--cluster", CLUSTER);
-        proxy.set_flag("--listen", &LOCAL_PROXY.to_string());
+        let mut proxy = Process::proxy(label, dir, controllers, CLUSTER, LOCAL_PROXY);
+        proxy.namespace = Some(self.namespace.clone());
         proxy.start();
         proxy
     }
@@ -265,13 +136,10 @@ pub struct Host {
 }
 
 impl Host {
-    fn new(net: &Network, at: usize, label: &str, program: &str, dir: &Path) -> Self {
+    fn new(net: &Network, at: usize, mut process: Process) -> Self {
         let (threads, addr) = (HostThreads::start(net, at), net.addr(at).to_string());
-        let log = dir.join(format!("{label}.log"));
-        let process = Process::in_namespace(label, binary(program), net.namespace(at), log);
-        let mut host = Self { at, process, data_dir: PathBuf::new(), peer_host: addr.clone(), addr, threads };
-        host.set_data_dir(&dir.join(label));
-        host
+        process.namespace = Some(net.namespace(at));
+        Self { at, data_dir: process.data_dir(), process, peer_host: addr.clone(), addr, threads }
     }
 
     /// Lets its process keep its data elsewhere, from its next start on.
@@ -281,44 +149,25 @@ impl Host {
     }
 
     /// The host at this place with a controller, whose data and log are below `dir`. It does not run yet.
-    pub fn controller(net: &Network, at: usize, dir: &Path) -> Self {
-        let mut host = Self::new(net, at, &format!("controller-{}", at + 1), "holdfast-controller", dir);
-        for (flag, value) in controller_flags(&host.data_dir, &host.url(), &host.peer_addr()) {
-            host.process.set_flag(&flag, &value);
-        }
-        host.process.set_flag("--default-cluster", CLUSTER);
-        host.process.set_flag("--election-timeout", "400ms");
+    pub(crate) fn controller(net: &Network, at: usize, dir: &Path) -> Self {
+        let url = format!("http://{}:{HTTP_PORT}", net.addr(at));
+        let peer = format!("{}:{PEER_PORT}", net.addr(at));
+        let mut process = Process::controller(&format!("controller-{}", at + 1), dir, &url, &peer);
+        process.set_flag("--default-cluster", CLUSTER);
+        process.set_flag("--election-timeout", "400ms");
         // Only this test's hosts reach it.
-        host.process.set_flag("--insecure", "true");
-        host
-    }
-
-    /// Starts the controllers of these hosts and forms a cluster, with these flags of `holdfast cluster
-    /// init`.
-    pub async fn form_cluster(controllers: &mut [Self], flags: &[&str]) {
-        controllers.iter_mut().for_each(|host| host.process.start());
-        for host in &*controllers {
-            wait_until("a controller responds", LONG, async || host.get("/pub/health").await).await;
-        }
-        let peers = controllers.iter().map(Self::peer_addr).collect::<Vec<_>>().join(",");
-        let init = [&["cluster", "init", "--members", &peers], flags].concat();
-        wait_until("the cluster is formed", LONG, async || {
-            let said = controllers[0].cli(&init).await;
-            if said.code == 0 || said.err.contains("AlreadyInitialised") { Ok(()) } else { Err(said) }
-        })
-        .await;
+        process.set_flag("--insecure", "true");
+        Self::new(net, at, process)
     }
 
     /// The host at this place with a drone of that name, as [`Self::controller`].
-    pub fn drone(net: &Network, at: usize, name: &str, controllers: &[String], dir: &Path) -> Self {
-        let mut host = Self::new(net, at, name, "holdfast-drone", dir);
-        let (addr, controllers) = (host.addr.clone(), controllers.join(","));
-        for (flag, value) in
-            [("--name", name), ("--controller", &controllers), ("--cluster", CLUSTER), ("--ip", &addr)]
-        {
-            host.process.set_flag(flag, value);
-        }
-        host
+    pub(crate) fn drone(net: &Network, at: usize, name: &str, controllers: &[String], dir: &Path) -> Self {
+        Self::new(net, at, Process::drone(name, dir, controllers, CLUSTER, &net.addr(at).to_string()))
+    }
+
+    /// Lets the checker ask the controller here who holds the keys, which works even if it is cut off.
+    pub(crate) fn poll_for(&self, checker: &mut Checker) {
+        checker.poll(&self.handle(), self.threads.http.clone(), vec![self.url()], HOLDERS_EVERY);
     }
 
     /// URL of the controller here.
@@ -376,6 +225,18 @@ impl Host {
     /// `holdfast ARGS` on this host, for the controller here.
     pub async fn cli(&self, args: &[&str]) -> Said {
         self.cli_at(&self.url(), args).await
+    }
+
+    /// Waits until the controller here responds at all.
+    pub(super) async fn wait_answers(&self) {
+        let what = format!("{} answers", self.process.label);
+        wait_until(&what, LONG, async || self.get("/pub/health").await).await;
+    }
+
+    /// Waits until the controller here sees that a drone can be scheduled to.
+    pub async fn wait_drone(&self, name: &str) {
+        let is_ready = async || self.client().is_drone_ready(&self.url(), name).await;
+        wait_until(&format!("{name} is ready"), LONG, is_ready).await;
     }
 
     /// Waits until the controller here serves linearizable reads.

@@ -5,6 +5,7 @@
 //! killed test left is removed by the next one.
 
 mod fleet;
+mod forming;
 mod host;
 mod lasting;
 mod line;
@@ -15,8 +16,10 @@ mod switch;
 mod throttle;
 mod trial;
 
+pub use crate::harness::{HostClient, NoAnswer};
 pub use fleet::{Held, Hosts};
-pub use host::{CLUSTER, Host, HostClient, HostThreads, LOCAL_PROXY, NoAnswer, Said};
+pub use forming::{find_leader, form_cluster, make_hosts, wait_whole};
+pub use host::{CLUSTER, Host, HostThreads, LOCAL_PROXY, Said};
 pub use lasting::LastingFault;
 pub use line::{Line, Lines};
 pub use names::NameServer;

@@ -4,12 +4,12 @@
 //! cluster alone. Faults of packet size and bandwidth get [`Traffic`] that is large enough to show them.
 
 use super::fleet::{Held, Hosts};
-use super::host::{CLUSTER, HostClient};
+use super::host::CLUSTER;
 use super::lasting::{LastingFault, Traffic};
 use super::names::NameServer;
 use super::throttle::Throttle;
 use crate::checker::processes_of;
-use crate::harness::{LONG, wait_slowly};
+use crate::harness::{HostClient, LONG, wait_slowly};
 use crate::power::{Shim, clean_tmpfs_dir};
 use futures::future::join_all;
 use holdfast_api::http::LeaderChanges;

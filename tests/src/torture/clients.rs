@@ -119,8 +119,10 @@ impl Client<'_> {
     fn spawn_config(&self, key: &Key, offered: &str, random: &mut StdRng) -> Value {
         let mut config = match key.is_real() {
             true => {
-                let env =
-                    self.site.backend_env(&key.name, random.random_range(LIVES_MS), random.random_bool(0.3));
+                let mut env = self.site.backend_env(&key.name, random.random_range(LIVES_MS));
+                if random.random_bool(0.3) {
+                    env["IGNORE_TERM"] = json!("1");
+                }
                 let in_container = self.site.engine.is_some() && random.random_bool(CONTAINER_SHARE);
                 if in_container { self.site.container(env) } else { self.site.process(env) }
             }

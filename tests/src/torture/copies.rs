@@ -5,7 +5,7 @@
 
 use super::faults::{pick, take};
 use super::schedule::{Fault, Planned};
-use super::site::{FILES_DIR, Node, Site, patiently};
+use super::site::{FILES_DIR, Node, Site, poll_until};
 use super::store::unpack;
 use crate::checker::durability::HighestWrites;
 use crate::checker::history::boot_us;
@@ -128,7 +128,7 @@ impl Site {
     async fn wait_complete(&self) -> Result<(), String> {
         let mut complete = BTreeSet::new();
         let mut turn = 0;
-        patiently("all copies are complete", async || {
+        poll_until("all copies are complete", async || {
             turn += 1;
             let status: FilesStatus =
                 self.command_once(turn, Method::GET, "/ctrl/files/status", None).await?.read();
@@ -208,7 +208,7 @@ impl Site {
         drop(host);
         removed.map_err(|error| error.to_string())?.map_err(failed)?;
         let healed_us = boot_us();
-        patiently(&format!("{} notices its empty directory", node.name), async || {
+        poll_until(&format!("{} notices its empty directory", node.name), async || {
             if node.copy()?.join(MARKER).exists() { Ok(()) } else { Err(format!("there is no {MARKER}")) }
         })
         .await?;
@@ -241,7 +241,7 @@ impl Site {
         let healed_us = boot_us();
         for (key, name, bytes) in damaged {
             let url = format!("{}/ctrl/files/object?namespace=&name={key}&object={name}", node.url);
-            patiently(&format!("{} repairs {name} of {key}", node.name), async || {
+            poll_until(&format!("{} repairs {name} of {key}", node.name), async || {
                 let status = node.client.get(&url).await?.status;
                 let folder = key_folder(&node.copy()?, key).ok_or("it has nothing of the key")?;
                 let is_damaged = fs::read(folder.join(&name)).is_ok_and(|found| found == bytes);

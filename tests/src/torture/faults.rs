@@ -1,7 +1,7 @@
 //! Making one fault, healing it, and waiting until what was hit works again.
 
 use super::schedule::{Fault, Planned};
-use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE, patiently};
+use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE, poll_until};
 use crate::checker::history::boot_us;
 use crate::harness::binary;
 use crate::hosts::{Host, Line, Lines};
@@ -123,7 +123,7 @@ impl Site {
         }
         // It may be replaced at any moment, and a spare never serves.
         let serves = async || if self.spare().at == node.at { Ok(()) } else { node.is_ready().await };
-        patiently(&format!("{} serves", node.name), serves).await
+        poll_until(&format!("{} serves", node.name), serves).await
     }
 
     /// Waits until the nodes that a fault has hit work again. Returns the time of the call, at which the fault was healed.
@@ -190,10 +190,12 @@ impl Site {
             };
             let (at, name, node) = self.any_host(planned.choice);
             *target = name;
-            let is_one_way = planned.fault == Fault::OneWayPartition;
-            let hears = is_one_way && planned.choice & (1 << 40) != 0;
-            let speaks = is_one_way && !hears;
-            (self.lines_of(at, line, !hears, !speaks), node.into_iter().collect())
+            let mut lines = self.lines_of(at, line);
+            if planned.fault == Fault::OneWayPartition {
+                let cuts_outgoing = planned.choice & (1 << 40) != 0;
+                lines.retain(|(from, _), _| (*from == at) == cuts_outgoing);
+            }
+            (lines, node.into_iter().collect())
         };
         let id = self.break_lines(lines);
         sleep(lasts).await;

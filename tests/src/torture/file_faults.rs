@@ -3,7 +3,7 @@
 use super::faults::pick;
 use super::file_keys::RESUMING;
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site, patiently};
+use super::site::{Node, Site, poll_until};
 use super::store::{StoreFault, StoreFaultGuard};
 use crate::checker::history::boot_us;
 use crate::hosts::{CLUSTER, Line};
@@ -82,7 +82,7 @@ impl Site {
     /// Powers a drone's machine off and deletes its disk. After `lasts`, an empty machine takes its name and address.
     pub(super) async fn destroy_machine(&self, node: &Node, lasts: Duration) {
         let mut host = node.host.lock().await;
-        let cut = self.break_lines(self.lines_of(node.at, Line::CUT, true, true));
+        let cut = self.break_lines(self.lines_of(node.at, Line::CUT));
         node.replace_machine(&mut host);
         sleep(lasts).await;
         self.mend_lines(cut);
@@ -118,7 +118,7 @@ impl Site {
     ) -> Result<(&'static str, &Node), String> {
         let counts: Vec<_> = keys.iter().map(|key| (*key, self.durability.last_write(key))).collect();
         let mut turn = choice >> 8;
-        patiently("a key with files is written", async || {
+        poll_until("a key with files is written", async || {
             turn += 1;
             let (key, earlier) = pick(&counts, turn);
             if self.durability.last_write(key) == earlier {
@@ -162,16 +162,16 @@ impl Site {
         self.drain(old, json!({"deadline_ms": 0})).await?;
         let mut cut = None;
         let moved = timeout(STALL_MAX, async {
-            patiently(&format!("{key} has ended"), async || match self.home_of(key).await {
+            poll_until(&format!("{key} has ended"), async || match self.home_of(key).await {
                 Ok(home) if home.at == old.at => Err("it runs".to_owned()),
                 _ => Ok(()),
             })
             .await?;
             sleep(SAVE_BEGINS_WITHIN).await;
-            cut = Some(self.break_lines(self.lines_of(old.at, Line::CUT, true, true)));
+            cut = Some(self.break_lines(self.lines_of(old.at, Line::CUT)));
             let token = || self.durability.last_write(key).map(|(token, _)| token);
             let old_token = token();
-            patiently(&format!("{key} is written elsewhere"), async || {
+            poll_until(&format!("{key} is written elsewhere"), async || {
                 if token() > old_token { self.home_of(key).await } else { Err("it is not".to_owned()) }
             })
             .await

@@ -4,7 +4,7 @@
 use super::faults::Made;
 use super::file_sockets::SocketClient;
 use super::schedule::Fault;
-use super::site::{PROXIES, Site, patiently};
+use super::site::{PROXIES, Site, poll_until};
 use crate::checker::ledger::Contents;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder};
 use crate::hosts::LOCAL_PROXY;
@@ -82,7 +82,7 @@ impl<'a> FileKeys<'a> {
     pub(super) async fn start(&mut self) -> Result<(), String> {
         let site = self.site;
         for (key, lives_ms) in RESUMING.into_iter().chain(TEARING).zip(LIVES_MS) {
-            let mut env = site.backend_env("", lives_ms, false);
+            let mut env = site.backend_env("", lives_ms);
             env["LEDGER"] = json!(site.durability.starts_file);
             // A process that outlives SIGTERM would delay the last save by the whole grace period.
             env["SITTERS"] = json!("0");
@@ -111,7 +111,7 @@ impl<'a> FileKeys<'a> {
         }
         for url in &self.urls {
             let write = async || self.send(url, 0, Method::POST).await;
-            patiently(&format!("{} acknowledges a write", url.key), write).await?;
+            poll_until(&format!("{} acknowledges a write", url.key), write).await?;
         }
         Ok(())
     }
@@ -216,7 +216,7 @@ impl<'a> FileKeys<'a> {
         self.starts_during_faults = Some(earlier.len());
         let restarts = join_all(self.urls.iter().map(async |url| {
             let last = earlier.iter().filter(|start| start.key == url.key).map(|start| start.token).max();
-            patiently(&format!("{} starts from the store", url.key), async || {
+            poll_until(&format!("{} starts from the store", url.key), async || {
                 let token = self.send(url, 0, Method::GET).await?;
                 if Some(token) > last { Ok(()) } else { Err(format!("token {token} responds")) }
             })

@@ -1,7 +1,7 @@
 //! Guards that stall and never continue, or whose backend uses up a resource. Their keys must be free again all the same.
 
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site, patiently};
+use super::site::{Node, Site, poll_until};
 use crate::checker::history::boot_us;
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
@@ -22,7 +22,8 @@ impl Site {
     pub(super) async fn run_hog(&self, planned: Planned, target: &mut String) -> Result<u64, String> {
         let key = format!("greedy-{}", planned.at_ms);
         HOGS[(planned.choice % HOGS.len() as u64) as usize].clone_into(target);
-        let mut env = self.backend_env(&key, HOG_LIVES_MS, true);
+        let mut env = self.backend_env(&key, HOG_LIVES_MS);
+        env["IGNORE_TERM"] = json!("1");
         env["HOG"] = json!(target);
         let body = json!({"key": {"name": key}, "spawn_config": self.process(env)});
         let held: Value = self.command(Method::POST, "/ctrl/connect", Some(body)).await?.read();
@@ -32,7 +33,7 @@ impl Site {
     }
 
     async fn wait_ended(&self, backend: &str) -> Result<(), String> {
-        patiently(&format!("{backend} has ended"), async || {
+        poll_until(&format!("{backend} has ended"), async || {
             let answer = self.command(Method::GET, &format!("/pub/b/{backend}/status"), None).await?;
             if answer.read::<Value>()["status"] == "terminated" { Ok(()) } else { Err(answer.text) }
         })
@@ -47,7 +48,7 @@ impl Site {
         target: &mut String,
     ) -> Result<u64, String> {
         let (guard, backend, dir) =
-            patiently("a guard runs", async || self.any_guard(planned.choice)).await?;
+            poll_until("a guard runs", async || self.any_guard(planned.choice)).await?;
         target.clone_from(&backend);
         if planned.fault == Fault::HangingDisk {
             // Opening it for writing waits for a reader. The backend may have ended meanwhile.

@@ -1,6 +1,6 @@
 //! Changes of the membership, as an operator makes them, while other faults are there.
 
-use super::site::{Node, Site, patiently};
+use super::site::{Node, Site, poll_until};
 use holdfast_api::http::{ClusterInfo, MemberChangeResult, MemberInfo};
 use reqwest::Method;
 use serde_json::json;
@@ -23,7 +23,7 @@ impl Site {
     pub(super) async fn add_member(&self, node: &Node) -> Result<(), String> {
         let body = json!({"peer_addr": node.peer_addr});
         // The role in the list would not do: a member can lead before its promotion has ended.
-        patiently(&format!("the member on {} votes", node.name), async || {
+        poll_until(&format!("the member on {} votes", node.name), async || {
             let answer = self.command(Method::POST, "/ctrl/cluster/members", Some(body.clone())).await?;
             let added: MemberChangeResult = answer.ok();
             if added.role == "voter" { Ok(()) } else { Err(format!("{added:?}")) }

@@ -39,7 +39,7 @@ impl Site {
     /// Cuts the power of these machines together, and boots them after `lasts`.
     async fn cut_power(&self, mut hit: Vec<(&Node, MutexGuard<'_, Host>)>, cut: PowerCut, lasts: Duration) {
         // A machine without power closes no connection.
-        let lines = hit.iter().flat_map(|(node, _)| self.lines_of(node.at, Line::CUT, true, true));
+        let lines = hit.iter().flat_map(|(node, _)| self.lines_of(node.at, Line::CUT));
         let silence = self.break_lines(lines.collect());
         for (node, host) in &mut hit {
             host.process.power_off(cut);

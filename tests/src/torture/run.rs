@@ -8,7 +8,7 @@ use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
 use super::report::{RunRecord, alarming_lines, judge, list_problems};
 use super::schedule::{Bars, Fault, Focus, Planned, schedule};
-use super::site::{Site, patiently};
+use super::site::{Site, poll_until};
 use super::templates::TemplateKeys;
 use super::timeline;
 use crate::checker::history::boot_us;
@@ -102,7 +102,7 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
 /// Waits until every member has compared its state with the others' and agrees.
 async fn all_agree(site: &Site) -> Result<(), String> {
     for node in site.members() {
-        patiently(&format!("{} agrees with the others", node.name), async || {
+        poll_until(&format!("{} agrees with the others", node.name), async || {
             let agreement = node.client.local_view(&node.url).await?.checksum_agreement;
             let agrees = agreement.state == "agrees" && agreement.differing.is_empty();
             if agrees { Ok(()) } else { Err(format!("{agreement:?}")) }
@@ -163,7 +163,8 @@ fn plan(options: &Options, minutes: f64, dir: &Path) -> io::Result<Vec<Planned>>
 /// As [`random_faults`], with no keys but those with files. It takes a fraction of the CPU time.
 async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
-    let site = Site::make(dir, false, options).await?;
+    let has_engine = false;
+    let site = Site::make(dir, has_engine, options).await?;
     let mut file_keys = FileKeys::new(&site);
     let greedy = GreedyTenant::new(&site, minutes);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();

@@ -11,10 +11,10 @@ use crate::harness::{
     Answer, BROKER_DIR, FileSystem, Machine, PowerCut, Process, binary, command, fill_disk, free_disk,
     libfaketime, start_file_broker,
 };
-use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
+use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network, make_hosts};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;
-use holdfast_api::http::ConnectResponse;
+use holdfast_api::http::{ConnectResponse, InitCluster};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use reqwest::Method;
@@ -69,7 +69,7 @@ const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Longest wait for the answer to an operator's command.
 const COMMAND_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// A host with one of our programs.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ impl Node {
 
     /// Waits until the controller here serves.
     pub(super) async fn wait_ready(&self) -> Result<(), String> {
-        patiently(&format!("{} serves", self.name), async || self.is_ready().await).await
+        poll_until(&format!("{} serves", self.name), async || self.is_ready().await).await
     }
 }
 
@@ -179,18 +179,18 @@ pub(super) fn install_backend(drone: &mut Host) {
     drone.process.set_env("PATH", &format!("{}:{SYSTEM_PATH}", dir.display()));
 }
 
-/// Looks until there is a result, or says after [`WAIT_MAX`] what was seen last.
-pub(super) async fn patiently<T>(
+/// Polls until there is a result, or says after [`WAIT_MAX`] what was seen last.
+pub(super) async fn poll_until<T>(
     what: &str,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    mut poll: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
     let end = Instant::now() + WAIT_MAX;
     loop {
-        match look().await {
+        match poll().await {
             Err(seen) if Instant::now() > end => {
                 return Err(format!("{what}: not within {} s; seen last: {seen}", WAIT_MAX.as_secs()));
             }
-            Err(_) => sleep(LOOK_EVERY).await,
+            Err(_) => sleep(POLL_EVERY).await,
             found => return found,
         }
     }
@@ -257,11 +257,11 @@ impl Site {
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
         let file_system = |number: usize| FileSystem::ALL[number % FileSystem::ALL.len()];
         let disk_mib = if has_built_in_store { COPY_DISK_MIB } else { DISK_MIB };
+        let (controller_hosts, drone_hosts) = make_hosts(&net, MEMBERS + 1, DRONES, dir);
         let mut controllers = Vec::new();
-        for at in 0..=MEMBERS {
+        for (at, mut host) in controller_hosts.into_iter().enumerate() {
             let machine = Machine::new(&dir.join(format!("disk-{}", at + 1)), file_system(at), disk_mib);
             let shim = Shim::new(&machine.data_dir(), &dir.join(format!("disk-{}-faults", at + 1)));
-            let mut host = Host::controller(&net, at, dir);
             if has_built_in_store {
                 let copy = machine.mount_point().join(FILES_DIR);
                 host.process.set_flag("--files-dir", &copy.display().to_string());
@@ -269,8 +269,7 @@ impl Site {
             controllers.push(Node::new(host, dir, Some(machine), Some(shim)));
         }
         let urls: Vec<String> = controllers.iter().map(|node| node.url.clone()).collect();
-        let drone = |number: usize| {
-            let mut host = Host::drone(&net, MEMBERS + 1 + number, &format!("dr-{number}"), &urls, dir);
+        let drone = |(number, mut host): (usize, Host)| {
             install_backend(&mut host);
             // The engine would not see the disk of a machine.
             let has_machine = !has_engine || number != ENGINE_DRONE;
@@ -278,7 +277,7 @@ impl Site {
                 has_machine.then(|| Machine::new(&host.data_dir, file_system(number), DRONE_DISK_MIB));
             Node::new(host, dir, machine, None)
         };
-        let mut drones: Vec<Node> = (0..DRONES).map(drone).collect();
+        let mut drones: Vec<Node> = drone_hosts.into_iter().enumerate().map(drone).collect();
         std::fs::create_dir_all(dir.join(SHARED))?;
         if isolates_backends {
             start_file_broker(dir)?;
@@ -301,7 +300,7 @@ impl Site {
         let mut broken = Host::drone(&net, first_client + CLIENTS, "dr-broken", &urls, dir);
         broken.process.set_env("PATH", SYSTEM_PATH);
         let mut checker = Checker::new(&dir.join(SHARED).join("journal"), resource);
-        controllers.iter().for_each(|node| node.client.poll_for(&mut checker, node.url.clone()));
+        controllers.iter_mut().for_each(|node| node.host.get_mut().poll_for(&mut checker));
         let operator = HostThreads::start(&net, first_client + CLIENTS);
         let s3 = if has_built_in_store {
             None
@@ -337,17 +336,15 @@ impl Site {
         if let Some(engine) = &self.engine {
             let (engine, shared) = (engine.lock().await, self.dir.join(SHARED));
             let import = async || engine.import_image(&shared).map_err(|error| error.to_string());
-            patiently("the engine has the image", import).await?;
+            poll_until("the engine has the image", import).await?;
         }
         for node in &self.controllers {
             node.host.lock().await.process.start();
         }
-        let members = || self.controllers[..MEMBERS].iter().map(|node| node.peer_addr.clone()).collect();
+        let members = self.controllers[..MEMBERS].iter().map(|node| node.peer_addr.clone()).collect();
         let first = &self.controllers[0];
-        patiently("the cluster is formed", async || {
-            first.client.init(&first.url, members(), Some(LEASE)).await
-        })
-        .await?;
+        let init = InitCluster::new(members).with_lease(LEASE);
+        poll_until("the cluster is formed", async || first.client.init(&first.url, &init).await).await?;
         for node in self.store_drones() {
             self.offer_store(&mut *node.host.lock().await);
         }
@@ -426,10 +423,10 @@ impl Site {
     /// The same for a backend with the `spawn_config` that this function makes.
     async fn wait_probe(&self, spawn_config: fn(&Self, Value) -> Value) -> Result<(), String> {
         let key = format!("probe-{}", boot_us());
-        let config = spawn_config(self, self.backend_env(&key, PROBE_LIVES_MS, false));
+        let config = spawn_config(self, self.backend_env(&key, PROBE_LIVES_MS));
         let body = json!({"key": {"name": key}, "spawn_config": config});
         let mut backends = BTreeSet::new();
-        patiently("a new backend writes to the resource", async || {
+        poll_until("a new backend writes to the resource", async || {
             let held: ConnectResponse =
                 self.command(Method::POST, "/ctrl/connect", Some(body.clone())).await?.read();
             backends.insert(held.backend_id.clone());
@@ -443,7 +440,7 @@ impl Site {
 
     /// Waits until some controller says that a drone can be scheduled to.
     pub(super) async fn wait_drone(&self, node: &Node) -> Result<(), String> {
-        patiently(&format!("{} is ready", node.name), async || {
+        poll_until(&format!("{} is ready", node.name), async || {
             let (operator, mut seen) = (self.operator.client(), String::new());
             for controller in self.members() {
                 match timeout(ANSWER_WITHIN, operator.is_drone_ready(&controller.url, &node.name)).await {
@@ -529,7 +526,7 @@ impl Site {
         body: Option<Value>,
     ) -> Result<Answer, String> {
         let turn = AtomicUsize::new(0);
-        patiently(&format!("{method} {path}"), async || {
+        poll_until(&format!("{method} {path}"), async || {
             self.command_once(turn.fetch_add(1, Ordering::Relaxed), method.clone(), path, body.clone()).await
         })
         .await
@@ -567,21 +564,19 @@ impl Site {
         self.net.set_lines(faults.together());
     }
 
-    /// The lines of a host to all others, in these directions.
-    pub(super) fn lines_of(&self, host: usize, line: Line, incoming: bool, outgoing: bool) -> Lines {
+    /// The lines between a host and all others, in both directions.
+    pub(super) fn lines_of(&self, host: usize, line: Line) -> Lines {
         let hosts = self.controllers.len() + self.drones.len() + self.clients.len();
         let others = (0..hosts).filter(|other| *other != host);
-        let pairs = others.flat_map(|other| [(incoming, (other, host)), (outgoing, (host, other))]);
-        pairs.filter(|(is_hit, _)| *is_hit).map(|(_, pair)| (pair, line)).collect()
+        others.flat_map(|other| [((other, host), line), ((host, other), line)]).collect()
     }
 
     /// The environment of a `test-backend`.
-    pub(super) fn backend_env(&self, key: &str, lives_ms: u64, ignores_term: bool) -> Value {
+    pub(super) fn backend_env(&self, key: &str, lives_ms: u64) -> Value {
         let path = |name: &str| self.dir.join(SHARED).join(name).display().to_string();
         json!({
             "JOURNAL": path("journal"), "LOCKDIR": path("locks"), "LOCK_NAME": key, "SITTERS": "1",
-            "ALIVE_EVERY_MS": "500",
-            "EXIT_AFTER_MS": lives_ms.to_string(), "IGNORE_TERM": if ignores_term { "1" } else { "0" },
+            "ALIVE_EVERY_MS": "500", "EXIT_AFTER_MS": lives_ms.to_string(),
         })
     }
 

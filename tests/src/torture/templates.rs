@@ -4,7 +4,7 @@
 //! the proxies then race with the leader. After the faults they must also get past a drone that lacks their program.
 
 use super::report::{RunRecord, is_write};
-use super::site::{EXPIRY_MS, PROXIES, Site, patiently};
+use super::site::{EXPIRY_MS, PROXIES, Site, poll_until};
 use crate::checker::Life;
 use crate::checker::kept::KeptPeriod;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder, boot_ms, deliveries};
@@ -60,7 +60,8 @@ impl<'a> TemplateKeys<'a> {
     pub(super) async fn start(&mut self) -> Result<(), String> {
         let site = self.site;
         for (name, lives_ms) in TEMPLATES {
-            let mut env = site.backend_env("", lives_ms, true);
+            let mut env = site.backend_env("", lives_ms);
+            env["IGNORE_TERM"] = json!("1");
             env["REQUESTS"] = json!(self.requests);
             let mut template = site.process(env);
             template["executable"]["command"] = json!(["test-backend"]);
@@ -102,18 +103,18 @@ impl<'a> TemplateKeys<'a> {
     /// each other too closely, for every run to test the time limit.
     pub(super) async fn lose_a_drone(&self) -> Result<(), String> {
         let site = self.site;
-        let at = patiently(&format!("{} is on a sound drone", KEPT[0]), async || {
+        let at = poll_until(&format!("{} is on a sound drone", KEPT[0]), async || {
             let held: KeyInfo =
                 site.command(Method::GET, &format!("/ctrl/key?name={}", KEPT[0]), None).await?.read();
             site.drones.iter().position(|node| node.name == held.drone).ok_or(held.drone)
         })
         .await?;
         let drone = &site.drones[at];
-        site.break_lines(site.lines_of(drone.at, Line::CUT, true, true));
+        site.break_lines(site.lines_of(drone.at, Line::CUT));
         let lost_ms = boot_ms();
         self.drone_lost_ms.set(Some(lost_ms));
         let mut missing = [&KEPT[..], &ON_DEMAND].concat();
-        patiently(&format!("the keys of templates run without {}", drone.name), async || {
+        poll_until(&format!("the keys of templates run without {}", drone.name), async || {
             let lives = self.lives();
             missing.retain(|key| {
                 !lives.iter().any(|life| life.key == *key && life.last_ms > lost_ms + EXPIRY_MS)

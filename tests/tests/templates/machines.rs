@@ -5,7 +5,7 @@
 
 use super::admin::Admin;
 use holdfast_tests::harness::{FileSystem, Journal, LONG, Machine, PowerCut, target_tmp, wait_until};
-use holdfast_tests::hosts::{Host, HostThreads, LOCAL_PROXY, Network};
+use holdfast_tests::hosts::{Host, HostThreads, LOCAL_PROXY, Network, form_cluster, make_hosts};
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
@@ -28,26 +28,14 @@ impl Machines {
         let dir = tempfile::Builder::new().prefix("machines-").tempdir_in(target_tmp()).unwrap();
         let net = Network::make(controller_count + drone_count + 1);
         let front = HostThreads::start(&net, controller_count + drone_count);
-        let mut controllers: Vec<_> =
-            (0..controller_count).map(|at| Host::controller(&net, at, dir.path())).collect();
-        Host::form_cluster(&mut controllers, &[]).await;
-        let (http, urls) = (front.client(), controllers.iter().map(Host::url).collect::<Vec<_>>());
-
-        let drone =
-            |number| Host::drone(&net, controller_count + number, &format!("dr-{number}"), &urls, dir.path());
-        let mut drones: Vec<_> = (0..drone_count).map(drone).collect();
+        let (mut controllers, mut drones) = make_hosts(&net, controller_count, drone_count, dir.path());
         for (host, file_system) in drones.iter_mut().zip(FileSystem::ALL.into_iter().cycle()) {
             host.process.set_machine(Machine::new(&host.data_dir, file_system, DISK_MIB));
-            host.process.start();
         }
+        form_cluster(&mut controllers, &mut drones, &[]).await;
+        let urls: Vec<_> = controllers.iter().map(Host::url).collect();
         let proxy = front.start_proxy("proxy", &urls, dir.path());
-        for drone in &drones {
-            wait_until("a drone is ready", LONG, async || {
-                http.is_drone_ready(&urls[0], &drone.process.label).await
-            })
-            .await;
-        }
-        let admin = Admin::new(http, urls, vec![(proxy, LOCAL_PROXY)]).await;
+        let admin = Admin::new(front.client(), urls, vec![(proxy, LOCAL_PROXY)]).await;
         let journal = Journal::new(dir.path().join("journal"));
         let drones = drones.into_iter().map(Mutex::new).collect();
         Self { admin, journal, controllers, drones, _front: front, net, dir }
@@ -69,10 +57,7 @@ impl Machines {
         self.net.heal();
         self.drone(drone).process.start();
         let controller = self.controllers.iter().find(|host| host.process.pid().is_some()).unwrap();
-        wait_until("the drone is back", LONG, async || {
-            controller.client().is_drone_ready(&controller.url(), drone).await
-        })
-        .await;
+        controller.wait_drone(drone).await;
     }
 
     pub async fn kill_leader(&mut self) {
