@@ -1,7 +1,7 @@
 //! `bench locks`: short locks at a steady rate for a long time, to show that nothing fills up.
 
 use crate::holdfast::Cluster;
-use crate::holdfast::http::{HttpClient, lock_headers};
+use crate::holdfast::http::{HttpClient, lock_headers, released_lock_headers};
 use crate::load::{Times, float};
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
@@ -44,7 +44,8 @@ async fn minute(http: &mut HttpClient, client: u32, options: &Options) -> Result
         tokio::time::sleep_until(due.into()).await;
         let asked = Instant::now();
         let key = format!(r#""name":"job","namespace":"tenant-{client}""#);
-        let headers = lock_headers(client >= options.released_percent);
+        let headers =
+            if client < options.released_percent { released_lock_headers() } else { lock_headers() };
         let lease =
             post(http, "/ctrl/key/acquire", &headers, &format!(r#"{{{key},"holder":"bench"}}"#)).await?;
         let LockLease { token, .. } = serde_json::from_slice(lease).during("a lease")?;

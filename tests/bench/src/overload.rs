@@ -161,7 +161,7 @@ impl Run<'_> {
     async fn take_lock(&self, prefix: &str) -> Result<(HttpClient, String)> {
         let mut http = HttpClient::open(self.cluster.addr(0, NodeChoice::Leader)).await?;
         let began = Instant::now();
-        let patience = Duration::from_secs(self.options.patience_seconds);
+        let wait_max = Duration::from_secs(self.options.patience_seconds);
         loop {
             let asked = Instant::now();
             let name = format!("{prefix}-{}", began.elapsed().as_millis());
@@ -171,7 +171,7 @@ impl Run<'_> {
                 Ok(lock) if asked.elapsed().as_secs_f64() < RENEWAL_S_MAX => {
                     return Ok((http, format!(r#"{{"name":"{name}","token":{}}}"#, lock.token)));
                 }
-                _ if began.elapsed() < patience => sleep(POLL_EVERY).await,
+                _ if began.elapsed() < wait_max => sleep(POLL_EVERY).await,
                 _ => return problem(format!("no lock within a second: {}", String::from_utf8_lossy(body))),
             }
         }
@@ -216,9 +216,9 @@ impl Run<'_> {
 
     /// Waits until the first `drones` have sessions and all their reports are acknowledged.
     async fn settle(&mut self, what: &str, drones: usize, since: Instant) {
-        let patience = Duration::from_secs(self.options.patience_seconds);
+        let wait_max = Duration::from_secs(self.options.patience_seconds);
         sleep(ORDER_DELAY).await;
-        while self.fleet.published_of(0..drones).unsettled > 0 && since.elapsed() < patience {
+        while self.fleet.published_of(0..drones).unsettled > 0 && since.elapsed() < wait_max {
             sleep(POLL_EVERY).await;
         }
         let unsettled = self.fleet.published_of(0..drones).unsettled;

@@ -63,7 +63,7 @@ async fn change_keys(addr: SocketAddr, client: u32, options: &Options) -> Result
         tokio::time::sleep_until((began + step * number).into()).await;
         let key = format!(r#""name":"job-{client}","namespace":"tenant-{}""#, number % options.watches);
         let body = format!(r#"{{{key},"holder":"bench"}}"#);
-        let lease = post(&mut http, "/ctrl/key/acquire", &lock_headers(true), &body).await?;
+        let lease = post(&mut http, "/ctrl/key/acquire", &lock_headers(), &body).await?;
         let LockLease { token, .. } = serde_json::from_slice(lease).during("a lease")?;
         post(&mut http, "/ctrl/key/release", "", &format!(r#"{{{key},"token":{token}}}"#)).await?;
         number += CLIENTS;

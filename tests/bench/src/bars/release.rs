@@ -20,7 +20,7 @@ const WAITED_STEP: Duration = Duration::from_millis(7);
 /// Returns the token.
 async fn acquire(http: &mut HttpClient, key: &str, holder: &str) -> Result<u64> {
     let body = format!(r#"{{"name":"{key}","holder":"{holder}","wait_ms":10000}}"#);
-    let lease = post(http, "/ctrl/key/acquire", &lock_headers(true), &body).await?;
+    let lease = post(http, "/ctrl/key/acquire", &lock_headers(), &body).await?;
     Ok(serde_json::from_slice::<LockLease>(lease).during("a lease")?.token)
 }
 

@@ -11,15 +11,22 @@ use tokio::net::TcpStream;
 /// Largest number of headers of an answer.
 const HEADERS_MAX: usize = 32;
 
-/// The header lines with which the clients acquire a lock. Released ones have no claim.
-pub fn lock_headers(has_claim: bool) -> String {
+/// The header lines with which the clients acquire a lock.
+pub fn lock_headers() -> String {
+    let id = request_id();
+    format!("{IDEMPOTENCY_HEADER}: {id}\r\n{CLAIM_HEADER}: {id}\r\n{WAITED_HEADER}: 0\r\n")
+}
+
+/// The same for the released clients, which send no claim.
+pub fn released_lock_headers() -> String {
+    format!("{IDEMPOTENCY_HEADER}: {}\r\n", request_id())
+}
+
+fn request_id() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     // Unique, and scattered like the clients' random ids.
     let scattered = NEXT.fetch_add(1, Ordering::Relaxed).reverse_bits();
-    let id = format!("{scattered:016x}{scattered:016x}");
-    let claim =
-        if has_claim { format!("{CLAIM_HEADER}: {id}\r\n{WAITED_HEADER}: 0\r\n") } else { String::new() };
-    format!("{IDEMPOTENCY_HEADER}: {id}\r\n{claim}")
+    format!("{scattered:016x}{scattered:016x}")
 }
 
 /// A connection to one controller.

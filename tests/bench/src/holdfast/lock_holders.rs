@@ -112,7 +112,7 @@ impl LockHolders {
             let mut http = HttpClient::open(cluster.addrs[cluster.leader]).await?;
             while let Some((number, holder)) = next() {
                 let name = format!("fill-{number}");
-                let headers = lock_headers(true);
+                let headers = lock_headers();
                 let sent = Instant::now();
                 let lease = loop {
                     match acquire(&mut http, &name, &headers).await {

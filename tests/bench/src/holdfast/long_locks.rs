@@ -96,7 +96,7 @@ impl Client for LongLocker {
             return Ok(0);
         }
         let name = format!("load-{}-{}", self.client, self.held.len());
-        let LockLease { token, .. } = acquire(&mut self.http, &name, &lock_headers(true)).await?;
+        let LockLease { token, .. } = acquire(&mut self.http, &name, &lock_headers()).await?;
         self.held.push_back(NamedLock { name, token });
         Ok(1)
     }

@@ -339,7 +339,7 @@ impl Client for Locker {
     async fn once(&mut self) -> Result<u64> {
         self.number += 1;
         let (path, field, headers) = match self.request {
-            LockRequest::Acquire => ("/ctrl/key/acquire", r#""holder":"bench""#, http::lock_headers(true)),
+            LockRequest::Acquire => ("/ctrl/key/acquire", r#""holder":"bench""#, http::lock_headers()),
             LockRequest::Release => ("/ctrl/key/release", r#""token":1"#, String::new()),
         };
         let body = format!(r#"{{"name":"load-{}-{}",{field}}}"#, self.client, self.number);
