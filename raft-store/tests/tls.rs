@@ -169,7 +169,7 @@ async fn certificates_are_replaced_under_load_and_new_members_join() {
             .cluster
             .certificates
             .values()
-            .for_each(|certificates| certificates.certificates().reload(false));
+            .for_each(|it| it.certificates().reload(holdfast_tls::Reread::IfChanged));
     };
     (1..=4).for_each(|id| write(id, "ca", &both));
     reload();

@@ -107,11 +107,11 @@ async fn an_installed_certificate_precedes_a_replaced_file_which_precedes_an_iss
 
     let self_signed = rcgen::generate_simple_self_signed(["*.c.example".to_owned()]).unwrap();
     std::fs::write(&site.file, self_signed.cert.pem() + &self_signed.signing_key.serialize_pem()).unwrap();
-    proxy.certificates()[0].reload(true);
+    proxy.certificates()[0].reload(holdfast_tls::Reread::Always);
     assert_eq!(gets("key.c.example").await, wildcard.der);
 
     std::fs::write(&site.file, pem(&replaced)).unwrap();
-    proxy.certificates()[0].reload(true);
+    proxy.certificates()[0].reload(holdfast_tls::Reread::Always);
     until("the file is reported", async || {
         site.controller.certificate_reports().pop().unwrap().file.unwrap().replaced
     })

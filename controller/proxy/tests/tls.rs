@@ -249,7 +249,7 @@ async fn a_certificate_is_replaced_while_connections_stay_open() {
     let mut open = connect_tls(&proxy, &old, "http/1.1").await.unwrap();
 
     let new = write_certificate(dir.path());
-    let reload = || proxy.certificates().iter().for_each(|certificate| certificate.reload(false));
+    let reload = || proxy.certificates().iter().for_each(|it| it.reload(holdfast_tls::Reread::IfChanged));
     reload();
     assert!(connect_tls(&proxy, &old, "http/1.1").await.is_err());
     connect_tls(&proxy, &new, "http/1.1").await.unwrap();

@@ -34,7 +34,7 @@ pub use error::{TlsError, explain};
 pub use files::expiry;
 pub use peer::{PeerFiles, PeerTls, check_names};
 pub use presented::presented_chain;
-pub use reload::{Reload, keep_fresh, reload_interval};
+pub use reload::{Reload, Reread, keep_fresh, reload_interval};
 pub use server::{ClientHello, ServerFiles, ServerTls};
 pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::CertificateDer;

@@ -16,11 +16,18 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long before its end a certificate is warned of, once a day.
 const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+/// When [`Reload::reload`] reads the files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reread {
+    /// If they have changed, or the last attempt failed.
+    IfChanged,
+    Always,
+}
+
 /// Certificates that can be read again.
 pub trait Reload: Send + Sync {
-    /// Reads them again, if their files have changed, if the last attempt failed, or `always`. If they can't be used, the old
-    /// ones stay, and the log says why. May wait for a disk.
-    fn reload(&self, always: bool);
+    /// Reads them again. If they can't be used, the old ones stay, and the log says why. May wait for a disk.
+    fn reload(&self, when: Reread);
 
     /// The file with the certificate in use, and when that expires, if it is known.
     fn expiry(&self) -> (&Path, Option<SystemTime>);
@@ -41,12 +48,12 @@ pub async fn keep_fresh(certificates: Vec<Arc<dyn Reload>>) {
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut warned: Option<Instant> = None;
     loop {
-        let always = tokio::select! {
-            _ = checks.tick() => false,
-            Some(()) = async { hang_ups.as_mut()?.recv().await } => true,
+        let when = tokio::select! {
+            _ = checks.tick() => Reread::IfChanged,
+            Some(()) = async { hang_ups.as_mut()?.recv().await } => Reread::Always,
         };
         let reloaded = certificates.clone();
-        let reloading = move || reloaded.iter().for_each(|certificates| certificates.reload(always));
+        let reloading = move || reloaded.iter().for_each(|certificates| certificates.reload(when));
         if let Err(error) = tokio::task::spawn_blocking(reloading).await {
             tracing::error!(%error, "certificates can't be read again");
         }
@@ -128,10 +135,10 @@ impl<T> Reloading<T> {
     }
 
     /// Does [`Reload::reload`], and returns the outcome to log, unless it only repeats the last failure.
-    fn read_again(&self, always: bool) -> Option<Result<(), String>> {
+    fn read_again(&self, when: Reread) -> Option<Result<(), String>> {
         let mut last = self.last.lock();
         let versions: Vec<_> = self.files.iter().map(version).collect();
-        if last.versions == versions && last.error.is_none() && !always {
+        if last.versions == versions && last.error.is_none() && when == Reread::IfChanged {
             return None;
         }
         let outcome = (self.make)().map_err(|error| error.to_string()).map(|new| {
@@ -139,16 +146,16 @@ impl<T> Reloading<T> {
             *self.expiry.write() = expiry(self.name());
         });
         let attempt = Attempt { versions, error: outcome.clone().err() };
-        let is_news = always || attempt != *last;
+        let is_news = when == Reread::Always || attempt != *last;
         *last = attempt;
         is_news.then_some(outcome)
     }
 }
 
 impl<T: Send + Sync> Reload for Reloading<T> {
-    fn reload(&self, always: bool) {
+    fn reload(&self, when: Reread) {
         let certificate = self.name().display();
-        match self.read_again(always) {
+        match self.read_again(when) {
             None => {}
             Some(Ok(())) => {
                 tracing::info!(%certificate, "certificates were read again; connections from now on use them");
@@ -185,21 +192,21 @@ mod tests {
             move || Ok(number(&first)? + number(&second)?)
         };
         let sum = Reloading::new(vec![first.clone(), second.clone()], Box::new(make)).unwrap();
-        let reloaded = |always| {
+        let reloaded = |when| {
             let before = sum.current();
-            sum.reload(always);
+            sum.reload(when);
             (*sum.current(), !Arc::ptr_eq(&before, &sum.current()))
         };
-        assert_eq!(reloaded(false), (2, false), "nothing has changed");
-        assert_eq!(reloaded(true), (2, true));
+        assert_eq!(reloaded(Reread::IfChanged), (2, false), "nothing has changed");
+        assert_eq!(reloaded(Reread::Always), (2, true));
         write("10");
-        assert_eq!(reloaded(false), (11, true));
+        assert_eq!(reloaded(Reread::IfChanged), (11, true));
         write("none");
-        assert_eq!(reloaded(false), (11, false));
+        assert_eq!(reloaded(Reread::IfChanged), (11, false));
         std::fs::remove_file(&second).unwrap();
-        assert_eq!(reloaded(false), (11, false));
+        assert_eq!(reloaded(Reread::IfChanged), (11, false));
         write("10");
-        assert_eq!(reloaded(false), (11, true), "it is usable again");
+        assert_eq!(reloaded(Reread::IfChanged), (11, true), "it is usable again");
         let missing = dir.path().join("missing");
         let error = Reloading::new(vec![missing.clone()], Box::new(move || number(&missing))).err().unwrap();
         assert!(error.to_string().contains("missing"), "{error}");
@@ -223,13 +230,16 @@ mod tests {
         std::fs::write(&file, "20").unwrap();
         for why in ["permission denied", "too many open files"] {
             *obstacle.lock() = Some(why);
-            assert!(value.read_again(false).unwrap().unwrap_err().contains(why));
-            assert_eq!((value.read_again(false), *value.current()), (None, 1));
-            assert!(value.read_again(true).unwrap().is_err(), "SIGHUP always gets a line in the log");
+            assert!(value.read_again(Reread::IfChanged).unwrap().unwrap_err().contains(why));
+            assert_eq!((value.read_again(Reread::IfChanged), *value.current()), (None, 1));
+            assert!(
+                value.read_again(Reread::Always).unwrap().is_err(),
+                "SIGHUP always gets a line in the log"
+            );
         }
         *obstacle.lock() = None;
-        assert_eq!((value.read_again(false), *value.current()), (Some(Ok(())), 20));
-        assert_eq!(value.read_again(false), None);
+        assert_eq!((value.read_again(Reread::IfChanged), *value.current()), (Some(Ok(())), 20));
+        assert_eq!(value.read_again(Reread::IfChanged), None);
     }
 
     #[test]
@@ -247,7 +257,7 @@ mod tests {
         let certificates = Reloading::new(vec![first.clone(), second.clone()], Box::new(|| Ok(()))).unwrap();
         assert_eq!(certificates.expiry(), (first.as_path(), Some(ends)));
         write(ends + DAY);
-        certificates.reload(true);
+        certificates.reload(Reread::Always);
         let now = certificates.expiry();
         assert_eq!(now.1, Some(ends + DAY));
 

@@ -2,7 +2,7 @@
 
 use crate::error::{TlsError, explain};
 use crate::files::{provider, read_roots};
-use crate::reload::{Reload, Reloading};
+use crate::reload::{Reload, Reloading, Reread};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl ServerCertVerifier for CaFile {
     ) -> Result<ServerCertVerified, Error> {
         // A pipe can be read only once, and its second reader would wait forever.
         if self.0.name().is_file() {
-            self.0.reload(false);
+            self.0.reload(Reread::IfChanged);
         }
         self.0.current().verify_server_cert(certificate, intermediates, name, ocsp, now)
     }
