@@ -85,7 +85,7 @@ pub use generations::{
 pub use held_manifest::HeldManifest;
 pub use holdfast_members::Members;
 pub use http::CA_VARIABLE;
-pub use live::LiveFiles;
+pub use live::{Accuracy, LiveFiles};
 pub use manifest::{NewSave, SUMMARY_END_MAX, identify_manifest};
 pub use objects::{COPY_MARKER, Folder, KEYS, ObjectName, Objects, joined};
 pub use owner::{Owner, claim_object, parse_claim};

@@ -35,6 +35,14 @@ const CHECKED_OBJECTS_MAX: usize = 64;
 /// A directory that keeps moving during this many scans in a row needs a stop to be judged.
 const SCANS_MAX: usize = 4;
 
+/// How far a "no" of [`LiveFiles::may_have_changed`] can be trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Accuracy {
+    Exact,
+    /// A file with an untrusted stamp that changes back and forth during the call can look unchanged.
+    Inexact,
+}
+
 /// The state of a working copy in use and its last save. Clones share it; one operation runs at a time.
 #[derive(Clone)]
 pub struct LiveFiles {
@@ -107,12 +115,9 @@ impl LiveFiles {
     }
 
     /// Whether the directory may differ from the last save. It blocks, and stops nothing.
-    ///
-    /// Without `is_exact`, a file with an untrusted stamp that changes back and forth during the call can
-    /// look unchanged.
-    pub fn may_have_changed(&self, is_exact: bool, writers: &dyn Writers) -> bool {
+    pub fn may_have_changed(&self, accuracy: Accuracy, writers: &dyn Writers) -> bool {
         let state = &mut *block_on(self.state.lock());
-        self.must_save.load(Relaxed) || state.is_unchanged(is_exact, writers) != Ok(true)
+        self.must_save.load(Relaxed) || state.is_unchanged(accuracy, writers) != Ok(true)
     }
 
     /// Audits for about `within`. Returns true at the end of a pass, after which it starts over. Blocks.
@@ -234,7 +239,7 @@ impl LiveFiles {
 }
 
 impl LiveState {
-    fn is_unchanged(&mut self, is_exact: bool, writers: &dyn Writers) -> Result<bool> {
+    fn is_unchanged(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let mut are_doubts_checked = false;
         for _ in 0..SCANS_MAX {
             let moves = self.tracker.moves();
@@ -251,7 +256,7 @@ impl LiveState {
                 self.tracker.end_first_scan();
                 return Ok(true);
             }
-            if !self.check_doubts(is_exact, writers)? {
+            if !self.check_doubts(accuracy, writers)? {
                 return Ok(false);
             }
             are_doubts_checked = true;
@@ -260,10 +265,11 @@ impl LiveState {
     }
 
     /// Reads the doubtful files. Returns false if one differs from the save, or needs a stop.
-    fn check_doubts(&mut self, is_exact: bool, writers: &dyn Writers) -> Result<bool> {
+    fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.outlast_stamps(&ids);
+        let is_exact = accuracy == Accuracy::Exact;
         // No response waits for an inexact scan, and asking once spares an idle backend all later reads.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = Witness::new(asks.then_some(writers));

@@ -35,7 +35,8 @@ mod tests {
     fn only_bulk_work_gets_a_lower_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let own = niceness();
-        assert_eq!(yielding(true, niceness).unwrap(), (own + BULK_NICENESS).min(19));
-        assert_eq!(yielding(false, niceness).unwrap(), own);
+        for (is_bulk, expected) in [(true, (own + BULK_NICENESS).min(19)), (false, own)] {
+            assert_eq!(yielding(is_bulk, niceness).unwrap(), expected);
+        }
     }
 }

@@ -37,7 +37,8 @@ impl KeyStore {
         new: NewSave,
         progress: &Progress,
     ) -> Result<Save> {
-        self.save_unless_equal(dir, exclude, live, new, false, progress).await?.ok_or_else(cancelled)
+        let may_skip = false;
+        self.save_unless_equal(dir, exclude, live, new, may_skip, progress).await?.ok_or_else(cancelled)
     }
 
     /// As [`Self::save`], but `may_skip` writes nothing if `dir` equals a fully stored parent.
@@ -74,7 +75,8 @@ impl KeyStore {
             // A chunk that had to move out of one of the parent's objects could not be read.
             Err(FilesError::Damaged(error)) => {
                 tracing::warn!(error, "saving every block again, since the previous save is damaged");
-                writer.write(source(Catalog::default(), None, false)).await
+                let may_skip = false;
+                writer.write(source(Catalog::default(), None, may_skip)).await
             }
             result => result,
         };

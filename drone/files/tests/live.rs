@@ -1,7 +1,7 @@
 //! Saves of a directory that is in use.
 
 use crate::common::{BLOCK, Bench, MIB, noise};
-use holdfast_files::{Exclude, FilesError, LiveFiles, NewSave, Progress, WatchPool, Writers};
+use holdfast_files::{Accuracy, Exclude, FilesError, LiveFiles, NewSave, Progress, WatchPool, Writers};
 use holdfast_types::files::{Save, SaveFormat, SaveKind};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -89,7 +89,7 @@ impl Live {
     }
 
     fn may_have_changed(&self) -> bool {
-        self.files.may_have_changed(false, &*self.writer)
+        self.files.may_have_changed(Accuracy::Inexact, &*self.writer)
     }
 }
 
@@ -168,7 +168,9 @@ async fn writes_through_a_mapping_are_saved_even_after_it_is_gone() {
     // A file that has changed more recently is read again anyway.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     live.save_and_compare().await;
-    assert!(!live.files.may_have_changed(true, &*live.writer) || !is_on_ext4_or_xfs(&live.bench.dir));
+    assert!(
+        !live.files.may_have_changed(Accuracy::Exact, &*live.writer) || !is_on_ext4_or_xfs(&live.bench.dir)
+    );
     write(2);
     // SAFETY: it is not used again.
     unsafe { libc::munmap(map, BLOCK) };
@@ -298,9 +300,9 @@ async fn a_downloaded_directory_is_unchanged_until_its_first_write() {
     let dir = bench.download(bench.save(None).await.id).await.unwrap();
     let files = LiveFiles::saved(&dir, Exclude::default(), &pool());
     let writer = writer(LONG, |_| Ok(()));
-    assert!(!files.may_have_changed(true, &*writer) || !is_on_ext4_or_xfs(&dir));
+    assert!(!files.may_have_changed(Accuracy::Exact, &*writer) || !is_on_ext4_or_xfs(&dir));
     fs::write(dir.join("db"), "2").unwrap();
-    assert!(files.may_have_changed(false, &*writer));
+    assert!(files.may_have_changed(Accuracy::Inexact, &*writer));
 }
 
 #[tokio::test]

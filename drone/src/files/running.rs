@@ -10,7 +10,7 @@ use super::small_save::{commit_small_save, small_save_bytes_max};
 use super::worker::KeyWorker;
 use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Result, SavePlan, Saver, SaverEffect};
 use holdfast_api::files_record::{FilesChange, Save, SaveKind};
-use holdfast_files::{Awaited, HeldManifest, LiveFiles, NewSave, Progress, Writers};
+use holdfast_files::{Accuracy, Awaited, HeldManifest, LiveFiles, NewSave, Progress, Writers};
 use holdfast_guard::Stopper;
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
@@ -176,10 +176,11 @@ impl SaverTask {
                 return Ok(FilesEvent::Answer(self.awaited.is_some()));
             }
             SaverEffect::Scan { is_exact } => {
+                let accuracy = if is_exact { Accuracy::Exact } else { Accuracy::Inexact };
                 let files = self.files.clone();
                 let stops = Arc::clone(&self.stops);
                 let has_changed =
-                    permit.on_disk(move |_| Ok(files.may_have_changed(is_exact, &*stops))).await?;
+                    permit.on_disk(move |_| Ok(files.may_have_changed(accuracy, &*stops))).await?;
                 return Ok(FilesEvent::Answer(has_changed));
             }
             SaverEffect::Flush => {

@@ -3,7 +3,7 @@
 use super::disk::Disk;
 use super::scan::{PATTERNS, Scan, Scanner};
 use crate::common::Bench;
-use holdfast_files::{Exclude, LiveFiles, NewSave, Progress, WatchPool, Writers};
+use holdfast_files::{Accuracy, Exclude, LiveFiles, NewSave, Progress, WatchPool, Writers};
 use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -168,7 +168,7 @@ impl Checked {
 
     /// Asks whether the directory may have changed, and checks a "no".
     pub fn may_have_changed(&self) -> bool {
-        let may = self.live.may_have_changed(true, &*self.backend);
+        let may = self.live.may_have_changed(Accuracy::Exact, &*self.backend);
         if !may {
             self.assert_head_has(self.scan(), "the directory is called unchanged");
         }

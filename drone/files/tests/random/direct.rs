@@ -4,6 +4,7 @@ use super::checked::{Checked, large_pool};
 use super::disk::{Disk, FileSystem};
 use super::kernel::{self, PAGE, StalledWrite};
 use crate::common::{BLOCK, noise};
+use holdfast_files::Accuracy;
 use holdfast_test_support::skip;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -176,11 +177,11 @@ async fn the_files_of_a_direct_writer_are_left_as_they_are_and_not_read_again() 
         };
         let before: Vec<_> = paths.iter().map(describe).collect();
         checked.settle().await;
-        assert!(!checked.live.may_have_changed(false, &*checked.backend));
+        assert!(!checked.live.may_have_changed(Accuracy::Inexact, &*checked.backend));
         assert_eq!(paths.iter().map(describe).collect::<Vec<_>>(), before);
 
         let read = bytes_read_by_this_thread();
-        assert!(!checked.live.may_have_changed(true, &*checked.backend));
+        assert!(!checked.live.may_have_changed(Accuracy::Exact, &*checked.backend));
         assert!(bytes_read_by_this_thread() - read < PAGE, "{file_system:?}");
         kernel::write_with_aio(&files[1], 0, 2);
         checked.assert_change_is_saved().await;
