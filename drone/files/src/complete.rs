@@ -128,11 +128,6 @@ impl KeyStore {
         Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
     }
 
-    /// Whether the store has this save's manifest. That takes one request, and checks nothing else.
-    pub async fn has_manifest(&self, id: SaveId) -> Result<bool> {
-        Ok(self.size(ObjectName { save: id, part: 0 }).await?.is_some())
-    }
-
     /// Returns `None` if it is missing, damaged or cut short.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
         // In the built-in store, reading a missing object needs all controllers; `size` needs a majority.
