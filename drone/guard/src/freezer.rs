@@ -133,7 +133,7 @@ impl Freezer {
             for pid in new {
                 frozen.members.push(pid);
                 // One that the backend has stopped itself must not get SIGCONT.
-                if !is_stopped(pid, false)? {
+                if !is_stopped(pid, Sigstop::NotSent)? {
                     match kill(Pid::from_raw(pid), Signal::SIGSTOP) {
                         Ok(()) | Err(Errno::ESRCH) => frozen.signalled.push(pid),
                         Err(e) => return Err(io::Error::other(format!("SIGSTOP to process {pid}: {e}"))),
@@ -171,7 +171,7 @@ impl Frozen<'_> {
             Freezer::Cgroup(dir) => {
                 Ok(fs::read_to_string(dir.join("cgroup.events"))?.lines().any(|line| line == "frozen 1"))
             }
-            _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid, true)?)),
+            _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid, Sigstop::Sent)?)),
         }
     }
 
@@ -234,17 +234,25 @@ fn threads(thread: i32) -> io::Result<Vec<i32>> {
     Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// Whether all of its threads are stopped or have ended.
-fn is_stopped(pid: i32, is_signalled: bool) -> io::Result<bool> {
-    threads(pid)?.into_iter().try_fold(true, |all, thread| Ok(all && is_at_rest(pid, thread, is_signalled)?))
+/// Whether a process has been told to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sigstop {
+    Sent,
+    NotSent,
 }
 
-/// A thread in `vfork` cannot stop until its child has begun another program. If it `is_signalled`, it stops before it does anything.
-fn is_at_rest(pid: i32, thread: i32, is_signalled: bool) -> io::Result<bool> {
+/// Whether all of its threads are stopped or have ended.
+fn is_stopped(pid: i32, sigstop: Sigstop) -> io::Result<bool> {
+    threads(pid)?.into_iter().try_fold(true, |all, thread| Ok(all && is_at_rest(pid, thread, sigstop)?))
+}
+
+/// A thread in `vfork` cannot stop until its child has begun another program. Once SIGSTOP is sent, it stops
+/// before it does anything.
+fn is_at_rest(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
     let read = |file: &str| processes::read(pid, &format!("task/{thread}/{file}"));
     Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {
         None | Some(Some("T" | "t" | "Z" | "X")) => true,
-        Some(Some("D")) if is_signalled => {
+        Some(Some("D")) if sigstop == Sigstop::Sent => {
             read("wchan")?.is_some_and(|function| VFORK_WAITS.contains(&&function[..]))
         }
         Some(_) => false,
@@ -288,7 +296,7 @@ mod tests {
         kill(Pid::from_raw(members[0]), Signal::SIGCONT).unwrap();
         let still_holds = frozen.holds().unwrap();
         drop(frozen);
-        let stays_stopped = is_stopped(members[1], false).unwrap();
+        let stays_stopped = is_stopped(members[1], Sigstop::NotSent).unwrap();
         for pid in &members {
             kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap();
         }

@@ -4,7 +4,7 @@
 use crate::clock::boot_ms;
 use crate::deadline::SharedDeadline;
 use crate::forked::{exit_now, rehearse};
-use crate::pid_namespace::{Container, own_group, start_init, tree, unshare_as_user};
+use crate::pid_namespace::{Container, InitFor, own_group, start_init, tree, unshare_as_user};
 use crate::{Arm, Containment, command_cgroup, isolation, processes, start_error, tracer, watchdog};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
@@ -63,7 +63,7 @@ impl Job {
             // command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at
             // once.
             let namespace =
-                || start_init(deadline, true, Some(Pid::this().as_raw())).map(Container::Namespace);
+                || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
             let (name, made) = match method {
                 Method::Init => ("no watchdog", watch_own_namespace(deadline).map(Some).map(watched)),

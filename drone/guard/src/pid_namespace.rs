@@ -76,7 +76,7 @@ pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
         return tree(format!("no PID namespace: {}", io::Error::from(e)), deadline);
     }
     let random = RandomState::new().hash_one(()) % u64::from(FIRST_PIDS.end.abs_diff(FIRST_PIDS.start));
-    match start_init(deadline, false, has_data.then_some(FIRST_PIDS.start + random as i32)) {
+    match start_init(deadline, InitFor::Backend, has_data.then_some(FIRST_PIDS.start + random as i32)) {
         Ok(init) => Container::Namespace(init),
         // Children of this process would go to a namespace without an init: without a namespace for children again, the
         // backend could not be started at all. The caller reports that.
@@ -177,10 +177,17 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
     }
 }
 
+/// What runs in the namespace of an init.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InitFor {
+    Backend,
+    Job,
+}
+
 /// Forks init and waits until it is bound to this process. The next process gets `first_pid`, if possible.
 pub(crate) fn start_init(
     deadline: &SharedDeadline,
-    is_for_job: bool,
+    purpose: InitFor,
     first_pid: Option<i32>,
 ) -> nix::Result<Pid> {
     let (bound_read, bound_write) = pipe()?;
@@ -218,7 +225,7 @@ pub(crate) fn start_init(
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
                     // Who sends SIGTERM to every process of a job reaches its command anyway.
-                    let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && !is_for_job;
+                    let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
                     } else if signal.ssi_signo == END_IF_ALONE as u32 {

@@ -108,7 +108,19 @@ impl ResourceLimits {
     /// Creates the cgroups. Fails only if a limit cannot be enforced. `freezes` asks for one of version 2.
     pub(crate) fn make_groups(&self, freezes: bool) -> io::Result<BackendGroups> {
         let hierarchies = Hierarchies::read();
-        let mut groups = BackendGroups { entrances: Vec::new(), tasks_max: tasks_max(&hierarchies) };
+        let mut groups = self.make_limit_groups(&hierarchies)?;
+        let is_v2 =
+            |it: &Entrance| it.file.is_ok() && hierarchies.find(it.controller).is_ok_and(|it| it.is_v2);
+        if freezes && !groups.entrances.iter().any(is_v2) {
+            let file =
+                hierarchies.find(Controller::Freezer).and_then(|found| found.create(&self.group, false));
+            groups.entrances.push(Entrance { controller: Controller::Freezer, is_required: false, file });
+        }
+        Ok(groups)
+    }
+
+    fn make_limit_groups(&self, hierarchies: &Hierarchies) -> io::Result<BackendGroups> {
+        let mut groups = BackendGroups { entrances: Vec::new(), tasks_max: tasks_max(hierarchies) };
         for controller in CONTROLLERS {
             let is_required = self.of(controller).is_some();
             if controller == Controller::Memory && !is_required {
@@ -122,13 +134,6 @@ impl ResourceLimits {
                 }
                 file => groups.entrances.push(Entrance { controller, is_required, file }),
             }
-        }
-        let is_v2 =
-            |it: &Entrance| it.file.is_ok() && hierarchies.find(it.controller).is_ok_and(|it| it.is_v2);
-        if freezes && !groups.entrances.iter().any(is_v2) {
-            let file =
-                hierarchies.find(Controller::Freezer).and_then(|found| found.create(&self.group, false));
-            groups.entrances.push(Entrance { controller: Controller::Freezer, is_required: false, file });
         }
         Ok(groups)
     }
@@ -287,7 +292,7 @@ fn remove_abandoned(hierarchy: &Hierarchy) {
 /// a backend that names no limits. Returns why that failed, for each controller for which it did.
 pub fn prepare_groups(probe: &ResourceLimits) -> Vec<String> {
     all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
-    let groups = probe.make_groups(false);
+    let groups = probe.make_limit_groups(&Hierarchies::read());
     remove_groups(&probe.group);
     let entrances = groups.into_iter().flat_map(|groups| groups.entrances);
     entrances.filter_map(|it| it.file.err().map(|e| format!("{}: {e}", it.controller.name()))).collect()
