@@ -62,20 +62,26 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             self.store_rounds(renewer, rounds);
         }
         change(&mut page.leases, at);
-        self.store_page(row_key, page, false);
+        self.store_page(row_key, page);
         Ok(())
     }
 
-    /// Writes a page, and files it if it `is_new` or is due sooner than its entry says.
-    pub(super) fn store_page(&mut self, row_key: Vec<u8>, mut page: LeasePage, is_new: bool) {
+    /// Writes a page, and files it if it is due sooner than its entry says.
+    pub(super) fn store_page(&mut self, row_key: Vec<u8>, mut page: LeasePage) {
         if page.leases.is_empty() && page.filed_at_ms == Some(LeasePage::NEVER) {
             self.txn.delete(Table::PageExpiry, keys::timed(LeasePage::NEVER, &row_key));
             return self.txn.delete(Table::LeasePages, row_key);
         }
         let due_at_ms = page.due_at_ms();
-        if is_new || page.filed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
+        if page.filed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
             self.file_page(&row_key, &mut page, due_at_ms);
         }
+        self.put_page(row_key, &page);
+    }
+
+    pub(super) fn store_new_page(&mut self, row_key: Vec<u8>, mut page: LeasePage) {
+        let due_at_ms = page.due_at_ms();
+        self.file_page(&row_key, &mut page, due_at_ms);
         self.put_page(row_key, &page);
     }
 

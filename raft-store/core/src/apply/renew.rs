@@ -63,7 +63,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 }
             }
             if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
-                self.store_page(row_key, page, is_new);
+                if is_new { self.store_new_page(row_key, page) } else { self.store_page(row_key, page) }
             }
         }
         if has_joined {

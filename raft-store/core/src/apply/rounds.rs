@@ -56,7 +56,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(Outcome::Updated(false));
         };
         for (row_key, page) in pages {
-            self.store_page(row_key, page, false);
+            self.store_page(row_key, page);
         }
         let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
         if self.is_late(renewer, round.expires_at_ms, &lease) {
@@ -166,7 +166,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 for lease in page.leases.iter_mut().filter(|lease| expired.contains(&lease.renewable)) {
                     self.leave_round(rounds, lease)?;
                 }
-                self.store_page(row_key, page, false);
+                self.store_page(row_key, page);
             }
         }
         Ok(())
