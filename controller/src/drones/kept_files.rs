@@ -41,7 +41,9 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             return Ok(true);
         };
         let home = self.view.home_state(&record, self.ttl_ms, self.now_ms)?;
-        Ok(record.start_scope(self.on_loss, home, true, false) != StartScope::Unavailable
+        let can_start = true;
+        let has_failed = false;
+        Ok(record.start_scope(self.on_loss, home, can_start, has_failed) != StartScope::Unavailable
             && is_offered(&record.store)
             && self.view.owned_files_store(&record.store)?.is_some())
     }

@@ -67,8 +67,8 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (greeting, answer) = match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?)))
-    {
+    let greeted = greeted.and_then(|greeting| Ok((greeting, handshake::encode(&handshake::answer(app)?)?)));
+    let (greeting, answer) = match greeted {
         Ok(greeted) => greeted,
         Err(end) => return end,
     };

@@ -106,9 +106,7 @@ async fn list(
     page.await.map(Json)
 }
 
-async fn remove_all_but_files(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), Failure> {
-    let KeyConfig { namespace, name, .. } = key.clone();
-    let command = KeySettingsCommand::Delete { namespace, name, is_last };
+async fn propose(app: &App, command: KeySettingsCommand) -> Result<(), Failure> {
     match app.propose(Command::KeySettings(Box::new(command)), None).await?.outcome {
         Outcome::Updated(_) => Ok(()),
         other => Err(Failure::unexpected(&other)),
@@ -121,7 +119,9 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     let key = KeyConfig { name, namespace, tag: String::new() };
     app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
-    remove_all_but_files(&app, &key, false).await?;
+    // This command removes everything but the files.
+    let KeyConfig { namespace, name, .. } = key.clone();
+    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: false }).await?;
     wait_for_end(&app, &key).await?;
     let point = app.read_back().await?;
     if point.view.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > point.now_ms) {
@@ -132,6 +132,7 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     if point.view.files(&key)?.is_some_and(|files| !files.is_deleted()) {
         delete_files(&app, key.clone()).await?;
     }
-    remove_all_but_files(&app, &key, true).await?;
+    let KeyConfig { namespace, name, .. } = key;
+    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: true }).await?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }

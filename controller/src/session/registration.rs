@@ -16,7 +16,7 @@ use axum::extract::ws::{Message, WebSocket};
 use futures::stream::SplitStream;
 use futures::{Stream, StreamExt};
 use holdfast_api::FieldError;
-use holdfast_api::drone::DroneHandshake;
+use holdfast_api::drone::{ControllerHandshake, DroneHandshake};
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
 use holdfast_api::reach::ProgramKind;
@@ -189,7 +189,8 @@ pub async fn register(
     let resumed = !is_plane && record.is_some_and(|it| it.session.id == session && it.session.is_listed);
     let list =
         if is_plane || resumed { BackendList::not_needed() } else { BackendList::awaited(asks_ports_at) };
-    out.try_send(handshake::answer(app, resumed)?).map_err(|_| End::Gone)?;
+    let answer = ControllerHandshake { resumed, ..handshake::answer(app)? };
+    out.try_send(handshake::encode(&answer)?).map_err(|_| End::Gone)?;
     tracing::info!(session, resumed, "drone session started");
     let clock = app.clocks.enter(&session, &name);
     let mut drone = Drone {

@@ -63,16 +63,16 @@ pub fn check_version(version: &VersionInfo) -> Result<(), FieldError> {
     check_text("version.git_hash", &version.git_hash, TEXT_BYTES_MAX)
 }
 
-/// The controller's handshake.
-pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
+/// The controller's handshake, for a session that is not resumed.
+pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
     let cluster = app.store.local().view.cluster()?;
-    let answer = ControllerHandshake {
+    Ok(ControllerHandshake {
         version: VersionInfo::current(),
         name: App::controller_name(app.store.id()),
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         lease: cluster.as_ref().map(|cluster| cluster.lease),
         max_ttl_ms: cluster.and_then(|cluster| cluster.max_ttl_ms),
-        resumed,
+        resumed: false,
         parts: true,
         conditions: true,
         files: true,
@@ -82,7 +82,10 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         undelivered: true,
         certificates: true,
         addresses: app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION,
-    };
-    let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
+    })
+}
+
+pub fn encode(answer: &ControllerHandshake) -> Result<Message, End> {
+    let text = serde_json::to_string(answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))
 }

@@ -169,8 +169,9 @@ mod tests {
     #[test]
     fn the_last_awaited_routes_are_for_hosts_with_few_waiting_requests() {
         let slots = RequestSlots::new(&Limits::new(1 << 20), TaskTracker::new());
-        let mut taken: Vec<_> = (0..=FEW_AWAITED).map(|_| slots.wait("busy", true).unwrap()).collect();
-        taken.extend([slots.wait("quiet", true).unwrap(), slots.wait("busy", false).unwrap()]);
+        let scarce = true;
+        let mut taken: Vec<_> = (0..=FEW_AWAITED).map(|_| slots.wait("busy", scarce).unwrap()).collect();
+        taken.extend([slots.wait("quiet", scarce).unwrap(), slots.wait("busy", !scarce).unwrap()]);
         let is_displaced = |slot: &mut WaitSlot<'_>| slot.displaced.try_recv() == Err(TryRecvError::Closed);
         let displaced: Vec<_> = taken.iter_mut().map(is_displaced).collect();
         assert!(displaced[0] && !displaced[1..].contains(&true));

@@ -80,7 +80,8 @@ pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>
     let reached = reached_members(app, &own);
     let point = own.leader.map(|_| app.store.local());
     let members = judge_members(app, own, Vec::new(), point.is_some());
-    let files = point.as_ref().and(app.copies.polled_status()).map(|status| copies::judge(&status, false));
+    let sees_all = false;
+    let files = point.as_ref().and(app.copies.polled_status()).map(|status| copies::judge(&status, sees_all));
     let (fleet, certificates) = judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await.unzip();
     Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
