@@ -191,7 +191,8 @@ pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
         return started.map(drop).map_err(|_| format!("`journalctl -u {unit}` shows why"));
     }
     // No drone has run yet, so the cluster has no store to back up.
-    let command = Service::Backups.command(layout, false).map_err(|error| error.to_string())?;
+    let backs_up_files = false;
+    let command = Service::Backups.command(layout, backs_up_files).map_err(|error| error.to_string())?;
     let path = format!("PATH={}", std::env::var("PATH").unwrap_or_default());
     output("env", &["-i", &path, "/bin/sh", "-c", &command]).await.map(drop)
 }

@@ -23,6 +23,14 @@ pub(crate) struct Rollout {
     pub(crate) stopped_by: Option<Setback>,
 }
 
+/// When a restarted key is watched, once another works with the version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Watching {
+    Meanwhile,
+    /// For keys with data, which a version may ruin and fail only later.
+    BeforeNext,
+}
+
 /// A new backend that has not been ready for long enough to count as working.
 struct Watched {
     key: TemplateKey,
@@ -42,23 +50,22 @@ pub(crate) struct Setback {
 }
 
 impl Setback {
-    pub(crate) fn of(ended: &BackendInfo, is_broken: bool) -> Self {
+    pub(crate) fn of(ended: &BackendInfo) -> Self {
         let text = format!("fails on {}: {}", named(&ended.key), cause(ended));
-        Self { text, backend: Some(ended.clone()), is_broken }
+        Self { text, backend: Some(ended.clone()), is_broken: true }
     }
 }
 
 impl Restarter<'_> {
     /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already;
     /// while there is none, each new backend must stay ready for `watch_ms` before the next restart. Later
-    /// ones are watched for as long meanwhile, unless the keys `have_data`: a version may ruin that and fail
-    /// only later, so each of them is watched before the next.
+    /// ones are watched for as long, at the time that `watching` names.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,
         mut working: usize,
         watch_ms: u64,
-        have_data: bool,
+        watching: Watching,
     ) -> Result<Rollout, CliError> {
         let mut rollout = Rollout::default();
         let bar = progress::keys("restarting", keys.len() as u64);
@@ -99,7 +106,7 @@ impl Restarter<'_> {
                 }
             }
             let is_second_try = key.running.is_none();
-            let waits = working == 0 || is_second_try || have_data;
+            let waits = working == 0 || is_second_try || watching == Watching::BeforeNext;
             match self.restart(&key, if waits { watch_ms } else { 0 }).await? {
                 Restarted::Works(new) => {
                     working = working.saturating_add(1);
@@ -108,7 +115,7 @@ impl Restarter<'_> {
                     }
                 }
                 Restarted::Fails(ended) if !key.was_failing && (key.is_ready() || is_second_try) => {
-                    let setback = Setback::of(&ended, is_worth_going_back(working));
+                    let setback = Setback { is_broken: is_worth_going_back(working), ..Setback::of(&ended) };
                     return Ok(Rollout { stopped_by: Some(setback), ..rollout });
                 }
                 Restarted::Fails(ended) => {
@@ -187,7 +194,7 @@ impl Restarter<'_> {
                     count(left as u64, "key")
                 );
             }
-            self.restart_all(keys, usize::MAX, 0, false).await
+            self.restart_all(keys, usize::MAX, 0, Watching::Meanwhile).await
         };
         let result = match back.await {
             Ok(rollout) => rollout.summary(),

@@ -8,7 +8,7 @@ use crate::commands::keys::kept::state;
 use crate::common::format::{cause, count, named};
 use crate::common::{CliError, Out, cluster_now};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
-use crate::rollout::many_keys::Setback;
+use crate::rollout::many_keys::{Setback, Watching};
 use crate::rollout::{POLL, Restarted, Restarter};
 use futures::TryStreamExt;
 use holdfast_api::http::BackendInfo;
@@ -90,7 +90,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
                 Restarted::Fails(ended) => {
                     blamed += 1;
                     if history.is_none() || is_broken(blamed, working) {
-                        return Err(restarter.give_up(version, None, &Setback::of(&ended, true)).await);
+                        return Err(restarter.give_up(version, None, &Setback::of(&ended)).await);
                     }
                     failing.insert(key.key, cause(&ended));
                 }
@@ -100,7 +100,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
             if outdated.is_empty() {
                 return report(&restarter, &kept, restarted, &failing).await;
             }
-            let rollout = restarter.restart_all(outdated, working, settle_ms, false).await?;
+            let rollout = restarter.restart_all(outdated, working, settle_ms, Watching::Meanwhile).await?;
             restarted += rollout.restarted;
             match &rollout.stopped_by {
                 Some(Setback { backend: None, text, .. }) => {

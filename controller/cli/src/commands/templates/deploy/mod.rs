@@ -13,6 +13,7 @@ use crate::commands::files::store::Access;
 use crate::common::format::named;
 use crate::common::{CliError, Out};
 use crate::rollout::decisions::TemplateKey;
+use crate::rollout::many_keys::Watching;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
 use holdfast_api::template_versions::{RollbackRequest, TemplateHistory, TemplateVersionState, watch_ms};
@@ -227,7 +228,8 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let is_rollback = change == Change::RolledBack;
     let config = TemplateConfig::of_shown(config);
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
-    let mut rollout = restarter.restart_all(outdated, working, watch_ms, config.has_own_data()).await?;
+    let watching = if config.has_own_data() { Watching::BeforeNext } else { Watching::Meanwhile };
+    let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
     // Keys that already failed are not blamed on a version, but a rollback should fix some of them.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || (is_rollback && none_works);
