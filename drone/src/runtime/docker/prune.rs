@@ -73,13 +73,17 @@ fn plan(
     end.chain(remove.map(|(_, container)| (container, PruneAction::Remove))).collect()
 }
 
-/// Does it once. An error says that something may be left.
-pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
-    let watched_before = runtime.watched();
+async fn list_own(runtime: &DockerRuntime) -> Result<Vec<ContainerSummary>, EndError> {
     let options = ListContainersOptionsBuilder::new().all(true).filters(&runtime.owner.filter()).build();
     let docker = runtime.engine.reached().await;
     let list = timeout(LIST_MAX, docker.list_containers(Some(options)));
-    let list = list.await.map_err(|_| EndError::TooLong)??;
+    Ok(list.await.map_err(|_| EndError::TooLong)??)
+}
+
+/// Does it once. An error says that something may be left.
+pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
+    let watched_before = runtime.watched();
+    let list = list_own(runtime).await?;
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
@@ -141,10 +145,7 @@ async fn carry_out(
 
 /// Ends and removes every container of one backend, whose guard has ended.
 pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Result<(), EndError> {
-    let options = ListContainersOptionsBuilder::new().all(true).filters(&runtime.owner.filter()).build();
-    let docker = runtime.engine.reached().await;
-    let list = timeout(LIST_MAX, docker.list_containers(Some(options)));
-    let list = list.await.map_err(|_| EndError::TooLong)??;
+    let list = list_own(runtime).await?;
     // On a copy of a data directory, the container may have a guard in the original, and a drone too.
     let own_dir = runtime.dirs.path().join(backend);
     let is_left = |seen: &OwnContainer| {
