@@ -1,8 +1,9 @@
 //! Records of the state, for the tests of this crate. Each test changes only the fields that it is about.
 
-use holdfast_api::KeyConfig;
+use holdfast_api::{KeyConfig, StartCause};
 use holdfast_core::records::{
-    BackendDrone, BackendRecord, ClusterRecord, DroneRecord, DroneSession, HeartbeatRecord,
+    BackendDrone, BackendRecord, ClusterRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord,
+    Workload,
 };
 
 /// A cluster with the default lease.
@@ -37,6 +38,23 @@ pub fn drone() -> DroneRecord {
 
 pub fn heartbeat(at_ms: u64, term: u64) -> HeartbeatRecord {
     HeartbeatRecord { at_ms, term, local_time_ms: 0, clock_error_ppm: None }
+}
+
+/// A first start from the template `app`.
+pub fn start(cause: StartCause) -> StartRecord {
+    StartRecord {
+        workload: Workload::Template("app".into()),
+        memory_bytes: 0,
+        previous: None,
+        failed_on: Vec::new(),
+        cut_short_on: None,
+        suspects: Vec::new(),
+        never_ready: 0,
+        crashes: 0,
+        is_evidence: false,
+        files: None,
+        cause,
+    }
 }
 
 /// A backend of drone 1 without limits and without a status.

@@ -387,7 +387,7 @@ fn reason(refusal: &Refusal) -> NoRoute {
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::records::{BackendTemplate, StartRecord, Workload};
+    use holdfast_core::records::{BackendTemplate, StartRecord};
 
     const CURRENT: u64 = 7;
     const ON_TRIAL: u64 = 8;
@@ -402,19 +402,7 @@ mod tests {
             signal: None,
             message: None,
         };
-        let start = StartRecord {
-            workload: Workload::Template("app".into()),
-            memory_bytes: 0,
-            previous: None,
-            failed_on: Vec::new(),
-            cut_short_on: None,
-            suspects: Vec::new(),
-            never_ready,
-            crashes: 0,
-            is_evidence: false,
-            files: None,
-            cause: holdfast_api::StartCause::KeyUrl,
-        };
+        let start = StartRecord { never_ready, ..test_records::start(holdfast_api::StartCause::KeyUrl) };
         let template = BackendTemplate { name: "app".into(), version, has_urls: true, drains_until_ms: None };
         BackendRecord {
             history: vec![(1, state)],

@@ -199,26 +199,12 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::{TerminationKind, TerminationReason};
-    use holdfast_core::records::{Presence, StartRecord, Workload};
+    use holdfast_core::records::Presence;
 
     #[test]
     fn an_early_state_waits_unless_its_backend_must_end_or_it_paces_the_leaders_starts() {
-        let started = |cause| {
-            let start = StartRecord {
-                workload: Workload::Template("app".into()),
-                memory_bytes: 0,
-                previous: None,
-                failed_on: Vec::new(),
-                cut_short_on: None,
-                suspects: Vec::new(),
-                never_ready: 0,
-                crashes: 0,
-                is_evidence: false,
-                files: None,
-                cause,
-            };
-            BackendRecord { start: Some(start), ..test_records::backend() }
-        };
+        let started =
+            |cause| BackendRecord { start: Some(test_records::start(cause)), ..test_records::backend() };
         let waits = |backend: BackendRecord| {
             let address = "127.0.0.1:1".parse().unwrap();
             [BackendState::Loading, BackendState::Waiting { address }].map(|state| {
