@@ -4,11 +4,12 @@ use crate::common;
 use crate::common::*;
 use holdfast_agent::Record;
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, RenewKeysResponse, RenewRefusal, RenewedKey};
-use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_api::{BackendState, BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
 use holdfast_guard::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use std::collections::BTreeSet;
 use std::path::Path;
+use tempfile::TempDir;
 
 /// Runs until its directory holds a file, or it is ended.
 const UNTIL_TOLD: &str = "echo up; while [ ! -e done ]; do sleep 0.05; done; exit 7";
@@ -17,8 +18,7 @@ pub(crate) const FOREVER: &str = "echo up; exec sleep 300";
 
 /// A drone with one backend that runs, and their controller's end.
 pub(crate) async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) -> (Drone, Conn) {
-    let drone = Drone::start(&fake.url, data_dir);
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(data_dir).await;
     let others = pids(backend);
     conn.waiting(backend, script).await;
     drone.wrote(backend, "up").await;
@@ -30,6 +30,18 @@ pub(crate) async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, scr
         until("the shell is replaced", || pids(backend).difference(&others).any(sleeps)).await;
     }
     (drone, conn)
+}
+
+/// As [`running`], with a new controller and a new data directory.
+pub(crate) async fn with_backend(
+    lease: LeaseConfig,
+    backend: &str,
+    script: &str,
+) -> (Fake, TempDir, Drone, Conn) {
+    let mut fake = Fake::start(lease).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (drone, conn) = running(&mut fake, dir.path(), backend, script).await;
+    (fake, dir, drone, conn)
 }
 
 /// Passes over states that are reported once more, until the backend's end.
@@ -57,10 +69,8 @@ pub(crate) fn refuse(conn: &Conn, backend: &str) {
 
 #[tokio::test]
 async fn a_successor_continues_with_a_running_backend_by_any_wall_clock() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-adopted";
-    let (drone, first) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, first) = with_backend(short_lease(), backend, FOREVER).await;
     let before = pids(backend);
     kill9(drone);
     let mut incarnations = BTreeSet::from([first.handshake.incarnation.clone()]);
@@ -90,21 +100,10 @@ async fn a_successor_continues_with_a_running_backend_by_any_wall_clock() {
         assert_eq!(pids(backend), before, "it was not interrupted");
         kill9(drone);
     }
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     conn.act("end", backend, terminate(TerminationKind::Soft));
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(
-            state,
-            BackendState::Terminated {
-                termination: Some(TerminationKind::Soft),
-                reason: Some(TerminationReason::External),
-                ..
-            }
-        ),
-        "{state:?}"
-    );
+    assert_ended_by(&state, Some(TerminationKind::Soft), Some(TerminationReason::External));
     assert_eq!(alive(backend), 0);
     forgotten(dir.path(), backend).await;
     drop(drone);
@@ -112,32 +111,24 @@ async fn a_successor_continues_with_a_running_backend_by_any_wall_clock() {
 
 #[tokio::test]
 async fn a_backend_that_ended_without_a_drone_is_reported_with_its_exit_code() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ended";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, UNTIL_TOLD).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, UNTIL_TOLD).await;
     kill9(drone);
     std::fs::write(dir_of(dir.path(), backend).join("work/done"), "").unwrap();
     vanished(backend).await;
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(state, BackendState::Terminated { termination: None, reason: None, exit_code: Some(7), .. }),
-        "{state:?}"
-    );
+    assert_ended_by(&state, None, None);
+    assert!(matches!(state, BackendState::Terminated { exit_code: Some(7), .. }), "{state:?}");
     forgotten(dir.path(), backend).await;
 }
 
 #[tokio::test]
 async fn an_adopted_backend_that_ends_is_reported_with_its_exit_code() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ends-later";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, UNTIL_TOLD).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, UNTIL_TOLD).await;
     kill9(drone);
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     conn.renewal().await;
     std::fs::write(dir_of(dir.path(), backend).join("work/done"), "").unwrap();
     let state = terminated(&mut conn, backend).await;
@@ -146,28 +137,16 @@ async fn an_adopted_backend_that_ends_is_reported_with_its_exit_code() {
 
 #[tokio::test]
 async fn a_backend_that_expired_without_a_drone_is_reported_as_expired() {
-    let mut fake = Fake::start(lease(500, 1_500, 2_500)).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-expired";
-    let (drone, mut conn) =
-        running(&mut fake, dir.path(), backend, "trap '' TERM; echo up; while :; do sleep 300; done").await;
+    let (mut fake, dir, drone, mut conn) =
+        with_backend(lease(500, 1_500, 2_500), backend, "trap '' TERM; echo up; while :; do sleep 300; done")
+            .await;
     conn.renew = false;
     kill9(drone);
     vanished(backend).await;
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(
-            state,
-            BackendState::Terminated {
-                termination: Some(TerminationKind::Hard),
-                reason: Some(TerminationReason::KeyExpired),
-                ..
-            }
-        ),
-        "{state:?}"
-    );
+    assert_ended_by(&state, Some(TerminationKind::Hard), Some(TerminationReason::KeyExpired));
 }
 
 #[tokio::test]
@@ -177,38 +156,26 @@ async fn a_backend_whose_guard_was_killed_or_hangs_for_good_is_ended_and_lost() 
     }
     // One that hangs is waited for until its hard deadline is certainly over.
     for (signal, lease) in [(Signal::SIGKILL, long_lease()), (Signal::SIGSTOP, short_lease())] {
-        let mut fake = Fake::start(lease).await;
-        let dir = tempfile::tempdir().unwrap();
         let backend = format!("ba-guard-{}", signal.as_str().to_lowercase());
-        let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
+        let (mut fake, dir, drone, _conn) = with_backend(lease, &backend, FOREVER).await;
         let guard = drone.guard();
         kill9(drone);
         kill(guard, signal).unwrap();
-        let _drone = Drone::start(&fake.url, dir.path());
-        let mut conn = fake.conn().await;
+        let (_drone, mut conn) = fake.start_drone(dir.path()).await;
         let state = terminated(&mut conn, &backend).await;
-        assert!(
-            matches!(
-                state,
-                BackendState::Terminated { termination: None, reason: Some(TerminationReason::Lost), .. }
-            ),
-            "{state:?}"
-        );
+        assert_ended_by(&state, None, Some(TerminationReason::Lost));
         assert_eq!(alive(&backend), 0);
     }
 }
 
 #[tokio::test]
 async fn a_drone_that_is_told_to_hang_up_leaves_its_backends_to_its_successor() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-left";
-    let (mut drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, mut drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     let before = pids(backend);
     drone.signal(Signal::SIGHUP);
     assert_eq!(drone.ended().await.code(), Some(0));
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     conn.renewal().await;
     assert_eq!(pids(backend), before);
     refuse(&conn, backend);
@@ -217,13 +184,10 @@ async fn a_drone_that_is_told_to_hang_up_leaves_its_backends_to_its_successor() 
 
 #[tokio::test]
 async fn nothing_is_started_before_it_is_known_which_keys_are_still_held() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-unheld";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     conn.renew = false;
     conn.renewal().await;
     conn.spawn("ba-new", FOREVER).await;
@@ -242,30 +206,17 @@ async fn nothing_is_started_before_it_is_known_which_keys_are_still_held() {
     }
     refuse(&conn, backend);
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(
-            state,
-            BackendState::Terminated {
-                termination: Some(TerminationKind::Hard),
-                reason: Some(TerminationReason::KeyExpired),
-                ..
-            }
-        ),
-        "{state:?}"
-    );
+    assert_ended_by(&state, Some(TerminationKind::Hard), Some(TerminationReason::KeyExpired));
     assert_eq!(alive(backend), 0);
     conn.waiting("ba-new", FOREVER).await;
 }
 
 #[tokio::test]
 async fn an_end_that_comes_while_the_spawn_is_put_off_prevents_the_start() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-unheld-too";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     conn.renew = false;
     conn.renewal().await;
     conn.spawn("ba-put-off", FOREVER).await;
@@ -298,18 +249,15 @@ async fn an_end_that_comes_while_the_spawn_is_put_off_prevents_the_start() {
 
 #[tokio::test]
 async fn an_end_that_was_begun_continues_under_the_successor() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ending";
     let script = "trap 'touch asked; sleep 2; exit 4' TERM; echo up; while :; do sleep 0.05; done";
-    let (drone, mut conn) = running(&mut fake, dir.path(), backend, script).await;
+    let (mut fake, dir, drone, mut conn) = with_backend(long_lease(), backend, script).await;
     conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;
     let asked = dir_of(dir.path(), backend).join("work/asked");
     until("it is asked to end", || asked.exists()).await;
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     let state = terminated(&mut conn, backend).await;
     assert!(
         matches!(
@@ -322,11 +270,9 @@ async fn an_end_that_was_begun_continues_under_the_successor() {
 
 #[tokio::test]
 async fn an_exit_that_a_stopping_drone_asked_for_is_not_reported_as_unasked() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-asked-unnoted";
     let script = "trap 'touch asked' TERM; echo up; while [ ! -e done ]; do sleep 0.05; done; exit 0";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, script).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, script).await;
     drone.signal(Signal::SIGTERM);
     let own = dir_of(dir.path(), backend);
     until("it is asked to end", || own.join("work/asked").exists()).await;
@@ -346,14 +292,11 @@ async fn an_exit_that_a_stopping_drone_asked_for_is_not_reported_as_unasked() {
 
 #[tokio::test]
 async fn a_spawn_that_is_repeated_to_the_successor_starts_nothing_again() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-once";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     let before = pids(backend);
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     conn.renewal().await;
     conn.heartbeat().await;
     conn.spawn(backend, FOREVER).await;
@@ -369,24 +312,19 @@ async fn a_spawn_that_is_repeated_to_the_successor_starts_nothing_again() {
 
 #[tokio::test]
 async fn a_successor_in_another_cluster_ends_the_old_ones_backends_first() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-moved";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     kill9(drone);
     fake.set(|setting| setting.cluster_id = "cluster-2".into());
-    let _next = Drone::start(&fake.url, dir.path());
-    let _conn = fake.conn().await;
+    let (_next, _conn) = fake.start_drone(dir.path()).await;
     vanished(backend).await;
     forgotten(dir.path(), backend).await;
 }
 
 #[tokio::test]
 async fn a_backend_that_was_ready_is_so_under_the_successor_unasked() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-was-ready";
-    let (drone, mut conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, mut conn) = with_backend(long_lease(), backend, FOREVER).await;
     let journal = std::fs::read(dir_of(dir.path(), backend).join("journal")).unwrap();
     let address = Record::decode(&journal).unwrap().address;
     let server = common::answer_http(address).await;
@@ -397,8 +335,7 @@ async fn a_backend_that_was_ready_is_so_under_the_successor_unasked() {
     conn.heartbeat().await;
     conn.heartbeat().await;
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     loop {
         let event = conn.event().await;
         assert!(event.state.status() <= BackendStatus::Ready, "{event:?}");
@@ -420,8 +357,7 @@ async fn a_drone_ends_nothing_of_another_drone_with_the_same_backend_id() {
     kill9(drone);
     // What was left has to be ended by its id.
     std::fs::write(dir_of(dir.path(), backend).join("journal"), "").unwrap();
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     conn.waiting("ba-of-one", FOREVER).await;
     until("its own is ended", || pids(backend).len() <= others.len()).await;
     assert_eq!(pids(backend), others, "the other drone's lives on");
@@ -441,8 +377,7 @@ async fn the_ports_of_an_earlier_drones_backends_rest() {
         dirs.forget_backend(&record.backend).unwrap();
     }
     let mut fake = Fake::start(long_lease()).await;
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     for number in 0..50 {
         let backend = format!("ba-rest-{number}");
         let port = conn.waiting(&backend, "exit 0").await.port();

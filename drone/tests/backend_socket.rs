@@ -218,8 +218,7 @@ async fn awake_and_the_socket_outlive_the_drone_but_not_the_start_of_an_end() {
     let request = r#"PUT /awake -d '{"seconds": 600.0}'"#;
     assert_eq!(puppet.ask(request).await, (200, json!({"awake_for_ms": 600_000})));
     kill9(drone);
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     assert!(puppet.described().await["awake_for_ms"].as_u64().unwrap() > 500_000);
     let _server = answer_http(puppet.address).await;
     let connections = |message: MessageFromDrone| match message {

@@ -217,14 +217,7 @@ async fn a_backend_whose_renewal_is_prevented_ends_on_the_timeline() {
     assert_eq!(hard.state.status(), BackendStatus::HardTerminating);
     assert!(hard.timestamp >= deadlines.hard_terminate_at);
     let over = conn.event().await;
-    assert!(matches!(
-        over.state,
-        BackendState::Terminated {
-            termination: Some(TerminationKind::Hard),
-            reason: Some(TerminationReason::KeyExpired),
-            ..
-        }
-    ));
+    assert_ended_by(&over.state, Some(TerminationKind::Hard), Some(TerminationReason::KeyExpired));
     assert!(over.timestamp < deadlines.hard_terminate_at + 1_500);
     assert_eq!(alive("ba-prevented"), 0);
 }
@@ -270,8 +263,7 @@ async fn without_controller_and_drone_a_backend_ends_at_its_deadlines() {
     until("the guard ends", || guard_log.try_lock().is_ok()).await;
     assert!(heard.elapsed() < Duration::from_millis(2_500 + 1_500));
     // Its data directory is free for the next one.
-    let _next = Drone::start(&fake.url, dir.path());
-    let again = fake.conn().await;
+    let (_next, again) = fake.start_drone(dir.path()).await;
     assert_ne!(again.handshake.incarnation, conn.handshake.incarnation);
 }
 

@@ -77,8 +77,7 @@ fn hangs(pid: u32) -> bool {
 async fn a_spawn_on_a_full_disk_is_reported_as_ended_and_so_is_the_disk() {
     let Some(disk) = Disk::new() else { return };
     let mut fake = Fake::start(long_lease()).await;
-    let _drone = Drone::start(&fake.url, &disk.path);
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(&disk.path).await;
     conn.heartbeat().await;
     let filler = disk.path.join("filler");
     fill(&filler);
@@ -104,8 +103,7 @@ async fn a_spawn_on_a_full_disk_is_reported_as_ended_and_so_is_the_disk() {
 async fn a_drone_that_leaves_a_disk_that_hangs_keeps_its_lock_until_it_is_gone() {
     let Some(disk) = Disk::new() else { return };
     let mut fake = Fake::start(long_lease()).await;
-    let mut drone = Drone::start(&fake.url, &disk.path);
-    let mut conn = fake.conn().await;
+    let (mut drone, mut conn) = fake.start_drone(&disk.path).await;
     conn.waiting("ba-runs-on", FOREVER).await;
     let lock = File::open(disk.path.join("lock")).unwrap();
     disk.freeze();
@@ -129,8 +127,7 @@ async fn a_drone_that_leaves_a_disk_that_hangs_keeps_its_lock_until_it_is_gone()
     assert!(alive("ba-runs-on") > 0);
     disk.thaw();
     assert_eq!(drone.ended().await.code(), Some(0));
-    let _next = Drone::start(&fake.url, &disk.path);
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(&disk.path).await;
     let renewed = conn.renewal().await;
     assert!(renewed.keys.iter().any(|key| key.backend == "ba-runs-on"), "{renewed:?}");
 }

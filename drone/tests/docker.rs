@@ -174,10 +174,7 @@ async fn a_soft_end_reaches_every_process_of_a_container() {
 #[tokio::test]
 async fn an_exit_code_is_reported_although_the_engine_takes_seconds_for_it() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     let backend = "ba-slow-engine";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "3"}), json!({}))).await;
     proxy.set(crate::docker_support::proxy::Mode::Hang);

@@ -45,18 +45,8 @@ async fn a_container_runs_on_under_the_successor_of_a_killed_drone() {
     assert_eq!(drone.guards().len(), 0, "its guard is the first drone's");
     conn.act("end", backend, terminate(TerminationKind::Soft));
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(
-            state,
-            BackendState::Terminated {
-                termination: Some(TerminationKind::Soft),
-                reason: Some(TerminationReason::External),
-                exit_code: Some(3),
-                ..
-            }
-        ),
-        "{state:?}"
-    );
+    assert_ended_by(&state, Some(TerminationKind::Soft), Some(TerminationReason::External));
+    assert!(matches!(state, BackendState::Terminated { exit_code: Some(3), .. }), "{state:?}");
     assert_eq!(alive(backend), 0);
     until("its journal is removed", || !journal(&ground, backend).exists()).await;
     let output = ground.docker(&["logs", &ground.container(backend)]);
@@ -76,10 +66,8 @@ async fn a_container_that_ended_without_a_drone_is_reported_with_its_exit_code()
     let _drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
     let state = terminated(&mut conn, backend).await;
-    assert!(
-        matches!(state, BackendState::Terminated { termination: None, reason: None, exit_code: Some(5), .. }),
-        "{state:?}"
-    );
+    assert_ended_by(&state, None, None);
+    assert!(matches!(state, BackendState::Terminated { exit_code: Some(5), .. }), "{state:?}");
     until("its journal is removed", || !journal(&ground, backend).exists()).await;
     let output = ground.docker(&["logs", &ground.container(backend)]);
     assert!(output.contains("listens"), "it is kept for its output: {output:?}");

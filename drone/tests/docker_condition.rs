@@ -1,6 +1,5 @@
 //! A drone whose engine goes away, and the mounts of images that name a user.
 
-use crate::common::*;
 use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
 use serde_json::json;
@@ -9,9 +8,7 @@ use std::os::unix::fs::MetadataExt;
 #[tokio::test]
 async fn a_drone_reports_an_engine_that_it_cannot_reach() {
     let Some(ground) = Ground::new() else { return };
-    let (mut fake, proxy) = (Fake::start(container_lease()).await, ground.proxy());
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     proxy.set(Mode::Cut);
     conn.problem(|problem| problem.contains("cannot reach the container engine")).await;
 }

@@ -48,7 +48,7 @@ async fn a_container_outlives_its_engine_and_ends_with_its_restart() {
     // Without live-restore an engine ends what it finds running.
     engine.run();
     let ended = conn.expect(backend, BackendStatus::Terminated).await;
-    assert!(matches!(ended, BackendState::Terminated { termination: None, reason: None, .. }), "{ended:?}");
+    assert_ended_by(&ended, None, None);
     assert_eq!(alive(backend), 0);
     // And the drone continues with it.
     ready(&mut conn, "ba-next-engine", ground.executable(json!({}), json!({}))).await;

@@ -176,10 +176,7 @@ async fn a_container_of_an_earlier_drone_with_a_living_guard_is_left_to_it() {
 #[tokio::test]
 async fn an_engine_that_hangs_holds_up_neither_an_end_nor_a_deadline() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     for backend in ["ba-soft", "ba-hard", "ba-deadline-container"] {
         let on_term = if backend == "ba-soft" { "3" } else { "ignore" };
         ready(&mut conn, backend, ground.executable(json!({"ON_TERM": on_term}), json!({}))).await;
@@ -207,10 +204,7 @@ async fn an_engine_that_hangs_holds_up_neither_an_end_nor_a_deadline() {
 #[tokio::test]
 async fn a_container_runs_on_while_its_engine_is_away() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     let backend = "ba-on";
     let address = ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "3"}), json!({}))).await;
     proxy.set(Mode::Cut);
@@ -232,10 +226,7 @@ async fn a_container_runs_on_while_its_engine_is_away() {
 #[tokio::test]
 async fn a_drone_that_restarts_while_its_engine_is_away_keeps_its_containers() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let mut drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (mut fake, proxy, mut drone, mut conn) = ground.connected_through_proxy().await;
     let backend = "ba-kept";
     let address = ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     conn.renewal().await;
@@ -262,10 +253,7 @@ async fn a_drone_that_restarts_while_its_engine_is_away_keeps_its_containers() {
 #[tokio::test]
 async fn a_start_whose_answer_is_late_is_undone() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     proxy.set(Mode::HoldStartAnswers);
     conn.renew_unread();
     let backend = "ba-late-answer";
@@ -283,10 +271,7 @@ async fn a_start_whose_answer_is_late_is_undone() {
 #[tokio::test]
 async fn a_start_that_the_engine_does_late_does_nothing() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
     proxy.set(Mode::HoldStarts);
     conn.renew_unread();
     let backend = "ba-late-start";
@@ -312,10 +297,7 @@ async fn a_start_that_the_engine_does_late_does_nothing() {
 #[tokio::test]
 async fn a_guard_that_is_killed_while_the_engine_starts_leaves_nothing() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let proxy = ground.proxy();
-    let drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
+    let (_fake, proxy, drone, mut conn) = ground.connected_through_proxy().await;
     proxy.set(Mode::HoldStarts);
     conn.renew_unread();
     let backend = "ba-guard-killed";

@@ -95,8 +95,7 @@ async fn a_short_lease_does_not_wait_for_a_silent_handshake() {
 async fn a_short_lease_does_not_keep_the_drone_from_a_distant_controller() {
     let dir = tempfile::tempdir().unwrap();
     let mut fake = Fake::start(lease(28_000, 30_000, 40_000)).await;
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     conn.waiting("ba-distant", "exec sleep 300").await;
     fake.set(|setting| setting.handshake_takes = Duration::from_millis(2_300));
     conn.drop_it();

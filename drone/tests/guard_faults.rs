@@ -3,7 +3,7 @@
 use crate::common::*;
 use crate::conversation::STUBBORN;
 use holdfast_api::drone::Action;
-use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
 use holdfast_guard::processes;
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -20,10 +20,7 @@ async fn a_guard_that_is_killed_takes_its_backend_along_and_that_is_reported() {
     let guard = drone.guard();
     nix::sys::signal::kill(guard, Signal::SIGKILL).unwrap();
     let terminated = conn.expect("ba-guardless", BackendStatus::Terminated).await;
-    assert!(matches!(
-        terminated,
-        BackendState::Terminated { termination: None, reason: Some(TerminationReason::InternalError), .. }
-    ));
+    assert_ended_by(&terminated, None, Some(TerminationReason::InternalError));
     assert_eq!(alive("ba-guardless"), 0);
 }
 
@@ -58,10 +55,7 @@ async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
     .await;
     nix::sys::signal::kill(guard, Signal::SIGKILL).unwrap();
     let terminated = conn.expect(backend, BackendStatus::Terminated).await;
-    assert!(matches!(
-        terminated,
-        BackendState::Terminated { termination: None, reason: Some(TerminationReason::InternalError), .. }
-    ));
+    assert_ended_by(&terminated, None, Some(TerminationReason::InternalError));
     assert_eq!(drone.guards(), [], "no zombies are left either");
 }
 

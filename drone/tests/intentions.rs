@@ -62,8 +62,7 @@ async fn terminates_with_a_signal_in_between(count: usize, round: usize, signal:
         }
     }
     drone.ended().await;
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     let listed: BTreeSet<&str> = conn.listed.iter().map(|listed| listed.backend.as_str()).collect();
     for backend in &left {
         assert!(listed.contains(backend.as_str()), "{backend} is not listed");
@@ -133,8 +132,7 @@ async fn a_spawn_is_acknowledged_or_reported_only_once_it_is_durable() {
         for backend in &said {
             assert!(journal(dir.path(), backend).exists(), "{backend} is acknowledged and not durable");
         }
-        let _next = Drone::start(&fake.url, dir.path());
-        let mut conn = fake.conn().await;
+        let (_next, mut conn) = fake.start_drone(dir.path()).await;
         let listed: BTreeSet<String> = conn.listed.iter().map(|listed| listed.backend.clone()).collect();
         assert!(listed.is_superset(&said), "{said:?} in {listed:?}");
         for backend in &listed {

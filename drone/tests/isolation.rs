@@ -13,8 +13,7 @@ use std::path::Path;
 use std::process::Command;
 
 async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) -> (Drone, Conn) {
-    let drone = Drone::start(&fake.url, data_dir);
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(data_dir).await;
     conn.waiting(backend, script).await;
     drone.wrote(backend, "up\n").await;
     (drone, conn)
@@ -45,8 +44,7 @@ async fn a_backend_that_removes_all_it_sees_is_adopted_all_the_same() {
     }
     drone.process.kill().unwrap();
     drone.process.wait().unwrap();
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     let held = conn.renewal().await.keys;
     assert_eq!(held.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(), [backend]);
     assert_eq!(alive(backend), 1);
@@ -282,8 +280,7 @@ async fn a_log_like_directory_in_a_backends_own_directory_harms_nothing() {
     let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let script = "mkdir output.log journal outcome guard.sock; echo up; exit 4";
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     conn.waiting("ba-names", script).await;
     let BackendState::Terminated { exit_code, .. } = conn.expect("ba-names", BackendStatus::Terminated).await
     else {

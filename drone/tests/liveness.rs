@@ -94,8 +94,7 @@ async fn the_next_drone_continues_the_liveness_check() {
     drone.signal(Signal::SIGHUP);
     drone.ended().await;
     let answers = answer(listener, 2);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     let _hung = soon("probes of the next drone", answers).await.unwrap();
     ends_as_hung(&mut conn, "ba-adopted-liveness").await;
 }

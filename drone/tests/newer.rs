@@ -1,23 +1,20 @@
 //! A drone that follows a newer one, as after an upgrade that is taken back.
 
-use crate::adoption::{FOREVER, running};
+use crate::adoption::{FOREVER, with_backend};
 use crate::common::*;
 use holdfast_api::drone::MessageFromDrone;
 
 #[tokio::test]
 async fn a_newer_drones_backend_runs_to_its_deadline_and_is_not_reported() {
-    let mut fake = Fake::start(lease(600, 9_000, 10_000)).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-newer";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(lease(600, 9_000, 10_000), backend, FOREVER).await;
     let before = pids(backend);
     kill9(drone);
     let journal = dir_of(dir.path(), backend).join("journal");
     let newer = std::fs::read_to_string(&journal).unwrap().replacen(" 1 ", " 3 ", 1);
     std::fs::write(&journal, newer).unwrap();
 
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     assert!(conn.listed.iter().any(|listed| listed.backend == backend));
     // It is never started a second time.
     conn.spawn(backend, FOREVER).await;

@@ -1,7 +1,7 @@
 //! A drone reports `terminated` only with proof about the processes that were started, wherever it runs and whatever has
 //! happened to its data directory or its engine.
 
-use crate::adoption::{FOREVER, refuse, running};
+use crate::adoption::{FOREVER, refuse, running, with_backend};
 use crate::common::*;
 use crate::docker_support::{Ground, ready, terminated};
 use axum::extract::Request;
@@ -136,10 +136,8 @@ async fn a_replaced_guard_log_hides_no_guard_from_a_drone_in_another_pid_namespa
     if lacks_root() {
         return;
     }
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-log-replaced";
-    let (drone, conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, conn) = with_backend(long_lease(), backend, FOREVER).await;
     let guard = drone.guard();
     kill9(drone);
     // As rsync or logrotate do.
@@ -154,14 +152,11 @@ async fn a_replaced_guard_log_hides_no_guard_from_a_drone_in_another_pid_namespa
 /// The controllers send a spawn again if its acknowledgement was lost and the drone does not list it.
 #[tokio::test]
 async fn a_backend_whose_directory_was_deleted_is_ended_and_not_started_again() {
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
     let backend = "ba-deleted";
-    let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), backend, FOREVER).await;
     kill9(drone);
     std::fs::remove_dir_all(dir_of(dir.path(), backend)).unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     loop {
         let heartbeat = conn.heartbeat().await;
         conn.act("again", backend, conn.spawn_action(FOREVER, heartbeat));
@@ -190,8 +185,7 @@ async fn a_backend_whose_directory_was_moved_away_is_not_started_again() {
     let guard = drone.guard();
     kill9(drone);
     std::fs::rename(dir_of(dir.path(), backend), elsewhere.path().join(backend)).unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     let heartbeat = conn.heartbeat().await;
     conn.act("again", backend, conn.spawn_action(FOREVER, heartbeat));
     conn.until("the acknowledgement", |message| {

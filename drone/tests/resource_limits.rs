@@ -61,8 +61,7 @@ fn groups(dir: &Path, output: &str) -> Vec<PathBuf> {
 async fn a_backend_gets_no_more_memory_and_processes_than_its_limits() {
     let Some(mut fake) = controller().await else { return };
     let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     let fills_32_mib = "exec dd if=/dev/zero of=/dev/null bs=32M count=1";
     spawn(&mut conn, "ba-memory-fits", fills_32_mib, json!({"memory_limit_bytes": 128 << 20})).await;
     assert_eq!(end(&mut conn).await, (Some(0), None));
@@ -82,8 +81,7 @@ async fn a_backend_gets_no_more_memory_and_processes_than_its_limits() {
 async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
     let Some(mut fake) = controller().await else { return };
     let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     for (backend, kills_guard, is_kept) in [
         ("ba-busy", false, false),
         ("ba-busy-unguarded", true, false),

@@ -1,6 +1,6 @@
 //! Guards, and what stands in for them, that are stopped or wait for a disk at the worst moment.
 
-use crate::adoption::{FOREVER, running, terminated};
+use crate::adoption::{FOREVER, terminated, with_backend};
 use crate::common::*;
 use crate::docker_support::{Ground, container_lease, ready};
 use holdfast_api::drone::{Action, MessageFromDrone};
@@ -63,8 +63,7 @@ async fn a_backend_ends_in_time_while_every_process_of_ours_is_stopped() {
     if lacks_root() {
         return;
     }
-    let (mut fake, dir) = (Fake::start(short_lease()).await, tempfile::tempdir().unwrap());
-    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-all-stopped", FOREVER).await;
+    let (_fake, _dir, drone, mut conn) = with_backend(short_lease(), "ba-all-stopped", FOREVER).await;
     // Beyond the deadline that the guard was armed with.
     serve(&mut conn, Duration::from_millis(short_lease().hard_terminate_ms + 500)).await;
     let _stopped = Stopped::all_of(&drone);
@@ -115,8 +114,7 @@ async fn the_key_of_a_container_whose_guard_is_stopped_is_not_renewed_forever() 
 
 #[tokio::test]
 async fn an_end_is_reported_although_the_guard_cannot_write_its_outcome() {
-    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
-    let (_drone, mut conn) = running(&mut fake, dir.path(), "ba-no-outcome", FOREVER).await;
+    let (_fake, dir, _drone, mut conn) = with_backend(long_lease(), "ba-no-outcome", FOREVER).await;
     mkfifo(&dir_of(dir.path(), "ba-no-outcome").join("outcome.new"), Mode::S_IRWXU).unwrap();
     conn.act("end", "ba-no-outcome", terminate(TerminationKind::Soft));
     let state = terminated(&mut conn, "ba-no-outcome").await;
@@ -144,20 +142,18 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
 
 #[tokio::test]
 async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone() {
-    let (mut fake, dir) = (Fake::start(lease(500, 3_000, 15_000)).await, tempfile::tempdir().unwrap());
     // If the connection were dropped, this drone would open another, which would be taken for that of the next drone.
-    let (drone, _conn) = running(&mut fake, dir.path(), "ba-stale-hello", FOREVER).await;
+    let (mut fake, dir, drone, _conn) =
+        with_backend(lease(500, 3_000, 15_000), "ba-stale-hello", FOREVER).await;
     let guard = drone.guard();
     // The kernel would continue a stopped guard when its parent ends.
     kill9(drone);
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     conn.renewal().await;
     kill(guard, Signal::SIGSTOP).unwrap();
     serve(&mut conn, Duration::from_millis(3_500)).await;
     kill9(drone);
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     serve(&mut conn, Duration::from_millis(200)).await;
     kill(guard, Signal::SIGCONT).unwrap();
     serve(&mut conn, Duration::from_secs(4)).await;
@@ -197,9 +193,8 @@ async fn a_backend_that_gets_no_pid_namespace_is_not_started() {
 
 #[tokio::test]
 async fn a_real_time_signal_is_reported_like_any_other() {
-    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     let script = "setsid sleep 300 & echo up; kill -34 $$";
-    let (_drone, mut conn) = running(&mut fake, dir.path(), "ba-real-time", script).await;
+    let (_fake, _dir, _drone, mut conn) = with_backend(long_lease(), "ba-real-time", script).await;
     let state = terminated(&mut conn, "ba-real-time").await;
     assert!(
         matches!(state, BackendState::Terminated { exit_code: Some(162), signal: Some(34), .. }),

@@ -1,6 +1,6 @@
 //! What a drone says of a backend that does not start, or that a signal ends.
 
-use crate::common::{Conn, Drone, Fake, long_lease};
+use crate::common::{Conn, Fake, long_lease};
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use serde_json::{Value, json};
@@ -35,8 +35,7 @@ async fn a_backend_that_cannot_start_says_what_is_missing() {
         std::fs::write(path(name), content).unwrap();
     }
     std::fs::set_permissions(path("script"), PermissionsExt::from_mode(0o755)).unwrap();
-    let _drone = Drone::start(&fake.url, data.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(data.path()).await;
     for (backend, executable, expected) in [
         (
             "ba-program",
@@ -93,8 +92,7 @@ async fn a_backend_that_cannot_start_says_what_is_missing() {
 async fn a_backend_that_a_signal_ends_says_which() {
     let mut fake = Fake::start(long_lease()).await;
     let data = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, data.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(data.path()).await;
     let state = end_of(&mut conn, "ba-killed-start", json!({"command": ["sh", "-c", "kill -SEGV $$"]})).await;
     let expected = BackendState::Terminated {
         last_status: BackendStatus::Waiting,

@@ -1,6 +1,6 @@
 //! Backends of which a successor cannot know, or not yet, whether anything is left: their end is not reported.
 
-use crate::adoption::{FOREVER, forgotten, refuse, running, terminated};
+use crate::adoption::{FOREVER, forgotten, refuse, running, terminated, with_backend};
 use crate::common::*;
 use holdfast_agent::Record;
 use holdfast_api::drone::MessageFromDrone;
@@ -61,10 +61,8 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         return;
     }
     for (guard_lives, is_shifted) in [(true, false), (false, false), (false, true)] {
-        let mut fake = Fake::start(long_lease()).await;
-        let dir = tempfile::tempdir().unwrap();
         let backend = format!("ba-hangs-{guard_lives}-{is_shifted}");
-        let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
+        let (mut fake, dir, drone, _conn) = with_backend(long_lease(), &backend, FOREVER).await;
         let note = init_note(dir.path(), &backend).await;
         if is_shifted {
             // As a drone in another time namespace writes it. It counts as missing, like that of an earlier
@@ -81,8 +79,7 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         if !guard_lives {
             kill(guard, Signal::SIGKILL).unwrap();
         }
-        let _next = Drone::start(&fake.url, dir.path());
-        let mut conn = fake.conn().await;
+        let (_next, mut conn) = fake.start_drone(dir.path()).await;
         // The drone kills a guard that does not get done.
         conn.act("end", &backend, terminate(TerminationKind::Hard));
         let until = boot_ms() + 4_000;
@@ -120,9 +117,7 @@ async fn other_processes_that_hang_in_the_kernel_do_not_delay_the_end_of_a_backe
 
     // Two inits of one tick cannot be told apart.
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let (drone, _conn) = running(&mut fake, dir.path(), "ba-beside-hangs", FOREVER).await;
+    let (mut fake, dir, drone, _conn) = with_backend(long_lease(), "ba-beside-hangs", FOREVER).await;
     init_note(dir.path(), "ba-beside-hangs").await;
     let hangs = [neighbour, stranger].map(hold_up);
     begin_exit(neighbour).await;
@@ -187,17 +182,14 @@ async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
     if lacks_root() {
         return;
     }
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-late-uncertain", FOREVER).await;
+    let (mut fake, dir, drone, mut conn) = with_backend(long_lease(), "ba-late-uncertain", FOREVER).await;
     let guard = drone.guard();
     conn.waiting("ba-well", FOREVER).await;
     drone.wrote("ba-well", "up").await;
     let before = pids("ba-late-uncertain");
     kill9(drone);
     kill(guard, Signal::SIGSTOP).unwrap();
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     let listed: Vec<_> = conn.listed.iter().map(|listed| (listed.backend.as_str(), listed.token)).collect();
     assert_eq!(listed, [("ba-late-uncertain", Some(TOKEN)), ("ba-well", Some(TOKEN))]);
     let renewed = conn.renewal().await.keys;
@@ -238,8 +230,7 @@ async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
     let elsewhere = serde_json::json!({"version": 1, "data_id": "of-the-old-machine", "machine_id": "m", "product_uuid": "u",
                                        "boot_id": record.boot_id});
     std::fs::write(dir.path().join("data_id"), elsewhere.to_string()).unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (drone, mut conn) = fake.start_drone(dir.path()).await;
     let data_id = conn.handshake.data_id.clone();
     assert!(data_id.as_ref().is_some_and(|id| id.len() == 32), "a new one: {data_id:?}");
     let listed: Vec<_> = conn.listed.iter().map(|listed| (listed.backend.as_str(), listed.token)).collect();
@@ -260,8 +251,7 @@ async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
     // The drone works, also for the same key, and keeps its data id.
     conn.waiting("ba-here", FOREVER).await;
     kill9(drone);
-    let _next = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_next, mut conn) = fake.start_drone(dir.path()).await;
     assert_eq!(conn.handshake.data_id, data_id);
     assert!(
         conn.listed.iter().any(|listed| listed.backend == backend),
@@ -296,9 +286,7 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
             std::fs::create_dir_all(journal.join("more")).unwrap();
         }),
     ];
-    let mut fake = Fake::start(long_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-well-kept", FOREVER).await;
+    let (mut fake, dir, drone, mut conn) = with_backend(long_lease(), "ba-well-kept", FOREVER).await;
     let backends = damages.map(|(what, _)| format!("ba-{what}"));
     for backend in &backends {
         conn.waiting(backend, "setsid sleep 300 & echo up; exec sleep 300").await;
@@ -311,8 +299,7 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
     }
     // A guard cannot leave its outcome: the backend is ended and lost, and that is reported.
     std::fs::create_dir(dir_of(dir.path(), "ba-well-kept").join("outcome")).unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
     assert_eq!(conn.renewal().await.keys.len(), 1, "the others are not renewed");
     assert_eq!(pids("ba-well-kept"), before, "it was not interrupted");
     for backend in &backends {

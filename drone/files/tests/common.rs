@@ -56,19 +56,7 @@ impl Bench {
     }
 
     pub fn next(&self, parent: Option<Save>) -> NewSave {
-        let (sequence, parent) = (self.counter.fetch_add(1, Relaxed), parent.map(|parent| parent.id));
-        let (id, kind) = (id(sequence), SaveKind::End);
-        NewSave {
-            id,
-            kind,
-            parent,
-            donor: None,
-            logged_head: None,
-            reuses: true,
-            format: SaveFormat::V2,
-            now_ms: sequence,
-            keep_ms: KEEP_MS_DEFAULT,
-        }
+        new_save(id(self.counter.fetch_add(1, Relaxed)), SaveKind::End, parent.map(|parent| parent.id))
     }
 
     pub async fn try_save(&self, parent: Option<Save>) -> Result<Save, FilesError> {
@@ -119,6 +107,20 @@ impl Drop for Bench {
 
 pub fn id(sequence: u64) -> SaveId {
     SaveId { generation: Generation { epoch: 1, token: 1 }, sequence }
+}
+
+pub fn new_save(id: SaveId, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
+    NewSave {
+        id,
+        kind,
+        parent,
+        donor: None,
+        logged_head: None,
+        reuses: true,
+        format: SaveFormat::V2,
+        now_ms: id.sequence,
+        keep_ms: KEEP_MS_DEFAULT,
+    }
 }
 
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {

@@ -35,9 +35,9 @@ async fn only_a_transient_failure_gets_two_quick_retries() {
 async fn a_patient_store_carries_a_large_upload_through_a_fault_of_two_seconds() {
     let s3 = S3::start().await;
     let mut bench = Bench::on(&s3).await;
-    let patient = bench.store.clone().with_retry_budget();
-    patient.owner().await.unwrap();
-    bench.key = patient.key("space", "key");
+    let retrying = bench.store.clone().with_retry_budget();
+    retrying.owner().await.unwrap();
+    bench.key = retrying.key("space", "key");
     bench.write("data", noise(1, 10 * MIB));
     for fault in [Fault::Down, Fault::Refuses(400, "ExpiredToken")] {
         s3.set_fault(Some(fault));

@@ -1,5 +1,6 @@
 //! The store: URLs, ownership, errors, retention and collection.
 
+use crate::common::new_save;
 use holdfast_files::{FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Owner, Progress, Store};
 use holdfast_test_s3::{Fault, S3};
 use holdfast_types::files::SaveKind::{Delete, End, Import, Restore, Resume};
@@ -61,20 +62,6 @@ fn at(hour: u64) -> u64 {
 
 fn id_at(hour: u64) -> SaveId {
     SaveId { generation: Generation { epoch: 1, token: hour }, sequence: at(hour) }
-}
-
-fn new_save(id: SaveId, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
-    NewSave {
-        id,
-        kind,
-        parent,
-        donor: None,
-        logged_head: None,
-        reuses: true,
-        format: holdfast_types::files::SaveFormat::V2,
-        now_ms: id.sequence,
-        keep_ms: KEEP_MS_DEFAULT,
-    }
 }
 
 /// A block for each number.

@@ -77,6 +77,13 @@ pub fn terminate(kind: TerminationKind) -> Action {
     Action::Terminate { kind, reason: TerminationReason::External }
 }
 
+/// Asserts that a backend has terminated, and how and why it was ended.
+#[track_caller]
+pub fn assert_ended_by(state: &BackendState, how: Option<TerminationKind>, why: Option<TerminationReason>) {
+    let BackendState::Terminated { termination, reason, .. } = state else { panic!("{state:?}") };
+    assert_eq!((*termination, *reason), (how, why), "{state:?}");
+}
+
 /// What each test sets before a drone connects.
 #[derive(Clone)]
 pub struct Setting {
@@ -308,6 +315,12 @@ impl Fake {
     /// The next drone that connects.
     pub async fn conn(&mut self) -> Conn {
         soon("a drone connects", self.conns.recv()).await.unwrap()
+    }
+
+    /// Starts a drone on this data directory, and waits for its connection.
+    pub async fn start_drone(&mut self, data_dir: &std::path::Path) -> (Drone, Conn) {
+        let drone = Drone::start(&self.url, data_dir);
+        (drone, self.conn().await)
     }
 }
 
@@ -595,8 +608,7 @@ impl Drop for Drone {
 pub async fn connected(lease: LeaseConfig) -> (Fake, tempfile::TempDir, Drone, Conn) {
     let mut fake = Fake::start(lease).await;
     let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let conn = fake.conn().await;
+    let (drone, conn) = fake.start_drone(dir.path()).await;
     (fake, dir, drone, conn)
 }
 

@@ -183,6 +183,15 @@ impl Ground {
         (fake, drone, conn)
     }
 
+    /// As [`Self::connected`], with a proxy between the drone and the engine that can inject faults.
+    pub async fn connected_through_proxy(&self) -> (Fake, Proxy, Drone, Conn) {
+        let mut fake = Fake::start(container_lease()).await;
+        let proxy = self.proxy();
+        let drone = self.drone_at(&fake, &proxy.path);
+        let conn = fake.conn().await;
+        (fake, proxy, drone, conn)
+    }
+
     /// A drone that sees the engine at another socket.
     pub fn drone_at(&self, fake: &Fake, socket: &Path) -> Drone {
         self.drone_with(fake, socket, &[])
