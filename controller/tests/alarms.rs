@@ -50,21 +50,12 @@ impl Site {
         Self { server, drone, events: 0 }
     }
 
-    async fn ask(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
-        let (method, path) = line.split_once(' ').unwrap();
-        let body = Some(&body).filter(|body| !body.is_null());
-        let (status, body) = self.server.ask(token, method, path, body).await;
-        (status.as_u16(), body)
-    }
-
     async fn ok(&self, line: &str, body: Value) -> Value {
-        let (status, body) = self.ask(ADMIN, line, body).await;
-        assert_eq!(status, 200, "{line}: {body}");
-        body
+        self.server.ok(ADMIN, line, body).await
     }
 
     async fn refused(&self, line: &str, body: Value, expected: u16, says: &str) {
-        let (status, body) = self.ask(ADMIN, line, body).await;
+        let (status, body) = self.server.call(ADMIN, line, body).await;
         assert!(status == expected && body["message"].as_str().unwrap().contains(says), "{status} {body}");
     }
 
@@ -201,13 +192,14 @@ async fn a_restricted_token_touches_only_the_alarms_of_its_templates() {
     site.ok("POST /ctrl/connect", json!({"key": {"name": "held"}, "spawn_config": process()})).await;
     for (name, expected) in [("woken", 409), ("held", 409), ("own", 200)] {
         let wake = json!({"name": name, "template": "app", "at": FUTURE});
-        let (status, body) = site.ask(&web, "POST /ctrl/key/wake", wake).await;
+        let (status, body) = site.server.call(&web, "POST /ctrl/key/wake", wake).await;
         assert_eq!(status, expected, "{name}: {body}");
         assert!(!body.to_string().contains("\"other"), "{body}");
-        let (_, cancelled) = site.ask(&web, "POST /ctrl/key/cancel-alarm", json!({"name": name})).await;
+        let (_, cancelled) =
+            site.server.call(&web, "POST /ctrl/key/cancel-alarm", json!({"name": name})).await;
         assert_eq!(cancelled["updated"], expected == 200, "{name}");
     }
-    let (_, mut hidden) = site.ask(&web, "GET /ctrl/key/status?name=woken", Value::Null).await;
+    let (_, mut hidden) = site.server.call(&web, "GET /ctrl/key/status?name=woken", Value::Null).await;
     hidden["name"] = json!("unused");
     assert_eq!(hidden, site.status("unused").await);
     assert_eq!(site.status("woken").await["alarm"]["template"], "other");

@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 /// Connects to a key that is free. Returns backend and token.
 async fn start(server: &Server, drone: &mut Drone, key: &str) -> (String, u64) {
     let body = json!({"key": {"name": key}, "spawn_config": process()});
-    let (status, answer) = server.post("/ctrl/connect", &body).await;
-    assert_eq!(status, StatusCode::OK, "{answer}");
+    let answer = server.connect(&body).await;
     let action = drone.next("Action").await;
     drone.send(&json!({"AckAction": {"action_id": action["action_id"]}})).await;
     (answer["backend_id"].as_str().unwrap().to_owned(), answer["fencing_token"].as_u64().unwrap())
@@ -16,9 +15,7 @@ async fn start(server: &Server, drone: &mut Drone, key: &str) -> (String, u64) {
 
 #[tokio::test]
 async fn a_failed_backend_says_why_and_its_key_backs_off() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let message = "/no/such/prog: No such file or directory in s3://bucket/files: denied to the account";
     let public_message = "… No such file or directory in …";
     let failed = json!({"status": "terminated", "last_status": "starting", "reason": "internalerror",

@@ -59,9 +59,7 @@ async fn one_client_does_not_take_all_watches() {
 /// A drone has 16 readers of output for all clients.
 #[tokio::test]
 async fn one_client_does_not_take_all_readers_of_a_drone() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let (_, connected) = server.post("/ctrl/connect", &json!({"spawn_config": process()})).await;
     let logs = format!("/ctrl/b/{}/logs?follow=true", connected["backend_id"].as_str().unwrap());
     let mut open = Vec::new();

@@ -1,13 +1,12 @@
 //! What a connect promises about its token, its user and its URL.
 
 use crate::common::{CLUSTER, Client, Drone, Server, process};
+use crate::proxies::report;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 async fn with_drone() -> (Server, Drone) {
-    let server = Server::start().await;
-    let drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, drone) = Server::start_with_drone().await;
     (server, drone)
 }
 
@@ -18,17 +17,9 @@ fn body(mut fields: Value, mut spawn: Value) -> Value {
     fields
 }
 
-async fn connect(server: &Server, body: &Value) -> Value {
-    let (status, connected) = server.post("/ctrl/connect", body).await;
-    assert_eq!(status.as_u16(), 200, "{connected}");
-    connected
-}
-
 async fn ready(server: &Server, drone: &mut Drone, body: &Value) -> Value {
-    let connected = connect(server, body).await;
-    let (backend, token) =
-        (connected["backend_id"].as_str().unwrap(), connected["fencing_token"].as_u64().unwrap());
-    drone.report(1, backend, json!({"status": "ready", "address": "127.0.0.1:4000"}), token).await;
+    let connected = server.connect(body).await;
+    report(drone, 1, &connected, json!({"status": "ready", "address": "127.0.0.1:4000"})).await;
     connected
 }
 
@@ -51,8 +42,8 @@ async fn is_refused(server: &Server, body: String, field: &str) {
 async fn a_token_lives_as_long_as_its_connect_asks() {
     let (server, mut drone) = with_drone().await;
     let usual = ready(&server, &mut drone, &body(json!({}), json!({}))).await;
-    let long = connect(&server, &body(json!({"token_ttl_ms": 86_400_000}), json!({}))).await;
-    let short = connect(&server, &body(json!({"token_ttl_ms": 1_000}), json!({}))).await;
+    let long = server.connect(&body(json!({"token_ttl_ms": 86_400_000}), json!({}))).await;
+    let short = server.connect(&body(json!({"token_ttl_ms": 1_000}), json!({}))).await;
     let left_ms = |connected: &Value| {
         connected["token_expires_at_ms"].as_u64().unwrap().saturating_sub(server.store.local().now_ms)
     };
@@ -115,7 +106,7 @@ async fn a_connect_restarts_the_idle_time() {
     let reading = drone.in_background();
     tokio::time::sleep(Duration::from_millis(3_100)).await;
     let before = server.store.local().applied;
-    let connects = futures::future::join_all((0..100).map(|_| connect(&server, &body))).await;
+    let connects = futures::future::join_all((0..100).map(|_| server.connect(&body))).await;
     assert!(connects.iter().all(|connected| connected["spawned"] == false));
     assert!(server.store.local().applied - before < 50, "connects share their entries");
     let mut drone = reading.stop_reading().await;
@@ -132,7 +123,7 @@ async fn the_liveness_check_reaches_the_drone() {
     is_refused(&server, body(json!({}), json!({"live": {"http": "up"}})).to_string(), "spawn_config.live")
         .await;
     let live = json!({"http": "/up", "every_seconds": 2, "failures": 4});
-    connect(&server, &body(json!({}), json!({"live": live}))).await;
+    server.connect(&body(json!({}), json!({"live": live}))).await;
     assert_eq!(drone.next("Action").await["action"]["Spawn"]["executable"]["run_options"]["live"], live);
     server.stop().await;
 }

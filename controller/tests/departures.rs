@@ -41,9 +41,7 @@ async fn a_spawn_that_was_acknowledged_just_before_the_close_is_not_sent_again()
 
 #[tokio::test]
 async fn an_end_that_was_reported_just_before_the_close_frees_the_key() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let answer = connect(&server, "k").await;
     let state = json!({"status": "terminated", "last_status": "ready"});
     let event = json!({"event_id": 1, "backend_id": answer["backend_id"], "state": state, "timestamp": 0,
@@ -87,9 +85,7 @@ async fn a_drone_that_is_gone_gets_no_key_while_another_can_take_it() {
 
 #[tokio::test]
 async fn a_controller_that_has_stalled_does_not_take_its_drones_for_silent() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     drone.stop_heartbeats();
     // The sessions run on this thread.
     std::thread::sleep(Duration::from_millis(5_500));

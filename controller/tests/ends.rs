@@ -1,6 +1,6 @@
 //! Backends that no client asked to end: lost drones, drains, limits, shutdown.
 
-use crate::common::{CLUSTER, Drone, Server, process};
+use crate::common::{CLUSTER, Drone, Server, process, ready};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -9,10 +9,6 @@ const SHORT_LEASE: &str = "renew=1s,soft=2s,hard=3s,expiry=4s";
 
 fn drain_path(drone: &str) -> String {
     format!("/ctrl/c/{CLUSTER}/d/{drone}/drain")
-}
-
-fn ready() -> Value {
-    json!({"status": "ready", "address": "127.0.0.1:4000"})
 }
 
 fn terminated() -> Value {
@@ -24,8 +20,7 @@ async fn start(server: &Server, drone: &mut Drone, key: &str, limits: Value) -> 
     let mut spawn = process();
     spawn.as_object_mut().unwrap().extend(limits.as_object().unwrap().clone());
     let request = json!({"key": {"name": key}, "spawn_config": spawn});
-    let (status, connected) = server.post("/ctrl/connect", &request).await;
-    assert_eq!(status.as_u16(), 200, "{connected}");
+    let connected = server.connect(&request).await;
     let id = connected["backend_id"].as_str().unwrap().to_owned();
     let token = connected["fencing_token"].as_u64().unwrap();
     let action = drone.next("Action").await;
@@ -92,9 +87,7 @@ async fn backends_of_a_drone_that_never_comes_back_end_as_lost() {
 
 #[tokio::test]
 async fn a_drain_ends_what_is_left_at_its_deadline_and_counts_down() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let (id, token) = start(&server, &mut drone, "k", json!({})).await;
     for (body, named) in [
         (json!({"deadline_ms": -1}), "deadline_ms"),
@@ -136,9 +129,7 @@ async fn a_drain_ends_what_is_left_at_its_deadline_and_counts_down() {
 
 #[tokio::test]
 async fn limits_end_a_backend_and_connections_keep_it() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let (free, free_token) = start(&server, &mut drone, "free", json!({})).await;
     let idle_limit = json!({"max_idle_seconds": 1, "lifetime_limit_seconds": 3600});
     let (busy, busy_token) = start(&server, &mut drone, "busy", idle_limit.clone()).await;
@@ -178,9 +169,7 @@ async fn limits_end_a_backend_and_connections_keep_it() {
 
 #[tokio::test]
 async fn a_drone_that_shuts_down_takes_nothing_more_and_its_successor_does() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     // Said again, it is acknowledged again.
     for _ in 0..2 {
         drone.send(&json!({"Draining": {}})).await;
@@ -201,9 +190,7 @@ async fn a_drone_that_shuts_down_takes_nothing_more_and_its_successor_does() {
 
 #[tokio::test]
 async fn a_report_by_another_drone_is_acknowledged_and_changes_nothing() {
-    let server = Server::start().await;
-    let mut holder = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut holder) = Server::start_with_drone().await;
     let (id, token) = start(&server, &mut holder, "k", json!({})).await;
     let mut other = Drone::connect(&server, "dr-b", Some("one"), "").await;
     other.report(1, &id, terminated(), token).await;

@@ -15,17 +15,13 @@ fn path(drone: &str) -> String {
 
 async fn connect(server: &Server) -> Value {
     let request = json!({"key": {"name": "k"}, "spawn_config": process(), "wait_ms": 0});
-    let (status, answer) = server.post("/ctrl/connect", &request).await;
-    assert_eq!(status.as_u16(), 200, "{answer}");
-    answer
+    server.connect(&request).await
 }
 
 /// The keys would be held for another 100 s.
 #[tokio::test]
 async fn a_lost_drone_is_sent_away_and_its_keys_are_free() {
-    let server = Server::start().await;
-    let drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, drone) = Server::start_with_drone().await;
     let first = connect(&server).await;
     for (drone, body, code) in [
         ("dr-x", Value::Null, "NotFound"),

@@ -100,16 +100,11 @@ impl Site {
     }
 
     async fn ask(&self, token: &str, route: &str, body: Value) -> (u16, Value) {
-        let (method, path) = route.split_once(' ').unwrap();
-        let body = (!body.is_null()).then_some(&body);
-        let (status, response) = self.server.ask(token, method, path, body).await;
-        (status.as_u16(), response)
+        self.server.call(token, route, body).await
     }
 
     async fn ok(&self, token: &str, route: &str, body: Value) -> Value {
-        let (status, response) = self.ask(token, route, body).await;
-        assert_eq!(status, 200, "{route}: {response}");
-        response
+        self.server.ok(token, route, body).await
     }
 
     /// Creates a join token, and returns its secret.

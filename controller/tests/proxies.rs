@@ -1,6 +1,6 @@
 //! The sockets of proxies and DNS servers, with one controller or three.
 
-use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, process, wait_until};
+use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, process, ready, wait_until};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Message;
 
@@ -38,28 +38,16 @@ async fn answered(proxy: &mut Client, token: &Value) -> Value {
     answer["RouteInfoResponse"]["route_info"].clone()
 }
 
-fn ready() -> Value {
-    json!({"status": "ready", "address": "127.0.0.1:4000"})
-}
-
-async fn connect(server: &Server, body: Value) -> Value {
-    let (status, connected) = server.post("/ctrl/connect", &body).await;
-    assert_eq!(status.as_u16(), 200, "{connected}");
-    connected
-}
-
-async fn report(drone: &mut Drone, event_id: i64, connected: &Value, state: Value) {
+pub async fn report(drone: &mut Drone, event_id: i64, connected: &Value, state: Value) {
     let backend = connected["backend_id"].as_str().unwrap();
     drone.report(event_id, backend, state, connected["fencing_token"].as_u64().unwrap()).await;
 }
 
 #[tokio::test]
 async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let body = json!({"key": {"name": "k"}, "spawn_config": process(), "user": "ann", "auth": {"role": "x"}});
-    let first = connect(&server, body.clone()).await;
+    let first = server.connect(&body).await;
     let secret =
         drone.next("Action").await["action"]["Spawn"]["executable"]["run_options"]["proxy_secret"].take();
     assert!(!first.to_string().contains(secret.as_str().unwrap()));
@@ -79,7 +67,7 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     for _ in 0..2 {
         assert_eq!(answered(&mut proxy, &first["token"]).await, expected);
     }
-    let second = connect(&server, body).await;
+    let second = server.connect(&body).await;
     assert_ne!(second["secret_token"], first["secret_token"]);
     assert_eq!(route(&mut proxy, &second["token"]).await["secret_token"], second["secret_token"]);
 
@@ -147,13 +135,11 @@ async fn a_proxy_hears_of_the_end_of_another_clusters_backend_only_if_it_began_b
 
 #[tokio::test]
 async fn a_static_token_leads_to_its_backend_without_a_user() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let mut spawn = process();
     spawn["use_static_token"] = json!(true);
     let body = json!({"key": {"name": "k"}, "spawn_config": spawn});
-    let connected = connect(&server, body).await;
+    let connected = server.connect(&body).await;
     let token = connected["token"].as_str().unwrap();
     assert!(token.starts_with("s.") && connected["secret_token"].is_null(), "{connected}");
     report(&mut drone, 1, &connected, ready()).await;
@@ -169,15 +155,13 @@ async fn a_static_token_leads_to_its_backend_without_a_user() {
 
 #[tokio::test]
 async fn a_revocation_ends_the_tokens_that_were_issued_before_it() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let body = |user: &str| json!({"key": {"name": "k"}, "spawn_config": process(), "user": user});
-    let (ann, bob) = (connect(&server, body("ann")).await, connect(&server, body("bob")).await);
+    let (ann, bob) = (server.connect(&body("ann")).await, server.connect(&body("bob")).await);
     report(&mut drone, 1, &ann, ready()).await;
     let mut proxy = proxy(&server, "px-a").await;
     for round in 0..2 {
-        let again = connect(&server, body("ann")).await;
+        let again = server.connect(&body("ann")).await;
         assert_eq!(route(&mut proxy, &again["token"]).await["user"], "ann", "round {round}");
         let of_ann = json!({"backend_id": ann["backend_id"], "user": "ann"});
         let (status, _) = server.post("/ctrl/b/revoke", &of_ann).await;
@@ -336,7 +320,7 @@ async fn proxies_are_answered_through_a_change_of_leader() {
     for server in &servers {
         server.wait_for_drone("dr-a").await;
     }
-    let connected = connect(two, json!({"key": {"name": "k"}, "spawn_config": process()})).await;
+    let connected = two.connect(&json!({"key": {"name": "k"}, "spawn_config": process()})).await;
     let mut proxy = proxy(one, "px-a").await;
     let mut dns = Client::open(one, "/ctrl/dns-socket", handshake("ns-a")).await;
     dns.read().await;

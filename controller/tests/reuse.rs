@@ -1,6 +1,7 @@
 //! A name, an address or an id that is used again leads to nothing of its earlier owner.
 
 use crate::common::{CLUSTER, Client, Drone, LOCAL_TIME_MS, Server, process, wait_until};
+use crate::proxies::report;
 use holdfast_api::drone::CLOSE_NAME_TAKEN;
 use serde_json::{Value, json};
 
@@ -21,26 +22,15 @@ async fn drone(server: &Server, name: &str) -> Drone {
     drone
 }
 
-async fn connect(server: &Server, request: Value) -> Value {
-    let (status, connected) = server.post("/ctrl/connect", &request).await;
-    assert_eq!(status.as_u16(), 200, "{connected}");
-    connected
-}
-
 fn request(key: &str, pool: &str) -> Value {
     let mut request = json!({"key": {"name": key}, "spawn_config": process()});
     request["spawn_config"]["pool"] = json!(pool);
     request
 }
 
-async fn report(drone: &mut Drone, connected: &Value, state: Value) {
-    let backend = connected["backend_id"].as_str().unwrap();
-    drone.report(1, backend, state, connected["fencing_token"].as_u64().unwrap()).await;
-}
-
 async fn run(server: &Server, drone: &mut Drone, request: Value, address: &str) -> Value {
-    let connected = connect(server, request).await;
-    report(drone, &connected, json!({"status": "ready", "address": address})).await;
+    let connected = server.connect(&request).await;
+    report(drone, 1, &connected, json!({"status": "ready", "address": address})).await;
     connected
 }
 
@@ -55,7 +45,7 @@ async fn a_name_stays_with_the_data_directory_that_has_its_backends_until_it_is_
 
     let mut reloaded = Drone::unlisted(&server, "dr-a", Some("two"), "dr-a").await;
     reloaded.list(json!([{"backend": connected["backend_id"]}])).await;
-    assert_eq!(connect(&server, request("k", "dr-a")).await["backend_id"], connected["backend_id"]);
+    assert_eq!(server.connect(&request("k", "dr-a")).await["backend_id"], connected["backend_id"]);
 
     drop(reloaded);
     assert_eq!(server.post(format!("/ctrl/c/{CLUSTER}/d/dr-a/lost"), &Value::Null).await.0.as_u16(), 200);
@@ -80,14 +70,14 @@ async fn a_drone_learns_the_routed_ports_of_its_address_before_its_list_takes_ef
     let server = Server::start().await;
     let (mut old, mut elsewhere) = (drone(&server, "dr-old").await, drone(&server, "dr-else").await);
     run(&server, &mut elsewhere, request("far", "dr-else"), "10.0.0.2:20999").await;
-    connect(&server, request("not started", "dr-old")).await;
+    server.connect(&request("not started", "dr-old")).await;
     // More than one scan reads.
     let ports: Vec<u16> = (20_000..20_020).collect();
     for port in &ports {
         let request = request(&port.to_string(), "dr-old");
         let connected = run(&server, &mut old, request, &format!("10.0.0.1:{port}")).await;
         if port % 10 == 0 {
-            report(&mut old, &connected, json!({"status": "terminated", "last_status": "ready"})).await;
+            report(&mut old, 1, &connected, json!({"status": "terminated", "last_status": "ready"})).await;
         }
     }
     let mut hello = handshake("dr-new", "new");
@@ -154,13 +144,13 @@ async fn no_drone_is_asked_for_the_output_of_a_supplied_id_before_its_backend_ha
     let mut drone = drone(&server, "dr-a").await;
     let mut request = request("k", "dr-a");
     request["spawn_config"]["id"] = json!("ba-used-before");
-    let connected = connect(&server, request).await;
+    let connected = server.connect(&request).await;
     let path = "/ctrl/b/ba-used-before/logs";
-    report(&mut drone, &connected, json!({"status": "starting"})).await;
+    report(&mut drone, 1, &connected, json!({"status": "starting"})).await;
     let (status, refused) = server.get(path).await;
     assert_eq!((status.as_u16(), &refused["code"]), (404, &json!("NotFound")), "{refused}");
 
-    report(&mut drone, &connected, json!({"status": "waiting", "address": ADDRESS})).await;
+    report(&mut drone, 1, &connected, json!({"status": "waiting", "address": ADDRESS})).await;
     let respond = async {
         let id = drone.next("ReadLogs").await["id"].take();
         drone.send(&json!({"Logs": {"id": id, "lines": ["own"], "last": true}})).await;

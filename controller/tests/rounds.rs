@@ -18,8 +18,7 @@ async fn with_a_round(server: &Server) -> (Drone, Vec<Value>) {
     let mut items = Vec::new();
     for (event_id, name) in (1..).zip(KEYS) {
         let request = json!({"key": {"name": name}, "spawn_config": process()});
-        let (status, held) = server.post("/ctrl/connect", &request).await;
-        assert_eq!(status, StatusCode::OK, "{held}");
+        let held = server.connect(&request).await;
         let (backend, token) =
             (held["backend_id"].as_str().unwrap(), held["fencing_token"].as_u64().unwrap());
         let action = drone.next("Action").await;

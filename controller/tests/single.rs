@@ -1,7 +1,7 @@
 //! A controller of one member on a real store, driven over HTTP and WebSockets.
 
 use crate::common;
-use crate::common::{Drone, Server, process, wait_until};
+use crate::common::{Server, process, wait_until};
 use holdfast_core::command::{Command, Proposal};
 use holdfast_raft_store::ChecksumState;
 use reqwest::StatusCode;
@@ -18,12 +18,9 @@ fn kind(answer: &Value) -> &str {
 
 #[tokio::test]
 async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
 
-    let (status, first) = server.post("/ctrl/connect", &body("k")).await;
-    assert_eq!(status, StatusCode::OK, "{first}");
+    let first = server.connect(&body("k")).await;
     assert_eq!(first["spawned"], true);
     assert_eq!(first["status"], "scheduled");
     assert_eq!(first["drone"], "dr-a");
@@ -84,9 +81,9 @@ async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
     assert_eq!((status, null), (StatusCode::OK, Value::Null));
     let end = drone.next("Action").await;
     assert_eq!(end["action"]["Terminate"], json!({"kind": "soft", "reason": "external"}));
-    let mut impatient = body("k");
-    impatient["wait_ms"] = json!(50);
-    let (status, held) = server.post("/ctrl/connect", &impatient).await;
+    let mut short_wait = body("k");
+    short_wait["wait_ms"] = json!(50);
+    let (status, held) = server.post("/ctrl/connect", &short_wait).await;
     assert_eq!((status, kind(&held)), (StatusCode::CONFLICT, "KeyHeld"));
     assert!(held["message"].as_str().unwrap().contains("going away"), "{held}");
     let mut waiting = tokio::spawn({
@@ -120,9 +117,7 @@ async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
 
 #[tokio::test]
 async fn sixty_four_connects_to_one_free_key_start_one_backend() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _drone) = Server::start_with_drone().await;
     let connects = (0..64).map(|_| {
         let server = server.clone();
         tokio::spawn(async move { server.post("/ctrl/connect", &body("same")).await })
@@ -137,9 +132,7 @@ async fn sixty_four_connects_to_one_free_key_start_one_backend() {
 
 #[tokio::test]
 async fn bad_requests_get_their_named_error_and_change_nothing() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _drone) = Server::start_with_drone().await;
     let before = server.store.local().view.progress().unwrap();
     for (request, status, wanted, named) in [
         (json!({"key": {"name": ""}, "spawn_config": process()}), 400, "InvalidRequest", "key.name"),
@@ -201,9 +194,7 @@ async fn bad_requests_get_their_named_error_and_change_nothing() {
 
 #[tokio::test]
 async fn an_idempotency_key_replays_the_recorded_answer() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _drone) = Server::start_with_drone().await;
     // Without a key: the random name is part of what is replayed.
     let request = json!({"spawn_config": process()});
     let header = [("idempotency-key", "once")];
@@ -238,12 +229,9 @@ async fn an_idempotency_key_replays_the_recorded_answer() {
 
 #[tokio::test]
 async fn listings_are_paged_and_keys_can_be_steered() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _drone) = Server::start_with_drone().await;
     for key in ["a1", "a2", "a3", "b1"] {
-        let (status, answer) = server.post("/ctrl/connect", &body(key)).await;
-        assert_eq!(status, StatusCode::OK, "{answer}");
+        server.connect(&body(key)).await;
     }
     let (_, first) = server.get("/ctrl/keys?namespace=&prefix=a&limit=2").await;
     assert_eq!(first["keys"].as_array().unwrap().len(), 2);
@@ -303,9 +291,7 @@ async fn listings_are_paged_and_keys_can_be_steered() {
 
 #[tokio::test]
 async fn an_unacknowledged_spawn_is_sent_again_and_an_acknowledged_one_is_not() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let (_, first) =
         server.post("/ctrl/connect", &json!({"key": {"name": "k"}, "spawn_config": process()})).await;
     let action = drone.next("Action").await;
@@ -324,9 +310,7 @@ async fn an_unacknowledged_spawn_is_sent_again_and_an_acknowledged_one_is_not() 
 
 #[tokio::test]
 async fn an_operator_decides_which_checksum_is_right() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _drone) = Server::start_with_drone().await;
     let request = json!({"key": {"name": "k"}, "spawn_config": process()});
     let decide = |index: u64, value: &str| json!({"index": index, "value": value});
     let (status, answer) = server.post("/ctrl/cluster/checksum", &decide(1, "07")).await;

@@ -31,9 +31,7 @@ async fn a_live_drone_keeps_its_name_and_a_dead_one_loses_it_at_once() {
 
 #[tokio::test]
 async fn a_drone_that_reconnects_replaces_its_own_older_socket() {
-    let server = Server::start().await;
-    let first = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, first) = Server::start_with_drone().await;
     let (_, connected) =
         server.post("/ctrl/connect", &json!({"key": {"name": "k"}, "spawn_config": process()})).await;
     let mut second = Drone::connect(&server, "dr-a", Some("one"), "").await;
@@ -128,9 +126,7 @@ async fn half_a_frame_ends_the_session_and_nothing_else() {
 
 #[tokio::test]
 async fn a_drone_cannot_renew_anothers_key() {
-    let server = Server::start().await;
-    let _holder = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, _holder) = Server::start_with_drone().await;
     let (_, held) =
         server.post("/ctrl/connect", &json!({"key": {"name": "k"}, "spawn_config": process()})).await;
     let (_, before) = server.get("/ctrl/key?name=k").await;
@@ -197,9 +193,7 @@ async fn a_large_renewal_is_answered_in_parts_only_for_a_drone_with_own_leases()
 #[tokio::test]
 async fn hundreds_of_due_actions_reach_a_drone_that_reads_them() {
     const COUNT: usize = 500;
-    let server = Server::start().await;
-    let mut first = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut first) = Server::start_with_drone().await;
     // The first session stays alive however long this takes, and acknowledges nothing.
     for batch in Vec::from_iter(0..COUNT).chunks(20) {
         let reading = first.in_background();

@@ -55,8 +55,7 @@ async fn a_start_whose_states_arrive_one_by_one_takes_two_entries() {
     let (mut event_id, mut counts) = (0_i64, Vec::<u64>::new());
     while !counts.contains(&2) {
         assert!(counts.len() < 50, "entries of each start: {counts:?}");
-        let (status, connected) = server.post("/ctrl/connect", &json!({"spawn_config": process()})).await;
-        assert_eq!(status.as_u16(), 200, "{connected}");
+        let connected = server.connect(&json!({"spawn_config": process()})).await;
         let id = connected["backend_id"].as_str().unwrap();
         // It is the index of the first entry.
         let token = connected["fencing_token"].as_u64().unwrap();

@@ -40,16 +40,11 @@ impl Site {
     }
 
     pub async fn ask(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
-        let (method, path) = line.split_once(' ').unwrap();
-        let (status, body) =
-            self.server.ask(token, method, path, Some(&body).filter(|body| !body.is_null())).await;
-        (status.as_u16(), body)
+        self.server.call(token, line, body).await
     }
 
     pub async fn ok(&self, token: &str, line: &str, body: Value) -> Value {
-        let (status, body) = self.ask(token, line, body).await;
-        assert_eq!(status, 200, "{line}: {body}");
-        body
+        self.server.ok(token, line, body).await
     }
 
     /// Connects to the key `k`. Returns the question for its key URL, and the response.

@@ -95,8 +95,7 @@ async fn a_watch_continues_from_a_listing_and_from_any_event_at_any_controller()
     let _drone = Drone::connect(one, "dr-a", Some("one"), "").await;
     one.wait_for_drone("dr-a").await;
     let connect = json!({"key": {"name": "room", "tag": "t"}, "spawn_config": process()});
-    let (status, backend) = one.post("/ctrl/connect", &connect).await;
-    assert_eq!(status, StatusCode::OK, "{backend}");
+    let backend = one.connect(&connect).await;
 
     let from = page["index"].as_u64().unwrap();
     for server in &servers {
@@ -286,9 +285,7 @@ async fn a_watch_ends_when_its_controller_loses_the_majority() {
 
 #[tokio::test]
 async fn the_renewal_of_a_backend_names_its_key() {
-    let server = Server::start().await;
-    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
-    server.wait_for_drone("dr-a").await;
+    let (server, mut drone) = Server::start_with_drone().await;
     let (_, answer) =
         server.post("/ctrl/connect", &json!({"key": {"name": "a"}, "spawn_config": process()})).await;
     let mut watch = Watch::open(&server, "", "renewals=true").await;

@@ -14,10 +14,6 @@ const SAME_SITE: &str = "sec-fetch-site: same-site\r\n";
 const SIBLING: &str = "origin: https://bbcdefghijklmnopqrstuvwxyz.keys.example\r\n";
 const FRAME: &str = "sec-fetch-mode: navigate\r\nsec-fetch-dest: iframe\r\n";
 
-fn own_origin() -> String {
-    format!("origin: https://{HOST}\r\n")
-}
-
 async fn serving(backend: &Backend) -> (Controller, Server) {
     let (controller, proxy) = start_for(backend, Limits { hold_navigation: WAIT_MAX, ..limits() }).await;
     set_holder(&controller, "ba-1", backend.address);

@@ -38,10 +38,6 @@ fn passed_on() -> [String; 3] {
         .map(|headers| headers + FOREIGN_REFERER)
 }
 
-fn own_origin() -> String {
-    format!("origin: https://{HOST}\r\n")
-}
-
 fn own_referer() -> String {
     format!("referer: https://{HOST}/\r\n")
 }

@@ -186,7 +186,7 @@ async fn tunnels_and_streams_of_a_removed_backend_close_after_their_last_bytes()
         client.write_all(head("GET /", &[BEARER, header]).as_bytes()).await.unwrap();
         client.peek(&mut [0]).await.unwrap();
         controller.push_json(json!({"BackendRemoved": {"backend": "ba-1"}}));
-        // The client is slower than the proxy's patience with the backend.
+        // The client pauses for longer than the proxy's timeout for the backend.
         tokio::time::sleep(Duration::from_millis(700)).await;
         assert_eq!(read_answer(&mut client).await.body.len(), BYTES);
     };

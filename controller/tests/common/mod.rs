@@ -42,6 +42,10 @@ pub fn process() -> Value {
     json!({"cluster": CLUSTER, "executable": {"command": ["true"]}})
 }
 
+pub fn ready() -> Value {
+    json!({"status": "ready", "address": "127.0.0.1:4000"})
+}
+
 pub async fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let end = tokio::time::Instant::now() + WAIT_MAX;
     while !done() {
@@ -79,6 +83,14 @@ impl Server {
     /// A cluster of one.
     pub async fn start() -> Self {
         Self::start_with_lease(LEASE).await
+    }
+
+    /// A cluster of one that has had the first heartbeat of the drone `dr-a`, in its incarnation `one`.
+    pub async fn start_with_drone() -> (Self, Drone) {
+        let server = Self::start().await;
+        let drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
+        server.wait_for_drone("dr-a").await;
+        (server, drone)
     }
 
     /// A cluster of one with other lease durations.
@@ -267,6 +279,20 @@ impl Server {
         (answer.status(), if is_json { answer.json().await.unwrap() } else { Value::Null })
     }
 
+    /// As [`Self::ask`]. `line` is the method and the path, and a body of `null` is left out.
+    pub async fn call(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let (status, response) = self.ask(token, method, path, (!body.is_null()).then_some(&body)).await;
+        (status.as_u16(), response)
+    }
+
+    /// As [`Self::call`], for a request that must succeed.
+    pub async fn ok(&self, token: &str, line: &str, body: Value) -> Value {
+        let (status, response) = self.call(token, line, body).await;
+        assert_eq!(status, 200, "{line}: {response}");
+        response
+    }
+
     /// As [`Drone::connect`], with an access token.
     pub async fn drone_with_token(&self, token: &str, name: &str) -> Drone {
         let mut drone = self.open_drone_with_token(token, name).await;
@@ -284,6 +310,13 @@ impl Server {
 
     pub async fn post(&self, path: impl AsRef<str>, body: &Value) -> (StatusCode, Value) {
         self.request("POST", path.as_ref(), &[], Some(body)).await
+    }
+
+    /// Sends a connect request that must succeed.
+    pub async fn connect(&self, request: &Value) -> Value {
+        let (status, connected) = self.post("/ctrl/connect", request).await;
+        assert_eq!(status, StatusCode::OK, "{connected}");
+        connected
     }
 
     pub async fn send_raw(&self, path: &str, body: String) -> (StatusCode, Value) {

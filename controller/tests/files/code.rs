@@ -1,6 +1,6 @@
 //! A template's code in a bucket: uploads through a drone, versions, access, and the deletion.
 
-use super::{FilesDrone, STORE, ask, assert_refused, get, ok, with_files};
+use super::{FilesDrone, STORE, assert_refused, get, ok, with_files};
 use crate::access_tokens::create;
 use crate::common::{ADMIN, CLUSTER, Server, wait_until};
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
@@ -61,7 +61,7 @@ impl FilesDrone {
 async fn a_version_keeps_its_code_unless_told_otherwise_and_only_newer_drones_get_it() {
     let server = Server::start_with_tokens().await;
     let _older = FilesDrone::owner(&server, "dr-older", STORE).await;
-    assert_refused(ask(&server, ADMIN, UPLOAD, template()).await, 503, "FilesUnavailable", "version 0.6");
+    assert_refused(server.call(ADMIN, UPLOAD, template()).await, 503, "FilesUnavailable", "version 0.6");
     let mut drone = FilesDrone::mounting_code(&server, "dr-newer").await;
     let id = upload(&server).await;
     let stored = ok(&server, PUT, with_code(&id)).await["spawn_config"].take();
@@ -69,10 +69,10 @@ async fn a_version_keeps_its_code_unless_told_otherwise_and_only_newer_drones_ge
     for same in [template(), stored.clone()] {
         assert_eq!(ok(&server, PUT, same).await["spawn_config"], stored);
     }
-    let of_another = ask(&server, ADMIN, "PUT /ctrl/templates/other", stored.clone()).await;
+    let of_another = server.call(ADMIN, "PUT /ctrl/templates/other", stored.clone()).await;
     assert_refused(of_another, 400, "InvalidRequest", "--code DIR");
     assert_refused(
-        ask(&server, ADMIN, PUT, with_code(&json!("./shop"))).await,
+        server.call(ADMIN, PUT, with_code(&json!("./shop"))).await,
         400,
         "InvalidRequest",
         "--code",
@@ -110,7 +110,7 @@ async fn only_the_latest_upload_writes_through_a_drone_and_only_until_its_commit
     let write =
         async |id: &Value| server.answer("PUT", &path(id), &headers, Some(&json!(123))).await.status();
     assert_eq!(write(&earlier).await, 409);
-    assert_refused(ask(&server, ADMIN, COMMIT, commit_of(&earlier)).await, 409, "NotHolder", "another one");
+    assert_refused(server.call(ADMIN, COMMIT, commit_of(&earlier)).await, 409, "NotHolder", "another one");
 
     let (status, _) = tokio::join!(write(&id), drone.do_code_job(json!({"Err": {"Failed": "denied"}})));
     assert_eq!(status, 503);
@@ -141,7 +141,7 @@ async fn code_is_no_key_to_anyone_and_goes_with_its_template() {
         ("key/files/delete", key.clone()),
         ("key/delete", key.clone()),
     ] {
-        let refused = ask(&server, ADMIN, &format!("POST /ctrl/{path}"), body).await;
+        let refused = server.call(ADMIN, &format!("POST /ctrl/{path}"), body).await;
         assert_refused(refused, 400, "InvalidRequest", "control characters");
     }
     assert_eq!(get(&server, "/ctrl/keys/all").await["keys"], json!([]));
@@ -149,13 +149,13 @@ async fn code_is_no_key_to_anyone_and_goes_with_its_template() {
     assert_eq!(get(&server, "/ctrl/files?code=true").await["files"][0]["head"]["id"], id);
     assert_eq!(get(&server, &format!("/ctrl/key/files?{CODE_KEY}")).await["head"]["id"], id);
     let tenant = create(&server, json!({"name": "tenant", "role": "connect"})).await;
-    assert_eq!(ask(&server, &tenant, "GET /ctrl/files?code=true", Value::Null).await.1["files"], json!([]));
-    assert_eq!(ask(&server, &tenant, &format!("GET /ctrl/key/files?{CODE_KEY}"), Value::Null).await.0, 400);
+    assert_eq!(server.call(&tenant, "GET /ctrl/files?code=true", Value::Null).await.1["files"], json!([]));
+    assert_eq!(server.call(&tenant, &format!("GET /ctrl/key/files?{CODE_KEY}"), Value::Null).await.0, 400);
 
     let of_drone = create(&server, json!({"name": "drone", "role": "drone", "drone": "dr-a"})).await;
     let begun = ok(&server, UPLOAD, template()).await["id"].take();
     let write = format!("PUT /ctrl/files/object?{CODE_KEY}&object={}", manifest_of(&begun));
-    assert_refused(ask(&server, &of_drone, &write, json!(1)).await, 403, "Forbidden", "template's code");
+    assert_refused(server.call(&of_drone, &write, json!(1)).await, 403, "Forbidden", "template's code");
     let replace = |save: Value| {
         let change = json!({"Replace": {"parent": id, "save": save}});
         json!({"Change": {"key": key, "epoch": 1, "change": change}})

@@ -24,7 +24,7 @@ async fn a_bad_pattern_is_refused_by_name_in_a_connect_and_in_a_template() {
     ] {
         let files = json!({"exclude": exclude});
         assert_refused(connect(&server, "k", files.clone(), 0).await, 400, "InvalidRequest", says);
-        let stored = ask(&server, ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
+        let stored = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
         assert_refused(stored, 400, "InvalidRequest", says);
     }
     server.stop().await;
@@ -40,7 +40,7 @@ async fn at_level_3_the_newer_settings_are_refused_and_a_newer_drone_writes_the_
             "ChangeUnsafe",
             "needs format level 4",
         );
-        let stored = ask(&server, ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
+        let stored = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
         assert_refused(stored, 409, "ChangeUnsafe", "needs format level 4");
     }
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
@@ -105,7 +105,7 @@ async fn an_older_drone_gets_no_start_and_no_job_of_a_key_that_a_newer_one_has_h
         ("POST /ctrl/key/files/restore", json!({"name": "k"})),
         ("POST /ctrl/key/files/delete", json!({"name": "k"})),
     ] {
-        assert_refused(ask(&server, ADMIN, line, body).await, 503, "FilesUnavailable", "upgrade the drones");
+        assert_refused(server.call(ADMIN, line, body).await, 503, "FilesUnavailable", "upgrade the drones");
     }
     assert_eq!(start(&server, "other", json!(true)).await, "dr-a");
     server.stop().await;

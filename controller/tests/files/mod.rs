@@ -29,16 +29,8 @@ fn with_files(files: Value) -> Value {
     json!({"cluster": CLUSTER, "key_domain": "keys.example", "executable": {"command": ["true"]}, "files": files})
 }
 
-async fn ask(server: &Server, token: &str, line: &str, body: Value) -> (u16, Value) {
-    let (method, path) = line.split_once(' ').unwrap();
-    let (status, body) = server.ask(token, method, path, Some(&body).filter(|body| !body.is_null())).await;
-    (status.as_u16(), body)
-}
-
 async fn ok(server: &Server, line: &str, body: Value) -> Value {
-    let (status, body) = ask(server, ADMIN, line, body).await;
-    assert_eq!(status, 200, "{line}: {body}");
-    body
+    server.ok(ADMIN, line, body).await
 }
 
 async fn get(server: &Server, path: &str) -> Value {
@@ -47,7 +39,7 @@ async fn get(server: &Server, path: &str) -> Value {
 
 async fn connect(server: &Server, name: &str, files: Value, wait_ms: u64) -> (u16, Value) {
     let request = json!({"key": key(name), "spawn_config": with_files(files), "wait_ms": wait_ms});
-    ask(server, ADMIN, "POST /ctrl/connect", request).await
+    server.call(ADMIN, "POST /ctrl/connect", request).await
 }
 
 /// Returns the name of the drone that has got the key.

@@ -115,7 +115,7 @@ async fn a_key_waits_for_a_home_that_cannot_save_until_that_is_declared_lost() {
     home.report(json!({"store": STORE, "problem": "denied", "set_aside": 2})).await;
     let mut neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
     assert_refused(
-        ask(&server, ADMIN, "POST /ctrl/connect", request.clone()).await,
+        server.call(ADMIN, "POST /ctrl/connect", request.clone()).await,
         503,
         "FilesUnavailable",
         "too many files",

@@ -22,7 +22,7 @@ async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
             "spawn_config.files",
         );
         assert_refused(
-            ask(&server, ADMIN, "PUT /ctrl/templates/app", with_files(files)).await,
+            server.call(ADMIN, "PUT /ctrl/templates/app", with_files(files)).await,
             400,
             "InvalidRequest",
             "files",
@@ -50,13 +50,13 @@ async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
         ("GET /ctrl/key/files/history", Value::Null, "name"),
         ("GET /ctrl/files?limit=0", Value::Null, "limit"),
     ] {
-        assert_refused(ask(&server, ADMIN, line, body).await, 400, "InvalidRequest", says);
+        assert_refused(server.call(ADMIN, line, body).await, 400, "InvalidRequest", says);
     }
     let foreign =
-        ask(&server, ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k", "store": OTHER_STORE})).await;
+        server.call(ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k", "store": OTHER_STORE})).await;
     assert_refused(foreign, 503, "FilesUnavailable", "take-over");
     assert_refused(
-        ask(&server, ADMIN, "GET /ctrl/key/files?name=k", Value::Null).await,
+        server.call(ADMIN, "GET /ctrl/key/files?name=k", Value::Null).await,
         404,
         "NotFound",
         "no files",
@@ -83,9 +83,9 @@ async fn a_listing_has_pages_and_a_tenant_sees_only_its_own_files() {
     let stores = get(&server, "/ctrl/files/stores").await;
     assert_eq!(stores["stores"], json!([{"url": STORE, "epoch": 1, "drones": 1, "keys": 3, "bytes": 30}]));
     let tenant = create(&server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;
-    assert_eq!(ask(&server, &tenant, "GET /ctrl/files", Value::Null).await, (200, json!({"files": []})));
+    assert_eq!(server.call(&tenant, "GET /ctrl/files", Value::Null).await, (200, json!({"files": []})));
     for path in ["files?namespace=", "files/stores", "key/files?name=a", "key/files/history?name=a"] {
-        assert_eq!(ask(&server, &tenant, &format!("GET /ctrl/{path}"), Value::Null).await.0, 403, "{path}");
+        assert_eq!(server.call(&tenant, &format!("GET /ctrl/{path}"), Value::Null).await.0, 403, "{path}");
     }
     server.stop().await;
 }
@@ -98,7 +98,7 @@ async fn a_restore_locks_the_key_and_goes_to_another_drone_if_one_fails() {
     let written = home.open("k", Value::Null, false).await;
     for action in ["restore", "delete"] {
         let refusal =
-            ask(&server, ADMIN, &format!("POST /ctrl/key/files/{action}"), json!({"name": "k"})).await;
+            server.call(ADMIN, &format!("POST /ctrl/key/files/{action}"), json!({"name": "k"})).await;
         assert_refused(refusal, 409, "KeyHeld", "erminate");
     }
     let (backend, _) = holder(&server, "k").unwrap();
@@ -149,7 +149,7 @@ async fn a_job_that_fails_says_whether_it_may_have_taken_effect_and_frees_the_ke
         };
         // The drone's session is at another controller.
         let (refusal, ()) =
-            tokio::join!(ask(&servers[1], ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})), fails);
+            tokio::join!(servers[1].call(ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})), fails);
         assert_refused(refusal, status, code, "said the drone");
         wait_until("the release", || is_free(&servers[0], "k")).await;
     }
@@ -181,7 +181,7 @@ async fn the_lock_is_released_although_the_client_has_hung_up() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     let job = tokio::select! {
-        early = ask(&server, ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})) => panic!("{early:?}"),
+        early = server.call(ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})) => panic!("{early:?}"),
         job = drone.next("FilesJob") => job,
     };
     assert!(!is_free(&server, "k"));
@@ -199,7 +199,7 @@ async fn an_import_counts_only_under_its_lock() {
     let token = begun["token"].as_u64().unwrap();
     let commit = async |token| {
         let body = json!({"name": "k", "store": STORE, "save": save(token, "import")});
-        ask(&server, ADMIN, "POST /ctrl/key/files/import/commit", body).await
+        server.call(ADMIN, "POST /ctrl/key/files/import/commit", body).await
     };
     assert_refused(commit(token + 1).await, 409, "NotHolder", "import again");
     for _ in 0..2 {

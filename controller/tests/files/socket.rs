@@ -125,7 +125,7 @@ async fn files_need_format_level_3() {
     let mut drone = FilesDrone::connect(&server, "dr-a", Some(STORE)).await;
     assert!(drone.query(json!({"Own": {"epoch": 1}})).await["Err"]["Refused"].is_string());
     assert_refused(connect(&server, "k", json!(true), 0).await, 409, "ChangeUnsafe", "level");
-    let template = ask(&server, ADMIN, "PUT /ctrl/templates/app", with_files(json!(true))).await;
+    let template = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(json!(true))).await;
     assert_refused(template, 409, "ChangeUnsafe", "level");
     assert_eq!(start(&server, "k", json!(false)).await, "dr-a");
     server.stop().await;

@@ -15,6 +15,10 @@ pub const COOKIE: &str = "cookie: __Host-holdfast=T0KEN\r\n";
 pub const VISIT: &str = "accept: text/html\r\nsec-fetch-mode: navigate\r\nsec-fetch-dest: document\r\nsec-fetch-site: cross-site\r\n";
 pub const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\n";
 
+pub fn own_origin() -> String {
+    format!("origin: https://{HOST}\r\n")
+}
+
 /// The question that starts the key.
 pub fn question() -> String {
     asks(Verb::Start, "T0KEN")
