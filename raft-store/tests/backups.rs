@@ -18,7 +18,7 @@ use holdfast_types::{
     AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
 };
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -58,6 +58,31 @@ pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
         admin_digest: None,
         keeps_admins: false,
     }
+}
+
+/// A cluster of one member at this format level, and the id of its drone, whose session is `s1`.
+async fn single_at_level(level: u32) -> (Cluster, i32) {
+    let mut cluster = Cluster::plan_members(1, 10_000);
+    cluster.form().await;
+    let drone_id = drone(cluster.store(1), "s1").await;
+    cluster.store(1).raise_format_level(level, DEADLINE).await.unwrap();
+    (cluster, drone_id)
+}
+
+/// Returns the backup of member 1, which is deleted when the cluster is dropped.
+async fn back_up_and_stop(cluster: &mut Cluster) -> PathBuf {
+    let file = cluster.dir.path().join("backup");
+    save(cluster.store(1), &file).await;
+    cluster.stop_all().await;
+    file
+}
+
+/// Restores a backup as a cluster of one member, and starts it.
+async fn restore_single(file: &Path) -> Cluster {
+    let mut cluster = Cluster::plan_members(1, 10_000);
+    restore(&options(file, &cluster)).await.unwrap();
+    cluster.open(1).await;
+    cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,9 +255,7 @@ async fn a_restore_brings_back_no_administrator_unasked() {
         };
         assert_eq!(propose(old.store(1), create).await.outcome, Outcome::Done);
     }
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
     let new_secret = || Some("new hash".to_owned());
     for (admin_digest, keeps_admins, kept) in [
@@ -269,19 +292,12 @@ async fn the_name_of_a_restored_access_token_is_still_taken() {
         expires_in_ms: None,
         templates: None,
     };
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let (mut old, _) = single_at_level(3).await;
     assert_eq!(propose(old.store(1), create("ci", "first")).await.outcome, Outcome::Done);
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
     assert!(rows(&file).iter().any(|row| row.table == Table::AccessTokenNames));
 
-    let mut new = Cluster::plan_members(1, 10_000);
-    restore(&options(&file, &new)).await.unwrap();
-    new.open(1).await;
+    let mut new = restore_single(&file).await;
     drone(new.store(1), "s2").await;
     let taken = Outcome::Refused(Refusal::AccessTokenExists("ci".into()));
     for (command, expected) in [
@@ -300,10 +316,7 @@ async fn the_name_of_a_restored_access_token_is_still_taken() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_early() {
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    let drone_id = drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(2, DEADLINE).await.unwrap();
+    let (mut old, drone_id) = single_at_level(2).await;
     let key = |name: &str| KeyConfig { name: name.into(), namespace: String::new(), tag: "v1".into() };
     let keep = |name| Command::Keep { key: key(name), template: Some("t".into()) };
     let allow =
@@ -351,9 +364,7 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     take(old.store(1), drone_id, "s1", start("backs-off", "ba-2")).await;
     end(old.store(1), drone_id, vec!["ba-2".into()]).await;
     let stored = old.store(1).local().view.template("t").unwrap().unwrap();
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
     let mut new = Cluster::plan_members(1, 10_000);
     assert_eq!(restore(&options(&file, &new)).await.unwrap().kept_keys, 3);
@@ -387,10 +398,7 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_waiting_and_due_alarms() {
     const AT_MS: u64 = 1_700_000_000_000;
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    let drone_id = drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let (mut old, drone_id) = single_at_level(3).await;
     let key = |name: &str| KeyConfig { name: name.into(), ..KeyConfig::default() };
     let wake =
         |name, at_ms| Command::Alarm(AlarmCommand::Wake { key: key(name), template: "t".into(), at_ms });
@@ -414,13 +422,9 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
     let names = ["free", "held", "waiting"];
     let alarms = |store: &Store| names.map(|name| store.local().view.alarm("", name).unwrap().unwrap());
     let stored = alarms(old.store(1));
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
-    let mut new = Cluster::plan_members(1, 10_000);
-    restore(&options(&file, &new)).await.unwrap();
-    new.open(1).await;
+    let mut new = restore_single(&file).await;
     drone(new.store(1), "s2").await;
     let view = || new.store(1).local().view;
     let due = || view().due_keys(StartQueue::Alarms, "t", stored[0].template_id, 0, 10).unwrap();
@@ -442,10 +446,7 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_machines_and_drops_join_tokens() {
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let (mut old, _) = single_at_level(3).await;
     let machine = |command| Command::Machine(Box::new(command));
     let create = machine(MachineCommand::CreateJoinToken {
         digest: "j1".into(),
@@ -469,13 +470,9 @@ async fn a_restore_keeps_machines_and_drops_join_tokens() {
         assert_eq!(propose(old.store(1), command).await.outcome, Outcome::Updated(true));
     }
     let stored = old.store(1).local().view.machine("one").unwrap().unwrap();
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
-    let mut new = Cluster::plan_members(1, 10_000);
-    restore(&options(&file, &new)).await.unwrap();
-    new.open(1).await;
+    let mut new = restore_single(&file).await;
     drone(new.store(1), "s2").await;
     let view = || new.store(1).local().view;
     let has_token = || view().access_tokens().unwrap().iter().any(|(digest, _)| digest == "one-drone");
@@ -490,10 +487,7 @@ async fn a_restore_keeps_machines_and_drops_join_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    let drone_id = drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let (mut old, drone_id) = single_at_level(3).await;
     let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
     propose(old.store(1), Command::PutTemplate { name: "t".into(), template: template.clone() }).await;
     propose(old.store(1), Command::TryTemplate { name: "t".into(), template, key: None, watch_ms: 1 }).await;
@@ -513,13 +507,9 @@ async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
     assert_eq!(old.store(1).local().view.trial("t").unwrap(), Some(running));
     let versions = old.store(1).local().view.template_versions("t").unwrap();
     assert_eq!(versions.len(), 2);
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
-    let mut new = Cluster::plan_members(1, 10_000);
-    restore(&options(&file, &new)).await.unwrap();
-    new.open(1).await;
+    let mut new = restore_single(&file).await;
     drone(new.store(1), "s2").await;
     let view = || new.store(1).local().view;
     assert_eq!(view().template_versions("t").unwrap(), versions);
@@ -530,10 +520,7 @@ async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_certificates_and_their_schedule() {
-    let mut old = Cluster::plan_members(1, 10_000);
-    old.form().await;
-    drone(old.store(1), "s1").await;
-    old.store(1).raise_format_level(5, DEADLINE).await.unwrap();
+    let (mut old, _) = single_at_level(5).await;
     let validity = Validity { not_before_ms: 0, not_after_ms: 1 };
     let install =
         TlsCommand::Install { names: ["a.test".into()].into(), pem: SecretText::new("pem"), validity };
@@ -545,13 +532,9 @@ async fn a_restore_keeps_certificates_and_their_schedule() {
     };
     let before = stored(old.store(1));
     assert_eq!(before.0.own_names, 1);
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
-    let mut new = Cluster::plan_members(1, 10_000);
-    restore(&options(&file, &new)).await.unwrap();
-    new.open(1).await;
+    let mut new = restore_single(&file).await;
     assert_eq!(stored(new.store(1)), before);
     new.stop_all().await;
 }
@@ -562,9 +545,7 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
     let mut old = Cluster::start(10_000).await;
     let drone_id = drone(old.store(1), "s1").await;
     hold(old.store(1), drone_id, "a", 50, 10).await;
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
     let mut new = Cluster::plan(10_000);
     let mut twin = Cluster::plan(10_000);
@@ -718,9 +699,7 @@ async fn a_restored_cluster_knows_its_stores_and_their_drones_but_owns_none() {
         FilesCommand { store: STORE.into(), epoch: 1, action: FilesAction::Own { awaited: Vec::new() } };
     propose(old.store(1), Command::Files(Box::new(own))).await;
     old.store(1).linearizable(DEADLINE).await.unwrap();
-    let file = old.dir.path().join("backup");
-    save(old.store(1), &file).await;
-    old.stop_all().await;
+    let file = back_up_and_stop(&mut old).await;
 
     let mut new = Cluster::plan(10_000);
     new.lease = old.lease;

@@ -112,6 +112,19 @@ impl Cluster {
         self.tick(through, CHECKSUM_EVERY).await;
     }
 
+    /// Stops one of three members and corrupts another. Returns the good, the corrupt and the stopped one.
+    async fn diverge_with_one_away(&mut self) -> (u64, u64, u64) {
+        self.settle().await;
+        let away = self.follower().await;
+        self.stop(away).await;
+        let leader = self.leader().await;
+        let bad = *self.stores.keys().find(|id| **id != leader).unwrap();
+        self.corrupt(bad, "wrong").await;
+        let good = *self.stores.keys().find(|id| **id != bad).unwrap();
+        self.renew(good).await;
+        (good, bad, away)
+    }
+
     async fn tick(&self, through: u64, times: u64) {
         for _ in 0..times {
             self.propose(through, Command::Tick).await;
@@ -365,14 +378,7 @@ async fn a_missing_value_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_doubt_ends_when_the_missing_value_comes() {
     let mut cluster = Cluster::start(3).await;
-    cluster.settle().await;
-    let away = cluster.follower().await;
-    cluster.stop(away).await;
-    let leader = cluster.leader().await;
-    let bad = *cluster.stores.keys().find(|id| **id != leader).unwrap();
-    cluster.corrupt(bad, "wrong").await;
-    let good = *cluster.stores.keys().find(|id| **id != bad).unwrap();
-    cluster.renew(good).await;
+    let (good, bad, away) = cluster.diverge_with_one_away().await;
     for id in [good, bad] {
         cluster.until_state(id, ChecksumState::Undecided).await;
         cluster.assert_refused(id).await;
@@ -392,14 +398,7 @@ async fn a_doubt_ends_when_the_missing_value_comes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_doubt_that_lasts_becomes_a_split_for_the_operator() {
     let mut cluster = Cluster::start(3).await;
-    cluster.settle().await;
-    let away = cluster.follower().await;
-    cluster.stop(away).await;
-    let leader = cluster.leader().await;
-    let bad = *cluster.stores.keys().find(|id| **id != leader).unwrap();
-    cluster.corrupt(bad, "wrong").await;
-    let good = *cluster.stores.keys().find(|id| **id != bad).unwrap();
-    cluster.renew(good).await;
+    let (good, bad, away) = cluster.diverge_with_one_away().await;
     cluster.until_state(good, ChecksumState::Split).await;
     cluster.until_state(bad, ChecksumState::Split).await;
     cluster.recorded(good).await;

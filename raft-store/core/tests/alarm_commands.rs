@@ -6,19 +6,14 @@
 
 use crate::common::Replica;
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
+use crate::files_commands::next;
+use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
 use holdfast_core::command::Command;
-use std::error::Error;
 use std::fmt::Write as _;
-
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 pub const NAMES: [&str; 7] =
     ["wake", "cancel_alarm", "set_alarm", "delete_alarm", "ring", "read_alarm", "settle"];
-
-fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
-    Ok(args.next_pos().ok_or("an argument is missing")?.value.clone())
-}
 
 /// `name` is one of [`NAMES`].
 pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {

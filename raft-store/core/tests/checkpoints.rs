@@ -19,7 +19,7 @@ struct Site {
     backend: String,
 }
 
-fn save(token: u64, sequence: u64, kind: SaveKind) -> Save {
+pub fn save(token: u64, sequence: u64, kind: SaveKind) -> Save {
     let id = SaveId { generation: Generation { epoch: 1, token }, sequence };
     Save { id, kind, as_of_ms: 1, bytes: 1, files: 1 }
 }

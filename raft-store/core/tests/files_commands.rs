@@ -10,6 +10,7 @@
 //! made at an end.
 
 use crate::common::{Replica, code, files, key};
+use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
 use holdfast_core::codec::encode_at;
 use holdfast_core::command::{CodeAction, Command, FilesAction};
@@ -17,9 +18,6 @@ use holdfast_core::kv::Table;
 use holdfast_core::records::FilesStoreRecord;
 use holdfast_core::txn::Txn;
 use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, SaveProblemKind};
-use std::error::Error;
-
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 pub const NAMES: [&str; 12] = [
     "own",
@@ -36,7 +34,7 @@ pub const NAMES: [&str; 12] = [
     "code",
 ];
 
-fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
+pub fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
     Ok(args.next_pos().ok_or("an argument is missing")?.value.clone())
 }
 

@@ -6,20 +6,14 @@
 //!
 //! SEED, by default the machine's name, is the digest of its own token. Those of its access tokens are `SEED-drone` and so on.
 
+use crate::scripts::{Result, next};
 use goldenscript::ArgumentConsumer;
 use holdfast_core::command::{Command, Join, MachineCommand};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use std::collections::BTreeSet;
-use std::error::Error;
-
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 pub const NAMES: [&str; 6] =
     ["create_join_token", "revoke_join_token", "join", "remove_machine", "retire_machine", "revoke_key_urls"];
-
-fn next(args: &mut ArgumentConsumer<'_>, what: &str) -> Result<String> {
-    Ok(args.next_pos().ok_or_else(|| format!("{what} is missing"))?.value.clone())
-}
 
 fn roles(args: &mut ArgumentConsumer<'_>) -> Result<BTreeSet<MachineRole>> {
     args.rest_pos().into_iter().map(|arg| arg.parse::<MachineRole>()).collect()

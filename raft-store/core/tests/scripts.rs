@@ -55,7 +55,7 @@ use holdfast_types::{
 use std::error::Error;
 use std::fmt::Write as _;
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
+pub type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 struct World {
     replica: Replica,
@@ -75,7 +75,7 @@ fn time_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> Result<Option<u64>> 
     args.lookup(name).map(|arg| ms(&arg.value)).transpose()
 }
 
-fn next(args: &mut ArgumentConsumer<'_>, what: &str) -> Result<String> {
+pub fn next(args: &mut ArgumentConsumer<'_>, what: &str) -> Result<String> {
     Ok(args.next_pos().ok_or_else(|| format!("{what} is missing"))?.value.clone())
 }
 

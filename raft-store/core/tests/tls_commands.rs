@@ -6,14 +6,13 @@
 //! `refused [NOT_BEFORE]`.
 
 use crate::common::tls;
+use crate::scripts::Result;
 use crate::show::seconds;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, OrderStep, TlsCommand};
 use holdfast_core::kv::{Table, keys};
 use holdfast_core::records::{FailureKind, TlsName, TlsPems};
 use holdfast_types::SecretText;
-
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn ms(text: &str) -> Result<u64> {
     Ok(text.trim_end_matches('s').parse::<u64>()? * 1000)

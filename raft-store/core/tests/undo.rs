@@ -1,5 +1,6 @@
 //! A trial starts from saved files, and those are restored if its backend never becomes ready.
 
+use crate::checkpoints::save;
 use crate::common::files::{STORE, command, condition, executable};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
@@ -11,9 +12,7 @@ use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::Launch;
 use holdfast_core::records::Template;
 use holdfast_core::view::DueUndo;
-use holdfast_types::files::{
-    FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
-};
+use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are
 /// not saved yet.
@@ -21,11 +20,6 @@ struct Site {
     fleet: Fleet,
     old: String,
     version: u64,
-}
-
-fn save(token: u64, kind: SaveKind) -> Save {
-    let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 1 };
-    Save { id, kind, as_of_ms: 1, bytes: 1, files: 1 }
 }
 
 fn is_brief(started: Result<String, Refusal>) -> bool {
@@ -80,7 +74,7 @@ impl Site {
 
     /// Commits the final save of a backend.
     fn close(&mut self, id: &str) -> SaveId {
-        let save = save(self.fleet.backend(id).token, SaveKind::End);
+        let save = save(self.fleet.backend(id).token, 1, SaveKind::End);
         let commit = FilesChange::Commit { parent: self.record().head_id(), save };
         assert_eq!(self.change(self.fleet.drone_of(id), commit), Verdict::Done);
         save.id
@@ -105,7 +99,7 @@ impl Site {
 
     fn restore(&mut self, token: u64) -> Verdict {
         let replace =
-            FilesChange::Replace { parent: self.record().head_id(), save: save(token, SaveKind::Restore) };
+            FilesChange::Replace { parent: self.record().head_id(), save: save(token, 1, SaveKind::Restore) };
         self.change(1, replace)
     }
 }
