@@ -168,9 +168,9 @@ pub fn examined() -> Vec<Scenario> {
     ]
 }
 
-/// Three members, one of whose disks is lost, and a process that is added and promoted.
-fn growing() -> Holdfast {
-    Holdfast::new(Limits {
+/// The bounds within which a fourth member is added and promoted, and one disk is lost.
+fn growth() -> Limits {
+    Limits {
         slots: 4,
         adds: true,
         changes: 2,
@@ -179,9 +179,13 @@ fn growing() -> Holdfast {
         acquires: 0,
         lost: 1,
         recovery: true,
-        symmetry: true,
         ..Limits::formed(3)
-    })
+    }
+}
+
+/// Three members, one of whose disks is lost, and a process that is added and promoted.
+fn growing() -> Holdfast {
+    Holdfast::new(Limits { symmetry: true, ..growth() })
 }
 
 /// A variant after which a majority of good disks does not serve.
@@ -244,17 +248,6 @@ fn deposed_leader() -> Holdfast {
 
 /// Member 4 was added and promoted while member 2 had not yet applied the entry that added it.
 fn lagging_follower() -> Holdfast {
-    let limits = Limits {
-        slots: 4,
-        adds: true,
-        changes: 2,
-        log: 6,
-        terms: 2,
-        acquires: 0,
-        lost: 1,
-        recovery: true,
-        ..Limits::formed(3)
-    };
     let mut script =
         vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), RaftStep::Add { leader: 0, slot: 3 }];
     script.extend([append(0, 2, 3), RaftStep::Commit(0), RaftStep::Bind { from: 0, id: 4 }, append(0, 4, 3)]);
@@ -266,24 +259,13 @@ fn lagging_follower() -> Holdfast {
         RaftStep::Commit(0),
     ]);
     script.extend([RaftStep::Finish(0), append(0, 3, 5), append(0, 4, 5), RaftStep::Commit(0)]);
-    Holdfast::new(limits).after(script)
+    Holdfast::new(growth()).after(script)
 }
 
 /// Member 4 was added and removed, as member 3 has not yet heard; another process was added under its id and
 /// votes.
 fn returning_id() -> Holdfast {
-    let limits = Limits {
-        slots: 5,
-        adds: true,
-        removes: true,
-        changes: 4,
-        log: 8,
-        terms: 2,
-        acquires: 0,
-        lost: 1,
-        recovery: true,
-        ..Limits::formed(3)
-    };
+    let limits = Limits { slots: 5, removes: true, changes: 4, log: 8, ..growth() };
     let mut script =
         vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), RaftStep::Add { leader: 0, slot: 3 }];
     script.extend([append(0, 2, 3), RaftStep::Commit(0), append(0, 3, 3)]);

@@ -165,7 +165,7 @@ impl World {
             _ => end(kind),
         };
         self.propose_and_forget(host, command);
-        // Some lose their patience at once.
+        // Some follow up with a hard termination at once.
         if self.dice.chance(250) {
             let (hard, after_ns) = (end(TerminationKind::Hard), self.dice.below(30 * MS));
             self.after(after_ns, move |world| world.propose_and_forget(host, hard));
