@@ -1,4 +1,4 @@
-//! A backend's output: bounded at all times, and never blocked by the disk.
+//! A backend's output: bounded at all times, and dropped when the disk is full.
 
 use crate::common::*;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind};

@@ -9,7 +9,7 @@ use crate::drone_link::{Input, hang_up, report};
 use crate::freezer::Freezer;
 use crate::launch::Launch;
 use crate::log::log_line;
-use crate::output::{Output, both};
+use crate::output::{BACKED_UP_POLL_MS, Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
 use crate::precedence;
 use crate::processes;
@@ -412,8 +412,12 @@ impl Guard {
         timer: &BootTimer,
         mut output: Option<&mut Output>,
     ) -> io::Result<()> {
-        let output_fd = output.as_ref().map_or(-1, |output| output.poll_fd());
         let timeout_ms = if self.killing || self.looks_fail { KILL_REPEAT_MS } else { -1 };
+        let (output_fd, timeout_ms) = match &output {
+            Some(output) if output.is_backed_up() => (-1, BACKED_UP_POLL_MS),
+            Some(output) => (output.poll_fd(), timeout_ms),
+            None => (-1, timeout_ms),
+        };
         let timeout_ms = if self.has_more_to_reap { 0 } else { timeout_ms };
         let commands_fd = self.commands.as_ref().map_or(-1, Commands::poll_fd);
         timer.wait(

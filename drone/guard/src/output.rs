@@ -4,9 +4,9 @@
 //!   backend ──pipe──▶ guard's loop ──bounded buffer──▶ writer thread ──▶ output.log ──full──▶ output.log.1
 //! ```
 //!
-//! The loop always empties the pipe and never touches the disk; the thread alone does. So a disk that is slow, full or
-//! stuck blocks neither the backend nor the guard: what has no room in the buffer is dropped, the oldest first, and a line
-//! says how much. Of what was written the last [`FILE_BYTES_MAX`] bytes at least are kept, and twice that at most.
+//! The loop never touches the disk and never waits for the thread. While the buffer is full, output stays in
+//! the pipe, so that a burst is kept whole. After [`STALL_TIMEOUT`] the disk counts as stuck: the oldest
+//! output is dropped, and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::{self, File, OpenOptions};
@@ -24,6 +24,10 @@ pub const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 pub const KEPT_BYTES: u64 = 64 * 1024;
 /// Output that waits for the disk, in bytes.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
+/// How long a full buffer may hold up the backend.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the loop checks a full buffer for room, in milliseconds.
+pub(super) const BACKED_UP_POLL_MS: i32 = 2;
 /// Bytes read from the pipe at once.
 const CHUNK_BYTES: usize = 16 * 1024;
 /// Bytes read from the pipe between two looks at the clock.
@@ -53,6 +57,8 @@ struct Buffer {
     bytes: Vec<u8>,
     /// Bytes that had no room since the writer was here last.
     dropped: u64,
+    /// Since when there has been no room for another chunk.
+    full_since: Option<Instant>,
     /// The writer is at work on what it has taken.
     is_writing: bool,
     /// There is no writer: everything is dropped.
@@ -77,6 +83,9 @@ impl Buffer {
         let new = surplus - old;
         self.bytes.extend_from_slice(bytes.get(new..).unwrap_or_default());
         self.dropped += surplus as u64;
+        if self.bytes.len() + CHUNK_BYTES > BUFFER_BYTES_MAX {
+            self.full_since.get_or_insert_with(Instant::now);
+        }
     }
 }
 
@@ -106,11 +115,16 @@ impl Output {
         if self.ended { -1 } else { self.pipe.as_raw_fd() }
     }
 
+    /// Whether output is left in the pipe until the writer has caught up.
+    pub(super) fn is_backed_up(&self) -> bool {
+        self.shared.lock().full_since.is_some_and(|since| since.elapsed() < STALL_TIMEOUT)
+    }
+
     /// Takes what is there, up to a bound, without waiting.
     pub(super) fn take(&mut self) {
         let mut taken = 0;
         let mut chunk = [0u8; CHUNK_BYTES];
-        while !self.ended && taken < READ_BYTES_MAX {
+        while !self.ended && taken < READ_BYTES_MAX && !self.is_backed_up() {
             match self.pipe.read(&mut chunk) {
                 Ok(0) => self.ended = true,
                 Ok(read) => {
@@ -131,8 +145,13 @@ impl Output {
     /// Takes what is left, once nothing of the backend is, and waits for it to be written, but not for long.
     pub(super) fn finish(mut self) {
         let until = Instant::now() + FLUSH_MAX;
+        self.flush(until);
         // Something outside of the backend may hold the pipe, and even write to it.
         self.take();
+        self.flush(until);
+    }
+
+    fn flush(&self, until: Instant) {
         let mut buffer = self.shared.lock();
         while (buffer.is_writing || !buffer.bytes.is_empty()) && !buffer.has_no_writer {
             let Some(wait) = until.checked_duration_since(Instant::now()) else { return };
@@ -151,6 +170,7 @@ fn write_all(shared: &OutputQueue, mut log: Log) {
             buffer = shared.changed.wait(buffer).unwrap_or_else(PoisonError::into_inner);
         }
         buffer.is_writing = true;
+        buffer.full_since = None;
         let bytes = std::mem::take(&mut buffer.bytes);
         let dropped = std::mem::take(&mut buffer.dropped);
         drop(buffer);
@@ -299,6 +319,34 @@ mod tests {
             assert_eq!(found, line(lines - 1 - at));
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    /// Writes a chunk more than the buffer holds, while no thread empties it.
+    fn overfilled() -> Output {
+        let (mut output, mut backend) = Output::new().unwrap();
+        for _ in 0..=BUFFER_BYTES_MAX / CHUNK_BYTES {
+            backend.write_all(&[b'x'; CHUNK_BYTES]).unwrap();
+            output.take();
+        }
+        output
+    }
+
+    #[test]
+    fn a_burst_is_kept_whole_although_the_writer_is_late() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let output = overfilled();
+        output.write_to(log.path());
+        output.finish();
+        assert_eq!(fs::read(log.path()).unwrap().len(), BUFFER_BYTES_MAX + CHUNK_BYTES);
+    }
+
+    #[test]
+    fn a_stuck_writer_holds_up_the_backend_only_until_the_timeout() {
+        let mut output = overfilled();
+        thread::sleep(STALL_TIMEOUT);
+        output.take();
+        assert!(output.ended);
+        assert_eq!(output.shared.lock().dropped, CHUNK_BYTES as u64);
     }
 
     #[test]
