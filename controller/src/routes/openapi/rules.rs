@@ -118,6 +118,7 @@ pub fn add_to_types(components: &mut Components) {
                 "save": {"$ref": "#/components/schemas/ImportedSave"}
             }
         },
+        "CodeCommit": {"properties": {"save": {"$ref": "#/components/schemas/ImportedSave"}}},
         "CopyFiles": {
             "properties": {"save": save_id, "checkpoint": checkpoint()},
             "not": both_given("save", "checkpoint")
