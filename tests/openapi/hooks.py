@@ -145,7 +145,8 @@ def is_tolerated(case):
         may_be_empty = [*flags, case.headers.get("Last-Event-ID")]
         return case.path.endswith("/drain") or "" in may_be_empty
     # OpenAPI has no format for unsigned integers, so the document says int64.
-    if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):
+    objects = case.body["keys"] if case.path == "/ctrl/key/renew-round" and case.body.get("keys") else [case.body]
+    if any(type(value) is int and 2**63 <= value < 2**64 for fields in objects if isinstance(fields, dict) for value in fields.values()):
         return True
     # A template may have fields that are not set, whatever their names.
     is_template = case.method.upper() == "PUT" or case.path.endswith(("/check", "/code/upload", "/code/fetch"))
