@@ -291,8 +291,8 @@ async fn a_connect_waits_for_an_ending_backend_and_acquires_its_key() {
     client.terminate(&first.backend_id, TerminationKind::Soft).await.unwrap();
     cluster.journal.wait_for(&first.backend_id, EventKind::Term, SHORT).await;
 
-    let impatient = backend.request("k").with_wait_ms(0);
-    let refused = cluster.http.connect(&cluster.url(0), &impatient).await.refused(ApiErrorKind::KeyHeld);
+    let no_wait = backend.request("k").with_wait_ms(0);
+    let refused = cluster.http.connect(&cluster.url(0), &no_wait).await.refused(ApiErrorKind::KeyHeld);
     assert!(refused.message.contains(&first.backend_id), "{refused:?}");
     let other_tag = backend.request_for(key("", "k", "other"));
     cluster.http.connect(&cluster.url(1), &other_tag).await.refused(ApiErrorKind::KeyHeld);

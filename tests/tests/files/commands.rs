@@ -85,15 +85,21 @@ async fn a_drone_without_a_store_never_gets_a_key_with_files() {
     site.visit(0, &mut saved).await;
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Damage {
+    FlipBit,
+    Remove,
+}
+
 /// Flips a bit in the summary of the last manifest of a key that has no packs, or removes that manifest.
-fn damage_last_manifest(store: &str, key: &Key, removes: bool) {
+fn damage_last_manifest(store: &str, key: &Key, damage: Damage) {
     let children = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let is_its = |dir: &PathBuf| dir.file_name().unwrap().to_str().unwrap().starts_with(&key.name);
     let folder = children(&Path::new(store.strip_prefix("file://").unwrap()).join("keys")).find(is_its);
     let manifest = children(&folder.unwrap()).max().unwrap();
     let mut bytes = fs::read(&manifest).unwrap();
     bytes[60] ^= 1;
-    if removes { fs::remove_file(manifest) } else { fs::write(manifest, bytes) }.unwrap();
+    if damage == Damage::Remove { fs::remove_file(manifest) } else { fs::write(manifest, bytes) }.unwrap();
 }
 
 async fn history(site: &Site, key: &Key) -> Vec<Save> {
@@ -103,11 +109,11 @@ async fn history(site: &Site, key: &Key) -> Vec<Save> {
 #[tokio::test]
 async fn a_damaged_or_missing_last_manifest_hides_no_earlier_save() {
     let site = site().await;
-    for (name, removes) in [("flipped", false), ("removed", true)] {
+    for (name, damage) in [("flipped", Damage::FlipBit), ("removed", Damage::Remove)] {
         let mut key = Key::plain(&site.cluster, name);
         let first = site.visit(0, &mut key).await;
         let second = site.visit(0, &mut key).await;
-        damage_last_manifest(&site.files(&key).await.store, &key, removes);
+        damage_last_manifest(&site.files(&key).await.store, &key, damage);
         assert_eq!(history(&site, &key).await, [second, first]);
         let said = site.holdfast(&["files", "restore", name], 1).await;
         assert!(said.contains(&format!("`--save {}`", first.id)) && said.contains("ChangeUnsafe"), "{said}");
@@ -131,7 +137,7 @@ async fn after_a_take_over_a_damaged_largest_save_stops_starts_and_none_of_the_r
     let store = first.files(&keys[0]).await.store;
     let archive = first.cluster.dir().join("archive.tar");
     export(&keys[1], &store, &[], &archive).await;
-    keys.iter().for_each(|key| damage_last_manifest(&store, key, false));
+    keys.iter().for_each(|key| damage_last_manifest(&store, key, Damage::FlipBit));
 
     let site = Site { cluster: Cluster::builder().controllers(1).files_store(&store, &[]).start().await };
     site.wait_reported("files take-over").await;

@@ -120,7 +120,7 @@ impl Key {
     }
 
     /// The same key, whose start counts a home as lost after [`SHORT_TTL_MS`].
-    pub fn impatient(&self) -> Self {
+    pub fn with_short_ttl(&self) -> Self {
         let mut key = self.clone();
         key.config["ttl_ms"] = json!(SHORT_TTL_MS);
         key

@@ -41,7 +41,7 @@ async fn a_key_goes_on_without_a_paused_drone_whose_late_save_changes_nothing() 
 
     let from = site.get("keys").await.ok::<KeyPage>().index.unwrap();
     site.steer(1).await;
-    let (backend, found) = site.read(&key.impatient()).await;
+    let (backend, found) = site.read(&key.with_short_ttl()).await;
     assert_eq!(found.rows, key.rows);
     let event = resumed_event(&site, from).await;
     // On a busy machine the first backend's key may have expired.
@@ -91,7 +91,7 @@ async fn a_key_that_waits_starts_once_its_drone_returns_or_is_declared_lost_or_a
         site.visit(0, key).await;
     }
     lose_home(&store, &mut site, &mut [&mut patient, &mut restored]).await;
-    let refusal = site.wait_unavailable(&patient.impatient(), "is lost").await;
+    let refusal = site.wait_unavailable(&patient.with_short_ttl(), "is lost").await;
     assert!(["dr-0", "drones lost", "files restore"].iter().all(|text| refusal.contains(text)), "{refusal}");
 
     site.holdfast(&["files", "restore", "restored"], 0).await;

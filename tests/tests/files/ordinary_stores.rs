@@ -15,7 +15,8 @@ use tokio::time::sleep;
 #[tokio::test]
 async fn the_keys_of_a_lost_machine_do_not_each_write_the_drones_probe() {
     let (store, mut site) = Store::with_site().await;
-    let mut keys = Vec::from_iter((0..6).map(|it| Key::plain(&site.cluster, &format!("k{it}")).impatient()));
+    let mut keys =
+        Vec::from_iter((0..6).map(|it| Key::plain(&site.cluster, &format!("k{it}")).with_short_ttl()));
     for key in &mut keys {
         site.wake_at(0, key).await;
         site.holdfast(&["files", "save", &key.name], 0).await;

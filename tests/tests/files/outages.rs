@@ -41,7 +41,7 @@ async fn outlast(fault: Fault, can_read: bool) {
     let ttl = Duration::from_millis(SHORT_TTL_MS);
     wait_slowly("the ttl has passed", LONG, async || (drained_at.elapsed() > ttl).then_some(()).ok_or(()))
         .await;
-    let message = site.failed_start(&running.impatient()).await;
+    let message = site.failed_start(&running.with_short_ttl()).await;
     assert!(message.contains(&url), "{message}");
     let drain: Value =
         serde_json::from_str(&site.holdfast(&["--json", "drones", "drain", "dr-0"], 0).await).unwrap();

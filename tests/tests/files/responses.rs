@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A write that cannot be saved fails after a second.
-async fn impatient(plan: ClusterBuilder) -> Service {
+async fn with_short_save_timeout(plan: ClusterBuilder) -> Service {
     let mut setup = Setup::new(plan, Engine::SqliteWal).await;
     setup.proxy.set_flag("--save-timeout", "1s");
     let service = setup.start().await;
@@ -32,7 +32,7 @@ async fn assert_only_reads_are_served(service: &Service) {
 
 #[tokio::test]
 async fn while_the_store_is_away_reads_are_served_and_no_write_is_acknowledged() {
-    let service = impatient(plan()).await;
+    let service = with_short_save_timeout(plan()).await;
     let backend = service.backend().await;
     for fault in [Fault::HoldPuts, Fault::Down] {
         service.s3.set_fault(Some(fault));
@@ -54,7 +54,7 @@ async fn while_the_store_is_away_reads_are_served_and_no_write_is_acknowledged()
 
 #[tokio::test]
 async fn while_the_majority_is_away_reads_are_served_and_no_write_is_acknowledged() {
-    let mut service = impatient(plan().controllers(3)).await;
+    let mut service = with_short_save_timeout(plan().controllers(3)).await;
     let backend = service.backend().await;
     service.site.cluster.controllers[1..].iter_mut().for_each(|controller| controller.kill9());
     assert_only_reads_are_served(&service).await;

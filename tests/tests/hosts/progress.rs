@@ -1,4 +1,5 @@
-//! A healthy majority serves while a fault lasts. These tests wait patiently; `make torture` also judges the time.
+//! A healthy majority serves while a fault lasts. These tests have long timeouts; `make torture` also
+//! judges the time.
 
 use holdfast_tests::harness::{LONG, wait_slowly, wait_until};
 use holdfast_tests::hosts::{Hosts, LastingFault, Line, Lines, Trial, padded_spawn_config};

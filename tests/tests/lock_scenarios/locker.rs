@@ -16,7 +16,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lock_scenarios");
 const PYTHON_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../controller/client/python/src");
@@ -163,14 +163,14 @@ impl Locker {
     }
 
     /// Waits for its exit. The result has the output that `line` has not returned.
-    pub async fn exit(&mut self, patience: Duration) -> Output {
+    pub async fn exit(&mut self, timeout: Duration) -> Output {
         let exit = async {
             let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
             tokio::io::copy(self.child.stderr.as_mut().unwrap(), &mut stderr).await.unwrap();
             tokio::io::copy(self.lines.get_mut(), &mut stdout).await.unwrap();
             Output { status: self.child.wait().await.unwrap(), stdout, stderr }
         };
-        let output = timeout(patience, exit).await;
-        output.unwrap_or_else(|_| panic!("{} has not exited within {patience:?}", self.key))
+        let output = tokio::time::timeout(timeout, exit).await;
+        output.unwrap_or_else(|_| panic!("{} has not exited within {timeout:?}", self.key))
     }
 }

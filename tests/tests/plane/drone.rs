@@ -204,10 +204,10 @@ impl PlaneDrone {
     }
 
     /// Continues until this holds.
-    pub async fn until(&mut self, what: &str, patience: Duration, is: impl Fn(&Self) -> bool) {
-        let end = Instant::now() + patience;
+    pub async fn until(&mut self, what: &str, timeout: Duration, is: impl Fn(&Self) -> bool) {
+        let end = Instant::now() + timeout;
         while !is(self) {
-            assert!(Instant::now() < end, "{what}: not within {patience:?}; received {:?}", self.received);
+            assert!(Instant::now() < end, "{what}: not within {timeout:?}; received {:?}", self.received);
             assert!(self.turn().await, "{what}: the session was closed");
         }
     }
@@ -219,8 +219,8 @@ impl PlaneDrone {
     }
 
     /// Waits for the end of its session.
-    pub async fn until_closed(&mut self, patience: Duration) {
-        let end = Instant::now() + patience;
+    pub async fn until_closed(&mut self, timeout: Duration) {
+        let end = Instant::now() + timeout;
         while self.turn().await {
             assert!(Instant::now() < end, "the session is still open");
         }

@@ -498,9 +498,9 @@ async fn a_connect_waits_for_the_end_of_a_leaving_backend() {
     let end = sim.next_action(SOON).await.unwrap();
     assert!(matches!(end.action, Action::Terminate { kind: TerminationKind::Soft, .. }), "{end:?}");
     sim.ack(&end.action_id).await.unwrap();
-    let mut impatient = request(&cluster, "k");
-    impatient.wait_ms = Some(1);
-    let refused = client.connect_key(&impatient).await.map_err(|error| error.kind());
+    let mut short_wait = request(&cluster, "k");
+    short_wait.wait_ms = Some(1);
+    let refused = client.connect_key(&short_wait).await.map_err(|error| error.kind());
     assert_eq!(refused, Err(Some(ApiErrorKind::KeyHeld)), "a leaving backend was handed out");
     let waiting = {
         let client = client.clone();

@@ -51,9 +51,9 @@ async fn a_drone_name_on_another_disk_gets_no_old_spawn_and_frees_no_key() {
     new.report_and_wait(&answer.backend_id, Some(answer.fencing_token), exited(), SOON).await.unwrap();
     let during = cluster.key("k").await.expect("still held");
     assert_eq!((during.token, during.expires_at), (before.token, before.expires_at));
-    let mut impatient = request(&cluster, "k");
-    impatient.wait_ms = Some(1);
-    let refused = cluster.http.connect(&cluster.url(0), &impatient).await.refused(ApiErrorKind::KeyHeld);
+    let mut short_wait = request(&cluster, "k");
+    short_wait.wait_ms = Some(1);
+    let refused = cluster.http.connect(&cluster.url(0), &short_wait).await.refused(ApiErrorKind::KeyHeld);
     assert!(refused.message.contains(&answer.backend_id), "{refused:?}");
 
     // Other keys can be had at once, in the new clock. Their spawn is the first that comes: the old one was sent to no one.
@@ -160,15 +160,15 @@ async fn a_spawn_that_arrives_after_its_deadline_frees_its_key() {
     let cluster =
         Cluster::builder().no_elections().lease("renew=600ms,soft=2s,hard=3s,expiry=20s").start().await;
     let backend = cluster.backend();
-    let mut impatient = backend.request("late");
-    impatient.wait_ms = Some(1);
+    let mut short_wait = backend.request("late");
+    short_wait.wait_ms = Some(1);
     let url = cluster.url(cluster.leader().await);
     // Stopped right after a heartbeat, if we are lucky: otherwise there is no drone to choose, and we try again.
     let stop = async || {
         cluster.wait_drone(0).await;
         cluster.drones[0].signal(Signal::SIGSTOP);
         let stopped = Instant::now();
-        let answer = cluster.http.connect(&url, &impatient).await;
+        let answer = cluster.http.connect(&url, &short_wait).await;
         if answer.status.is_success() {
             return Ok((stopped, answer.ok::<holdfast_api::http::ConnectResponse>()));
         }

@@ -59,8 +59,8 @@ pub async fn assert_nothing_due(cluster: &Cluster, drone: &mut SimDrone, key: &s
 
 /// Waits until a key has another holder than `token` or none, and gives the cluster time at which that was seen: no
 /// earlier than it happened.
-pub async fn gone_at(cluster: &Cluster, key: &str, token: u64, patience: Duration) -> u64 {
-    wait_until(&format!("{key} is lost to token {token}"), patience, async || match cluster.key(key).await {
+pub async fn gone_at(cluster: &Cluster, key: &str, token: u64, timeout: Duration) -> u64 {
+    wait_until(&format!("{key} is lost to token {token}"), timeout, async || match cluster.key(key).await {
         Some(held) if held.token == token => Err(held),
         _ => Ok(cluster.info().await.cluster_time),
     })

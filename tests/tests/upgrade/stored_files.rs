@@ -70,8 +70,15 @@ impl Drop for ReleasedStore {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum TreeSave {
+    First,
+    Second,
+}
+
 /// Before its second save, the backend of `tree` appended a line to `big` and removed `d/soft`.
-fn assert_is_tree(dir: &Path, is_second: bool) {
+fn assert_is_tree(dir: &Path, expected: TreeSave) {
+    let is_second = expected == TreeSave::Second;
     let read = |name: &str| fs::read(dir.join(name)).unwrap();
     let about = |name: &str| fs::symlink_metadata(dir.join(name)).unwrap();
     let entries = |name: &str| fs::read_dir(dir.join(name)).unwrap().count();
@@ -103,7 +110,7 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
         let dir = site.copies(0, "copies", &key).pop().expect("a copy");
         match name {
             "gone" => assert_eq!(fs::read_dir(&dir).unwrap().count(), 0),
-            _ => assert_is_tree(&dir, true),
+            _ => assert_is_tree(&dir, TreeSave::Second),
         }
         site.wake(&mut key).await;
         site.end(&backend.id).await;
@@ -112,7 +119,7 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
         let exported = export(name, &files.head.unwrap().id.to_string(), &files.store).await;
         fs::remove_file(exported.path().join("row-1")).unwrap();
         if name != "gone" {
-            assert_is_tree(exported.path(), true);
+            assert_is_tree(exported.path(), TreeSave::Second);
         }
 
         // A restore outdates the drone's copy, so the key goes on from a download.
@@ -126,7 +133,7 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
         if name != "gone" {
             let dir = site.copies(0, "copies", &key).pop().expect("a copy");
             fs::remove_file(dir.join("row-1")).unwrap();
-            assert_is_tree(&dir, true);
+            assert_is_tree(&dir, TreeSave::Second);
         }
     }
 }
@@ -164,10 +171,12 @@ async fn assert_exports(saves: &ReleasedSaves) {
     let parent = tempfile::tempdir().unwrap();
     let (stored, _) = unpack(saves.commit, parent.path());
     let store = format!("file://{}/store", stored.display());
-    for (key, save, is_second) in
-        [("tree", saves.tree[0], false), ("tree", saves.tree[1], true), ("copy", saves.copy, true)]
-    {
-        assert_is_tree(export(key, save, &store).await.path(), is_second);
+    for (key, save, expected) in [
+        ("tree", saves.tree[0], TreeSave::First),
+        ("tree", saves.tree[1], TreeSave::Second),
+        ("copy", saves.copy, TreeSave::Second),
+    ] {
+        assert_is_tree(export(key, save, &store).await.path(), expected);
         let history =
             holdfast(&["files", "history", key, "--files-store", &store], &just_after_the_saves, 0).await;
         assert!(history.contains(save), "{history}");
