@@ -1,6 +1,6 @@
 //! Access tokens and TLS together, as in production: real drones, a proxy, and a controller that joins.
 
-use crate::tls::{Child, cluster_ready};
+use crate::support::{KillOnDrop, proxy_readiness, wait_proxy};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
 use holdfast_tests::harness::{Cluster, LONG, NO_EXPIRY, binary, command, target_tmp, wait_until};
 use reqwest::header::HOST;
@@ -21,7 +21,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
         .stdout(Stdio::null())
         .stderr(log.reopen().unwrap())
         .spawn();
-    let _proxy = Child(proxy.unwrap());
+    let _proxy = KillOnDrop(proxy.unwrap());
 
     let shop = cluster.client_with(Some(&of_shop));
     let request = |namespace: &str| {
@@ -43,7 +43,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
             let answer = reqwest::Client::new().get(url).header(HOST, &cluster.name).send().await;
             match answer {
                 Ok(answer) if answer.status().is_success() => Ok(()),
-                other => Err(format!("{other:?}, ready: {}", cluster_ready(cluster, address).await)),
+                other => Err(format!("{other:?}, ready: {:?}", proxy_readiness(cluster, address).await)),
             }
         })
         .await;
@@ -93,10 +93,7 @@ async fn no_secret_is_in_logs_metrics_listings_errors_or_arguments() {
     proxy.set_env("HOLDFAST_TOKEN", &of_proxy);
     proxy.set_flag("--log", "trace");
     proxy.start();
-    wait_until("the proxy is ready", LONG, async || {
-        cluster_ready(&cluster, address).await.then_some(()).ok_or("not yet")
-    })
-    .await;
+    wait_proxy(&cluster, address).await;
 
     let (variable, auth, wrong) = ("secret-variable", "secret-auth", "secret-with-a-slip");
     let mut secrets = vec![of_proxy, cluster.token.clone().unwrap()];

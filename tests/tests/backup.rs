@@ -1,5 +1,6 @@
 //! Backups of a running cluster and restores into a new one, by the command line, while drones of the old cluster live on.
 
+use crate::cli::{holdfast, holdfast_command, json, said};
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{ApiError, ApiErrorKind, BackendStatus, TerminationReason};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, command, wait_until};
@@ -14,22 +15,6 @@ const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 const EXPIRY: Duration = Duration::from_secs(6);
 /// A restore of a young cluster moves the log on by more than this.
 const JUMP: u64 = 1 << 32;
-
-pub(crate) async fn holdfast(args: &[&str]) -> Output {
-    let mut command = tokio::process::Command::from(command(&binary("holdfast"), None));
-    command.args(args).output().await.expect("the command line runs")
-}
-
-pub(crate) fn said(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
-}
-
-/// A command that must succeed, with `--json`.
-pub(crate) async fn json(args: &[&str]) -> Value {
-    let output = holdfast(&[&["--json"], args].concat()).await;
-    assert_eq!(output.status.code(), Some(0), "{args:?}: {}", said(&output));
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{e}: {}", said(&output)))
-}
 
 /// Kills every controller, and restores the first into a new directory, as the only member of a new cluster.
 pub(crate) async fn restore(cluster: &mut Cluster, file: &Path) -> Value {
@@ -108,7 +93,7 @@ async fn a_backup_is_saved_from_any_member_checked_and_refused_when_damaged() {
 
 /// The command line in `dir`, without a directory for temporary files.
 fn holdfast_in(dir: &Path, args: &[&str]) -> tokio::process::Command {
-    let mut command = tokio::process::Command::from(command(&binary("holdfast"), None));
+    let mut command = holdfast_command();
     command.current_dir(dir).env("TMPDIR", dir.join("missing")).args(args);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command

@@ -1,5 +1,6 @@
 //! The clients for Python and JavaScript in `controller/client`: their own tests, and their examples on a real cluster.
 
+use crate::cli::said;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, wait_until};
 use std::path::Path;
 use std::process::Stdio;
@@ -20,8 +21,16 @@ fn python() -> Command {
 
 async fn assert_succeeds(mut command: Command) {
     let output = command.output().await.unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{command:?}: {}{}", text(&output.stdout), text(&output.stderr));
+    assert!(output.status.success(), "{command:?}: {}", said(&output));
+}
+
+/// Runs `NAME.py` and then `NAME.mjs` from `tests/clients`. Both must succeed.
+async fn run_in_both_languages(cluster: &Cluster, name: &str) {
+    for (mut command, extension) in [(python(), "py"), (Command::new("node"), "mjs")] {
+        command.arg(format!("{}/tests/clients/{name}.{extension}", env!("CARGO_MANIFEST_DIR")));
+        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
+        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
+    }
 }
 
 #[tokio::test]
@@ -119,31 +128,19 @@ console.log(`${key.template} ${key.template_version} ${backend.key_url}`);";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_clients_manage_templates_and_kept_keys_and_read_output() {
     let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
-    for (mut command, program) in [(python(), "manage.py"), (Command::new("node"), "manage.mjs")] {
-        command.arg(format!("{}/tests/clients/{program}", env!("CARGO_MANIFEST_DIR")));
-        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
-        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
-    }
+    run_in_both_languages(&cluster, "manage").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_clients_save_restore_and_delete_files() {
     let cluster = Cluster::builder().controllers(1).lease(LEASE).files().start().await;
-    for (mut command, program) in [(python(), "files.py"), (Command::new("node"), "files.mjs")] {
-        command.arg(format!("{}/tests/clients/{program}", env!("CARGO_MANIFEST_DIR")));
-        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
-        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
-    }
+    run_in_both_languages(&cluster, "files").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_clients_set_up_a_key_run_commands_in_it_fork_it_and_delete_it() {
     let cluster = Cluster::builder().controllers(1).lease(LEASE).files().start().await;
-    for (mut command, program) in [(python(), "workspace.py"), (Command::new("node"), "workspace.mjs")] {
-        command.arg(format!("{}/tests/clients/{program}", env!("CARGO_MANIFEST_DIR")));
-        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
-        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
-    }
+    run_in_both_languages(&cluster, "workspace").await;
 }
 
 /// What the next line says after `word`.

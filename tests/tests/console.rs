@@ -184,8 +184,7 @@ async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
     page.choose(MARKUP).await;
     page.wait(&format!("document.querySelector('dialog').innerText.includes('app@{version}')")).await;
     close_dialogs(&mut page).await;
-    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    page.emulate_phone().await;
     for view in ["templates", "kept"] {
         page.visit(view, MARKUP).await;
         page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
@@ -215,8 +214,7 @@ async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
 }
 
 async fn fits_a_phone_in_light_and_dark(page: &mut Page) {
-    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    page.emulate_phone().await;
     for (view, text) in [
         ("overview", "Members"),
         ("keys", "of 1 key"),

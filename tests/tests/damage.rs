@@ -1,5 +1,6 @@
 //! Damaged and missing files: the replica refuses to start and names the file, or it does no harm.
 
+use crate::support::metric;
 use holdfast_raft_store::inspect;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, wait_until};
 use holdfast_tests::power::clean_tmpfs_dir;
@@ -72,8 +73,7 @@ async fn a_flipped_bit_or_a_missing_file_is_named_or_does_no_harm() {
     let newest = *held.values().max().unwrap();
     wait_until("the first has applied all of it", LONG, async || {
         let text = cluster.metrics(0).await;
-        let index = text.lines().find_map(|line| line.strip_prefix("holdfast_applied_index ")).unwrap();
-        if index.parse::<u64>().unwrap() >= newest { Ok(()) } else { Err(text) }
+        if metric(&text, "holdfast_applied_index") >= newest { Ok(()) } else { Err(text) }
     })
     .await;
     cluster.controllers.iter_mut().for_each(|controller| controller.kill9());

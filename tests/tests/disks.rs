@@ -1,10 +1,10 @@
 //! Slow, full and failing disks under real controllers.
 
+use crate::support::{mount_or_skip, not_ready_reason};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;
-use holdfast_tests::harness::{Cluster, LONG, skip, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, Disk, LONG, target_tmp, wait_until};
 use holdfast_tests::power::Shim;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use reqwest::Method;
 use std::collections::BTreeMap;
@@ -19,19 +19,6 @@ use tempfile::TempDir;
 
 fn work_dir(prefix: &str) -> TempDir {
     tempfile::Builder::new().prefix(prefix).tempdir_in(target_tmp().canonicalize().unwrap()).unwrap()
-}
-
-/// `/ctrl/ready` of a controller that is not: the reason.
-async fn not_ready_reason(cluster: &Cluster, index: usize) -> Result<String, String> {
-    let url = format!("{}/ctrl/ready", cluster.url(index));
-    match cluster.http.send(Method::GET, &url, &[], None).await {
-        Ok(answer) if answer.status.as_u16() == 503 => {
-            let body = answer.json();
-            assert_eq!(body["ready"], false, "{body}");
-            Ok(body["reason"].as_str().unwrap().to_owned())
-        }
-        other => Err(format!("{other:?}")),
-    }
 }
 
 async fn wait_not_ready(cluster: &Cluster, index: usize, word: &str) -> String {
@@ -176,20 +163,13 @@ async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() 
 /// A file system in memory of its own, gone when this is dropped.
 struct SmallDisk {
     path: PathBuf,
+    _mounted: Disk,
 }
 
 impl SmallDisk {
     /// `None`, with a word why, where nothing can be mounted.
     fn mount(path: &Path, mib: usize) -> Option<Self> {
-        fs::create_dir_all(path).unwrap();
-        let options = format!("size={mib}m");
-        match mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str())) {
-            Ok(()) => Some(Self { path: path.to_owned() }),
-            Err(error) => {
-                skip(format!("a tmpfs cannot be mounted here: {error}"));
-                None
-            }
-        }
+        Some(Self { path: path.to_owned(), _mounted: mount_or_skip(path, &format!("size={mib}m"))? })
     }
 
     /// Leaves `free` bytes.
@@ -210,13 +190,6 @@ impl SmallDisk {
 
     fn empty(&self) {
         fs::remove_file(self.path.join("ballast")).unwrap();
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // What still uses it is killed by the cluster's end; the kernel frees it then.
-        let _ = umount2(&self.path, MntFlags::MNT_DETACH);
     }
 }
 

@@ -1,6 +1,6 @@
 //! `holdfast cluster drill` and `holdfast cluster transfer-leader` on real clusters.
 
-use crate::examples::for_cluster;
+use crate::cli::for_cluster;
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, SHORT, binary, wait_until};
 use holdfast_tests::hosts::{CLUSTER, HostThreads, Hosts, Said};
 use nix::sys::signal::{Signal, kill};

@@ -1,23 +1,16 @@
 //! The examples and commands of the documents, run as their readers run them.
 
-use holdfast_tests::harness::{Cluster, LONG, Process, binary, command, wait_until};
+use crate::cli::for_cluster;
+use crate::support::{KillOnDrop, wait_proxy};
+use holdfast_tests::harness::{Cluster, LONG, Process, binary, wait_until};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{ChildStdout, Stdio};
 use tokio::process::Command;
 
 /// A killed holder's key is free after 5 s.
 const LEASE: &str = "renew=500ms,soft=3s,hard=3500ms,expiry=5s";
-
-/// A command that talks to the cluster, with our programs in its path.
-pub fn for_cluster(cluster: &Cluster, program: &Path) -> std::process::Command {
-    let own = binary("holdfast").parent().unwrap().display().to_string();
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = command(program, None);
-    command.env("HOLDFAST_CONTROLLER", cluster.urls().join(",")).env("PATH", format!("{own}:{path}"));
-    command
-}
 
 /// Runs each test with today's example, and with the one that was released.
 macro_rules! with_both_examples {
@@ -43,16 +36,6 @@ with_both_examples!(
     another_worker_of_the_election_example_leads_when_the_leader_dies,
     each_server_of_the_documents_example_leads_to_the_open_document
 );
-
-/// A program that ends with the test.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Both fail only if it has ended.
-        let _ = (self.0.kill(), self.0.wait());
-    }
-}
 
 async fn the_connect_example_prints_the_address_of_a_ready_backend(examples: &str) {
     let cluster = Cluster::builder().controllers(1).start().await;
@@ -101,7 +84,7 @@ async fn another_worker_of_the_election_example_leads_when_the_leader_dies(examp
         let mut worker = for_cluster(&cluster, &binary(&format!("{examples}election")));
         let mut child = worker.arg(name).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        (Running(child), output)
+        (KillOnDrop(child), output)
     };
     let (first, output) = start("a");
     let earlier = leads(output).await;
@@ -117,7 +100,7 @@ async fn each_server_of_the_documents_example_leads_to_the_open_document(example
         let address = cluster.free_addr().to_string();
         let child =
             for_cluster(&cluster, &binary(&format!("{examples}documents"))).arg(&address).spawn().unwrap();
-        servers.push((Running(child), format!("http://{address}/notes")));
+        servers.push((KillOnDrop(child), format!("http://{address}/notes")));
     }
     let client = reqwest::Client::new();
     let append = async |url: &str, text: &'static str| {
@@ -183,11 +166,7 @@ async fn like_holdfast_dev() -> (Cluster, Process, String) {
     let plan = Cluster::builder().controllers(1).drones(2).files();
     let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost:9090").start().await;
     let (proxy, address) = cluster.start_proxy();
-    wait_until("the proxy is ready", LONG, async || {
-        let response = cluster.http.get(&format!("http://{address}/ready")).await;
-        if response.status.is_success() { Ok(()) } else { Err(response) }
-    })
-    .await;
+    wait_proxy(&cluster, address).await;
     let preamble = format!(
         "export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n\
          curl() {{ command curl -fsS --noproxy '*' --max-time 90 --connect-to ::{address} \"$@\"; }}\n"

@@ -1,6 +1,7 @@
 //! The recipe of `docs/guides/locks.md`, on a real PostgreSQL server and with tokens from a real cluster.
 
-use holdfast_api::lock::{AcquireLock, HeldLock};
+use crate::support::lock_request;
+use holdfast_api::lock::HeldLock;
 use holdfast_tests::harness::{Cluster, LONG, command, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, User};
@@ -169,7 +170,7 @@ impl Session {
 async fn two_tokens() -> [u64; 2] {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let (client, name) = (cluster.client(), "nightly".to_owned());
-    let request = AcquireLock { name: name.clone(), holder: "test".to_owned(), ..AcquireLock::default() };
+    let request = lock_request(&name);
     let old = client.acquire_lock(&request).await.unwrap().token;
     client.release_lock(&HeldLock { name, namespace: String::new(), token: old }).await.unwrap();
     [old, client.acquire_lock(&request).await.unwrap().token]

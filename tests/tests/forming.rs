@@ -1,5 +1,6 @@
 //! `cluster init` on real processes: what it forms, what it refuses, and what is left when it is cut short.
 
+use crate::support::not_ready_reason;
 use futures::future::join_all;
 use holdfast_api::http::{ClusterInfo, InitResult};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
@@ -22,7 +23,7 @@ async fn init(cluster: &Cluster, index: usize, members: &[String], lease: &str) 
 }
 
 /// The same, until it is answered other than that a member can't be reached yet: peer ports are opened a moment later.
-async fn init_patiently(cluster: &Cluster, index: usize, members: &[String], lease: &str) -> Answer {
+async fn init_with_retries(cluster: &Cluster, index: usize, members: &[String], lease: &str) -> Answer {
     wait_until("the init is answered", LONG, async || {
         let answer = init(cluster, index, members, lease).await;
         if answer.text.contains("does not respond") { Err(answer) } else { Ok(answer) }
@@ -36,16 +37,8 @@ fn peers(cluster: &Cluster) -> Vec<String> {
 
 /// Why the controller at `index` is not ready.
 async fn reason(cluster: &Cluster, index: usize) -> String {
-    let url = format!("{}/ctrl/ready", cluster.url(index));
-    wait_until("a controller says why it is not ready", LONG, async || {
-        match cluster.http.send(Method::GET, &url, &[], None).await {
-            Ok(answer) if answer.status.as_u16() == 503 => {
-                Ok(answer.json()["reason"].as_str().unwrap().to_owned())
-            }
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await
+    let what = "a controller says why it is not ready";
+    wait_until(what, LONG, async || not_ready_reason(cluster, index).await).await
 }
 
 /// Lets so many connections through to `to`, and all once it is opened.
@@ -90,12 +83,12 @@ async fn waiting_controllers_say_so_and_one_init_makes_them_a_cluster() {
         if error.message.contains(&format!("member {no_one} does not respond")) { Ok(()) } else { Err(error) }
     })
     .await;
-    let elsewhere = init_patiently(&cluster, 2, &members[..2], SHORT_LEASE).await;
+    let elsewhere = init_with_retries(&cluster, 2, &members[..2], SHORT_LEASE).await;
     let elsewhere = elsewhere.refused(ApiErrorKind::InvalidRequest);
     assert!(elsewhere.message.contains("does not include this controller"), "{elsewhere:?}");
     assert!(reason(&cluster, 0).await.starts_with("waiting for"));
     // Asked at the second: ids are those of the list all the same.
-    let formed: InitResult = init_patiently(&cluster, 1, &members, SHORT_LEASE).await.ok();
+    let formed: InitResult = init_with_retries(&cluster, 1, &members, SHORT_LEASE).await.ok();
     let ids: Vec<_> = formed.members.iter().map(|member| (member.id, member.peer_addr.clone())).collect();
     assert_eq!(ids, (1..=3_u64).zip(members.clone()).collect::<Vec<_>>());
     for index in 0..3 {
@@ -136,7 +129,7 @@ async fn a_request_during_the_init_is_not_told_to_raise_the_format_level() {
         };
         let puts = tokio::time::timeout(LONG, join_all((0..6).map(|client| put(client % 3))));
         let members = peers(&cluster);
-        let (formed, answers) = tokio::join!(init_patiently(&cluster, 0, &members, SHORT_LEASE), puts);
+        let (formed, answers) = tokio::join!(init_with_retries(&cluster, 0, &members, SHORT_LEASE), puts);
         formed.ok::<InitResult>();
         for answer in answers.unwrap() {
             assert!(answer.status.is_success(), "{answer:?}");
@@ -160,10 +153,12 @@ async fn an_init_that_was_cut_short_is_repeated_where_it_began_and_nowhere_else(
     // Before and after a restart of the one that began it.
     for _ in 0..2 {
         assert!(reason(&cluster, 0).await.contains(&members.join(",")));
-        let other = init_patiently(&cluster, 0, &peers(&cluster)[..1], SHORT_LEASE).await;
+        let other = init_with_retries(&cluster, 0, &peers(&cluster)[..1], SHORT_LEASE).await;
         let other = other.refused(ApiErrorKind::InvalidRequest);
         assert!(other.message.contains(&members.join(",")), "{other:?}");
-        init_patiently(&cluster, 0, &members[..2], SHORT_LEASE).await.refused(ApiErrorKind::InvalidRequest);
+        init_with_retries(&cluster, 0, &members[..2], SHORT_LEASE)
+            .await
+            .refused(ApiErrorKind::InvalidRequest);
         // The second is bound, so it forms nothing else and begins nothing.
         let bound =
             init(&cluster, 1, &peers(&cluster), SHORT_LEASE).await.refused(ApiErrorKind::ChangeUnsafe);
@@ -171,14 +166,14 @@ async fn an_init_that_was_cut_short_is_repeated_where_it_began_and_nowhere_else(
         // Nor does the third form a cluster with one of them.
         let third = [cluster.peer_addr(2), members[1].clone()];
         let third =
-            init_patiently(&cluster, 2, &third, SHORT_LEASE).await.refused(ApiErrorKind::ChangeUnsafe);
+            init_with_retries(&cluster, 2, &third, SHORT_LEASE).await.refused(ApiErrorKind::ChangeUnsafe);
         assert!(third.message.contains("is bound to the init of"), "{third:?}");
         cluster.controllers[0].kill9();
         cluster.restart_controller(0);
     }
     reason(&cluster, 0).await;
     open.store(true, Ordering::SeqCst);
-    let repeated = init_patiently(&cluster, 0, &members, SHORT_LEASE).await;
+    let repeated = init_with_retries(&cluster, 0, &members, SHORT_LEASE).await;
     let formed: InitResult = repeated.ok();
     assert_eq!(formed.members.len(), 3);
     for index in 0..3 {
@@ -198,7 +193,7 @@ async fn a_request_whose_body_never_comes_keeps_no_one_from_being_named() {
         stream.write_all(head.as_bytes()).await.unwrap();
         stalled.push(stream);
     }
-    init_patiently(&cluster, 0, &peers(&cluster), SHORT_LEASE).await.ok::<InitResult>();
+    init_with_retries(&cluster, 0, &peers(&cluster), SHORT_LEASE).await.ok::<InitResult>();
     for index in 0..3 {
         cluster.wait_controller(index).await;
         // The coordinator is a member first, and meets the others while they still wait: it names no one twice.

@@ -5,6 +5,7 @@ mod load_balancers;
 mod locker;
 mod rounds;
 
+use crate::support::lock_request;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
@@ -40,16 +41,12 @@ fn plan(controllers: usize) -> ClusterBuilder {
     Cluster::builder().controllers(controllers).drones(0).lease(LEASE)
 }
 
-fn request(name: &str) -> AcquireLock {
-    AcquireLock { name: name.to_owned(), holder: "test".to_owned(), ..AcquireLock::default() }
-}
-
 /// Acquires all keys of a group, so that the clients have to wait.
 async fn occupy(cluster: &Cluster, group: &str) -> Vec<HeldLock> {
     let client = cluster.client();
     let mut held = Vec::new();
     for name in KINDS.map(|kind| key_of(group, kind)) {
-        let token = client.acquire_lock(&request(&name)).await.unwrap().token;
+        let token = client.acquire_lock(&lock_request(&name)).await.unwrap().token;
         held.push(HeldLock { name, namespace: String::new(), token });
     }
     held
@@ -170,8 +167,9 @@ async fn a_waiter_cancelled_as_the_holder_releases_leaves_no_holder() {
                 release(&cluster, &[HeldLock { token, ..lock }]).await;
             }
             // Unlike a read, this is ordered after an acquisition that is still in flight.
-            let next =
-                client.acquire_lock(&AcquireLock { wait_ms: Some(10_000), ..request(&locker.key) }).await;
+            let next = client
+                .acquire_lock(&AcquireLock { wait_ms: Some(10_000), ..lock_request(&locker.key) })
+                .await;
             assert!(next.is_ok(), "{}: {next:?}, after {output:?}", locker.key);
         }
     }
@@ -219,7 +217,7 @@ async fn a_cut_off_controller_costs_seconds_and_never_calls_a_free_key_held() {
     let route = route(&[cut_off, other, leader]);
     let mut held = Vec::new();
     for name in ["queued", "now"].into_iter().flat_map(|group| KINDS.map(|kind| key_of(group, kind))) {
-        let acquired = hosts.members[cut_off].post("/ctrl/key/acquire", json!(request(&name))).await;
+        let acquired = hosts.members[cut_off].post("/ctrl/key/acquire", json!(lock_request(&name))).await;
         held.push(json!({"name": name, "token": acquired.unwrap().ok::<LockLease>().token}));
     }
     let mut lockers = route.hold_all("queued", Wait::Seconds(60));
@@ -235,7 +233,7 @@ async fn a_cut_off_controller_costs_seconds_and_never_calls_a_free_key_held() {
         hosts.members[leader].post("/ctrl/key/release", lock).await.unwrap().ok::<serde_json::Value>();
     }
     lockers.extend(route.hold_all("now", Wait::Seconds(0)));
-    let behind_a_waiter = AcquireLock { wait_ms: Some(200), ..request(&key_of("queued", Kind::Rust)) };
+    let behind_a_waiter = AcquireLock { wait_ms: Some(200), ..lock_request(&key_of("queued", Kind::Rust)) };
     let asked = hosts.members[cut_off].post("/ctrl/key/acquire", json!(behind_a_waiter));
     let (_, response) = tokio::join!(tokens(&mut lockers), asked);
     let response = response.unwrap();
@@ -396,7 +394,7 @@ async fn a_finite_wait_ends_on_time_with_held() {
 async fn a_repeated_request_never_promises_more_than_the_key_has_left() {
     let cluster = plan(1).start().await;
     let acquire = async |name: &str| -> LockLease {
-        let request = AcquireLock { ttl_ms: Some(6_000), ..request(name) };
+        let request = AcquireLock { ttl_ms: Some(6_000), ..lock_request(name) };
         if name == "http" {
             let url = format!("{}/ctrl/key/acquire", cluster.url(0));
             return cluster.http.post_with(&url, &json!(request), &[("idempotency-key", name)]).await.ok();
@@ -411,9 +409,13 @@ async fn a_repeated_request_never_promises_more_than_the_key_has_left() {
         let repeated_at = Instant::now();
         let repeated = acquire(name).await;
         assert_eq!(repeated.token, first.token);
-        let refused = cluster.client().acquire_lock(&request(name)).await.unwrap_err();
+        let refused = cluster.client().acquire_lock(&lock_request(name)).await.unwrap_err();
         assert_eq!(refused.kind(), Some(ApiErrorKind::KeyHeld));
-        cluster.client().acquire_lock(&AcquireLock { wait_ms: Some(60_000), ..request(name) }).await.unwrap();
+        cluster
+            .client()
+            .acquire_lock(&AcquireLock { wait_ms: Some(60_000), ..lock_request(name) })
+            .await
+            .unwrap();
         let kept = repeated_at.elapsed();
         assert!(
             kept >= Duration::from_millis(repeated.hard_in_ms),

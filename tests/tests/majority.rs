@@ -1,6 +1,6 @@
 //! What an operator learns when the majority is at risk or gone, and which orders are refused then.
 
-use crate::examples::for_cluster;
+use crate::cli::for_cluster;
 use crate::forming::gate;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;

@@ -1,6 +1,7 @@
 //! What `deploy/monitoring/` has for Prometheus and Grafana, on a cluster that loses its leader.
 
-use crate::backup::{holdfast, said};
+use crate::cli::{holdfast, said};
+use crate::support::repository;
 use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::health::Health;
 use holdfast_api::templates::KeepKey;
@@ -10,12 +11,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Seek, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
-
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 fn read(path: &str) -> String {
     fs::read_to_string(repository().join(path)).unwrap()
@@ -39,8 +36,7 @@ fn each_alert_has_a_section_that_says_what_to_do() {
 fn promtool(args: &[&str], stdin: Stdio) {
     let ran = command(Path::new("promtool"), None).args(args).stdin(stdin).output();
     let ran = ran.expect("promtool, which .ci/prerequisites.sh installs");
-    let said = [ran.stdout, ran.stderr].concat();
-    assert!(ran.status.success(), "promtool {args:?}: {}", String::from_utf8_lossy(&said));
+    assert!(ran.status.success(), "promtool {args:?}: {}", said(&ran));
 }
 
 #[test]

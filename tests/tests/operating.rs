@@ -1,6 +1,6 @@
 //! What operators rely on beside the API: request ids in logs, notifications for systemd, progress bars, the list of errors.
 
-use crate::examples::for_cluster;
+use crate::cli::for_cluster;
 use holdfast_api::ApiErrorKind;
 use holdfast_tests::harness::{Cluster, LONG, Process, binary, wait_until};
 use serde_json::json;

@@ -4,12 +4,8 @@ mod backend_variables;
 mod flags;
 mod metrics;
 
+use crate::support::repository;
 use std::fs;
-use std::path::{Path, PathBuf};
-
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 /// Formats a row of a Markdown table.
 fn row(cells: &[&str]) -> String {

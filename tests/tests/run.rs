@@ -6,6 +6,7 @@ mod like_flock;
 mod nested;
 mod surroundings;
 
+use crate::support::KillOnDrop;
 use holdfast_tests::checker::{Checker, guard_of};
 use holdfast_tests::harness::{
     Cluster, EventKind, LONG, binary, boot_ms, command, public_program, wait_until,
@@ -15,7 +16,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use std::fs::File;
 use std::io::Write;
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 
 /// Short, so that the death of a holder costs a test seconds.
 const LEASE: &str = "renew=500ms,soft=3s,hard=3500ms,expiry=5s";
@@ -31,18 +32,15 @@ fn holdfast(cluster: &Cluster) -> std::process::Command {
     holdfast
 }
 
+async fn cluster() -> Cluster {
+    Cluster::builder().controllers(1).drones(0).start().await
+}
+
 /// A `holdfast run` that waits for a key and then runs the test's backend.
 struct Run {
     /// What the backend calls itself in the journal.
     id: String,
-    child: Child,
-}
-
-impl Drop for Run {
-    fn drop(&mut self) {
-        // Both fail only if it has ended.
-        let _ = (self.child.kill(), self.child.wait());
-    }
+    child: KillOnDrop,
 }
 
 impl Run {
@@ -76,11 +74,11 @@ impl Run {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn();
-        Self { id, child: child.unwrap() }
+        Self { id, child: KillOnDrop(child.unwrap()) }
     }
 
     fn pid(&self) -> Pid {
-        Pid::from_raw(self.child.id().cast_signed())
+        Pid::from_raw(self.child.0.id().cast_signed())
     }
 
     fn guard(&self) -> Pid {
@@ -94,7 +92,7 @@ impl Run {
 
     async fn ended(&mut self) -> ExitStatus {
         wait_until(&format!("{} ends", self.id), LONG, async || {
-            self.child.try_wait().unwrap().ok_or("it runs")
+            self.child.0.try_wait().unwrap().ok_or("it runs")
         })
         .await
     }
@@ -192,7 +190,7 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
         }
         let status = first.ended().await;
         assert!(!status.success(), "{fault:?}: {status}");
-        let ended = second.child.try_wait().unwrap();
+        let ended = second.child.0.try_wait().unwrap();
         assert!(ended.is_none(), "{fault:?}: the key's new holder is not disturbed: {ended:?}");
     }
     println!("{}", checker.finish(&cluster));

@@ -1,5 +1,6 @@
 //! Real processes that connect by TLS alone, and clusters that turn it on while they run.
 
+use crate::support::{KillOnDrop, wait_proxy};
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{AccessRole, BackendStatus};
 use holdfast_tests::harness::{
@@ -13,16 +14,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// An access token that no controller of the test asks for, and that no log may hold.
 const TOKEN: &str = "a-token-that-no-log-may-hold";
-
-/// Ended with the test.
-pub(crate) struct Child(pub(crate) std::process::Child);
-
-impl Drop for Child {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_programs_use_tls_through_the_death_of_the_leader() {
@@ -44,12 +35,8 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
         .stdout(Stdio::null())
         .stderr(proxy_log.reopen().unwrap())
         .spawn();
-    let _proxy = Child(proxy.unwrap());
-    let is_connected = async || {
-        let ready = cluster_ready(&cluster, address).await;
-        if ready { Ok(()) } else { Err("the proxy is not ready") }
-    };
-    wait_until("the proxy is connected", LONG, is_connected).await;
+    let _proxy = KillOnDrop(proxy.unwrap());
+    wait_proxy(&cluster, address).await;
 
     // Certificates are replaced under load: no request fails, no socket breaks.
     let client = cluster.client();
@@ -84,10 +71,7 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
     assert_eq!((again.backend_id, again.spawned), (connected.backend_id, false));
     let next = client.connect_key(&cluster.backend().request("next")).await.unwrap();
     cluster.assert_ready(&next.backend_id).await;
-    wait_until("the proxy is connected again", LONG, async || {
-        if cluster_ready(&cluster, address).await { Ok(()) } else { Err("the proxy is not ready") }
-    })
-    .await;
+    wait_proxy(&cluster, address).await;
     let listed = command(&binary("holdfast"), None)
         .args(["keys", "list", "--json", "--ca"])
         .arg(certificates.ca())
@@ -293,10 +277,4 @@ async fn a_running_cluster_turns_on_tls_for_its_api_and_its_peers() {
         migration.wait_ready(&migration.https(serving)).await;
     }
     migration.assert_everything_works().await;
-}
-
-/// Whether the proxy at that address is connected to a controller.
-pub(crate) async fn cluster_ready(cluster: &Cluster, proxy: std::net::SocketAddr) -> bool {
-    let answer = cluster.http.send(reqwest::Method::GET, &format!("http://{proxy}/ready"), &[], None).await;
-    answer.is_ok_and(|answer| answer.status.is_success())
 }

@@ -1,5 +1,6 @@
 //! Short runs of `make torture`, with a few faults of a random schedule.
 
+use crate::cli::said;
 use holdfast_tests::harness::{binary, command, skip, target_tmp};
 
 /// Exit code of the program where it cannot make hosts.
@@ -27,8 +28,7 @@ fn run_a_minute(flags: &[&str]) {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();
     let mut torture = command(&binary("torture"), None);
     let output = torture.args(flags).args(["--minutes", "1", "--dir"]).arg(dir.path()).output().unwrap();
-    let said =
-        String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    let said = said(&output);
     if output.status.code() == Some(SKIPPED) {
         return skip(said.trim_start_matches("SKIPPED: "));
     }

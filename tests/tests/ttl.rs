@@ -1,6 +1,7 @@
 //! Keys that choose their ttl, on real processes.
 
-use crate::backup::{holdfast, json, restore, said};
+use crate::backup::restore;
+use crate::cli::{holdfast, json, said};
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::ClientError;

@@ -1,8 +1,9 @@
 //! Watches of keys while controllers die, lose their disks and are replaced.
 
+use crate::support::lock_request;
 use futures::StreamExt;
 use futures::future::join_all;
-use holdfast_api::lock::{AcquireLock, HeldLock};
+use holdfast_api::lock::HeldLock;
 use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_client::{Client, KeyWatch};
 use holdfast_tests::harness::{Cluster, Http, LONG, seed, wait_until};
@@ -21,10 +22,6 @@ const SNAPSHOT_EVERY: usize = 100;
 /// What a client was told about its own keys, in order.
 type Changes = Vec<(KeyEventKind, String, u64)>;
 
-fn lock(name: &str) -> AcquireLock {
-    AcquireLock { name: name.to_owned(), holder: "test".to_owned(), ..AcquireLock::default() }
-}
-
 /// Acquires and releases keys until `stop` is set.
 async fn change_keys(
     client: Client,
@@ -35,7 +32,7 @@ async fn change_keys(
     let mut changes = Changes::new();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("{number}-{}", changes.len() % 5);
-        let token = client.acquire_lock(&lock(&name)).await.unwrap().token;
+        let token = client.acquire_lock(&lock_request(&name)).await.unwrap().token;
         changes.push((KeyEventKind::Acquired, name.clone(), token));
         client.release_lock(&HeldLock { name: name.clone(), namespace: String::new(), token }).await.unwrap();
         changes.push((KeyEventKind::Released, name, token));
@@ -134,7 +131,7 @@ async fn watches_miss_and_repeat_nothing_through_failovers_and_snapshots() {
 
     stop.store(true, Ordering::Relaxed);
     let changes: Vec<Changes> = join_all(clients).await.into_iter().map(Result::unwrap).collect();
-    cluster.client().acquire_lock(&lock(LAST)).await.unwrap();
+    cluster.client().acquire_lock(&lock_request(LAST)).await.unwrap();
     let events = hopping.await.unwrap();
     assert_eq!(following.await.unwrap(), events);
     assert!(events.is_sorted_by(|a, b| a.id < b.id), "an event is repeated");

@@ -1,7 +1,8 @@
 //! Alarms and saves while controllers, drones and machines fail.
 
-use super::site::{AlarmSite, TEMPLATE, now_ms, time_of};
-use crate::backup;
+use super::site::{AlarmSite, TEMPLATE, time_of};
+use crate::support::wall_ms;
+use crate::{backup, cli};
 use holdfast_tests::harness::{Cluster, LONG, Process, wait_slowly};
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -30,7 +31,7 @@ async fn the_work_of_an_alarm_is_done_despite_a_new_leader_an_outage_and_a_dead_
 
     // The outage lasts until the alarm's time. A clock that stood still meanwhile would need as long again.
     site.cluster.controllers.iter_mut().for_each(Process::kill9);
-    let outage = Duration::from_millis(time_of(&alarm).saturating_sub(now_ms()));
+    let outage = Duration::from_millis(time_of(&alarm).saturating_sub(wall_ms()));
     sleep(outage).await;
     site.cluster.controllers.iter_mut().for_each(Process::start);
     site.cluster.wait_controllers().await;
@@ -73,7 +74,7 @@ async fn a_restore_keeps_the_time_of_an_alarm() {
     site.terminate(&first).await;
 
     let (url, file) = (site.cluster.url(0), site.cluster.dir().join("backup"));
-    backup::json(&["--controller", &url, "snapshot", "save", file.to_str().unwrap()]).await;
+    cli::json(&["--controller", &url, "snapshot", "save", file.to_str().unwrap()]).await;
     backup::restore(&mut site.cluster, &file).await;
     let restored = site.status().await.alarm.unwrap();
     assert_eq!((restored.at.as_str(), restored.template.as_str()), (alarm.at.as_str(), TEMPLATE));

@@ -1,6 +1,7 @@
 //! `holdfast keys wake`, and the keys of tenants.
 
-use super::site::{AlarmSite, KEY, TEMPLATE, now_ms, time_of};
+use super::site::{AlarmSite, KEY, TEMPLATE, time_of};
+use crate::support::wall_ms;
 use holdfast_api::{AccessRole, ApiErrorKind, BackendStatus};
 use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, libfaketime, skip, wait_until};
 use reqwest::{Method, Url};
@@ -31,7 +32,7 @@ async fn keys_wake_runs_a_job_once_at_its_time() {
     let shown = site.keys_command(&["alarm", KEY, "--json"], true).await;
     assert!(shown.contains("2999-01-31T12:00:00Z"), "{shown}");
 
-    let asked_ms = now_ms();
+    let asked_ms = wall_ms();
     wake(&site, "--in", "2s", true).await;
     let start = site.wait_event("started by alarm", 0).await;
     assert!(start.unix_ms >= asked_ms + 2_000, "{start:?} was asked for at {asked_ms}");
@@ -62,10 +63,10 @@ async fn a_follower_with_a_wrong_clock_does_not_count_in_seconds() {
         })
         .await;
     }
-    let asked_ms = now_ms();
+    let asked_ms = wall_ms();
     wake(&site, "--in", "10m", true).await;
     let at_ms = time_of(&site.status().await.alarm.unwrap());
-    assert!((asked_ms..=now_ms() + 1).contains(&(at_ms - 600_000)), "{at_ms} was asked for at {asked_ms}");
+    assert!((asked_ms..=wall_ms() + 1).contains(&(at_ms - 600_000)), "{at_ms} was asked for at {asked_ms}");
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! An alarm outlasts the run during which it was set, and ends only once that run's files are saved.
 
 use super::site::{AlarmSite, KEY, TEMPLATE};
-use crate::backup::{holdfast, said};
+use crate::cli::{holdfast, said};
 use holdfast_api::http::BackendInfo;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 use reqwest::Method;

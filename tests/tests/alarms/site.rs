@@ -1,6 +1,7 @@
 //! A cluster that runs `backend.py`, and what that has recorded.
 
-use crate::backup::{holdfast, said};
+use crate::cli::{holdfast, said};
+use crate::support::wall_ms;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime};
 use holdfast_api::http::{BackendInfo, ConnectResponse, KeyStatus};
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
@@ -11,7 +12,6 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::fs;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 pub const KEY: &str = "ann";
 pub const TEMPLATE: &str = "agent";
@@ -23,10 +23,6 @@ pub struct BackendEvent {
     pub what: String,
     pub backend: String,
     pub unix_ms: u64,
-}
-
-pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
 }
 
 /// An alarm's time, in milliseconds since 1970.
@@ -124,11 +120,11 @@ impl AlarmSite {
 
     /// Has a backend set its alarm.
     pub async fn set_alarm(&self, backend: &BackendInfo, in_seconds: u64) -> AlarmInfo {
-        let asked_ms = now_ms();
+        let asked_ms = wall_ms();
         let set = self.ask(backend, Method::PUT, "/socket/alarm", json!({"in_seconds": in_seconds})).await;
         let alarm: AlarmInfo = serde_json::from_value(set.ok::<Value>()["alarm"].clone()).unwrap();
         let set_ms = time_of(&alarm) - in_seconds * 1000;
-        assert!((asked_ms..=now_ms() + 1).contains(&set_ms), "{alarm:?} was asked for at {asked_ms}");
+        assert!((asked_ms..=wall_ms() + 1).contains(&set_ms), "{alarm:?} was asked for at {asked_ms}");
         assert_eq!(alarm.template, TEMPLATE);
         alarm
     }

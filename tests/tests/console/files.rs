@@ -62,8 +62,7 @@ async fn an_operator_restores_and_deletes_files_by_keyboard_on_a_phone() {
     add_row(&cluster).await;
     add_row(&cluster).await;
     let Some(mut page) = Page::open(&cluster, &format!("{}/#/files", cluster.url(0))).await else { return };
-    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    page.emulate_phone().await;
     sign_in(&mut page, &cluster.create_token("alice", AccessRole::Read, None).await).await;
     page.wait_text("8 B").await;
     page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;

@@ -1,7 +1,7 @@
 //! Takes the images of the console for the manual. `make console-images` copies them from `target/tmp` to `docs/images`.
 
 use super::page::Page;
-use crate::backup::json as holdfast_json;
+use crate::cli::json as holdfast_json;
 use holdfast_tests::harness::{Cluster, command, target_tmp};
 use serde_json::json;
 use std::fs;

@@ -1,7 +1,7 @@
 //! The details of a key.
 
 use super::page::Page;
-use super::{LEASE, PHONE_WIDTH, close_dialogs, sign_in};
+use super::{LEASE, close_dialogs, sign_in};
 use holdfast_api::AccessRole;
 use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::files::FilesRequest;
@@ -49,8 +49,7 @@ async fn a_running_or_sleeping_key_is_shown_as_far_as_the_token_allows() {
         .await
         .unwrap();
     let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
-    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    page.emulate_phone().await;
     sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
     page.run(RECORD_RESPONSES).await;
     details(&mut page, KEY, &[KEY, HOST, "PASSWORD", "Kept with", &format!("{version}, ready")]).await;

@@ -1,12 +1,12 @@
 //! A browser, used as a person with a keyboard uses it.
 
+use super::PHONE_WIDTH;
+use crate::support::ProcessGroup;
 use futures::{SinkExt, StreamExt};
 use holdfast_tests::harness::{Cluster, LONG, chromium, skip, target_tmp, wait_until};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -14,21 +14,13 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
 
 /// A page in Chromium, controlled by its DevTools protocol.
 pub struct Page {
-    browser: Child,
+    _browser: ProcessGroup,
     socket: WebSocketStream<MaybeTlsStream<TcpStream>>,
     /// Number of the last request.
     request: u64,
     /// What the page has thrown or reported, and what its content security policy has refused.
     pub complaints: Vec<Value>,
     _profile: TempDir,
-}
-
-impl Drop for Page {
-    fn drop(&mut self) {
-        // Its renderers too. Both fail only if it has ended.
-        let _ = killpg(Pid::from_raw(self.browser.id().cast_signed()), Signal::SIGKILL);
-        let _ = self.browser.wait();
-    }
 }
 
 fn is_complaint(message: &Value) -> bool {
@@ -64,7 +56,7 @@ impl Page {
                 skip("Chromium is not installed");
                 return None;
             }
-            browser => browser.unwrap(),
+            browser => ProcessGroup(browser.unwrap()),
         };
         let address = wait_until("Chromium has a page", LONG, async || {
             let port = std::fs::read_to_string(profile.path().join("DevToolsActivePort"));
@@ -78,7 +70,8 @@ impl Page {
         })
         .await;
         let (socket, _) = connect_async(address).await.unwrap();
-        let mut page = Self { browser, socket, request: 0, complaints: Vec::new(), _profile: profile };
+        let mut page =
+            Self { _browser: browser, socket, request: 0, complaints: Vec::new(), _profile: profile };
         page.ask("Runtime.enable", json!({})).await;
         page.ask("Log.enable", json!({})).await;
         // Otherwise the page may count as hidden, and then it asks nothing.
@@ -152,6 +145,11 @@ impl Page {
     /// Types into the field that has the focus.
     pub async fn write(&mut self, text: &str) {
         self.ask("Input.insertText", json!({"text": text})).await;
+    }
+
+    pub async fn emulate_phone(&mut self) {
+        let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
+        self.ask("Emulation.setDeviceMetricsOverride", phone).await;
     }
 
     /// Presses Tab until the button or link of that name has the focus, and then Enter.

@@ -1,15 +1,14 @@
 //! One small driver for two browsers: Chromium by its DevTools protocol, and Firefox by WebDriver BiDi. Both keep a third party's
 //! cookies from frames, and resolve only names of this machine.
 
+use crate::support::ProcessGroup;
 use futures::{SinkExt, StreamExt};
 use holdfast_tests::harness::{LONG, chromium, command, skip, target_tmp, wait_slowly};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -74,16 +73,6 @@ pub struct Tab {
     id: Value,
     /// Only Chromium has one.
     session: Option<Value>,
-}
-
-struct ProcessGroup(Child);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        // Both fail only if it has ended.
-        let _ = killpg(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGKILL);
-        let _ = self.0.wait();
-    }
 }
 
 pub struct Browser {

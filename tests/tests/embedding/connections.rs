@@ -1,6 +1,7 @@
 //! What needs a real controller, drone and proxy together, but no browser.
 
 use super::site::Site;
+use crate::support::wait_proxy;
 use futures::StreamExt;
 use holdfast_api::AccessRole;
 use holdfast_tests::harness::{Answer, LONG, SHORT};
@@ -98,7 +99,7 @@ async fn a_proxy_of_another_cluster_refuses_a_key_url_and_starts_nothing() {
     other.set_flag("--cluster", "other.test");
     other.set_env("HOLDFAST_TOKEN", &site.cluster.create_token("other", AccessRole::Proxy, None).await);
     other.start();
-    site.wait_proxy(address).await;
+    wait_proxy(&site.cluster, address).await;
 
     let url = site.url("doc", "ann").await;
     let refusal = send(&site, address, Method::GET, &url, "/user").await;

@@ -1,9 +1,10 @@
 //! A cluster with access tokens, a proxy, the guide's web tier and two templates.
 
+use crate::support::{destroy_drone, wait_proxy};
 use holdfast_api::AccessRole;
 use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::files::FilesStores;
-use holdfast_tests::harness::{Answer, Cluster, LONG, Process, command, kill_writers_below, wait_until};
+use holdfast_tests::harness::{Answer, Cluster, LONG, Process, command, wait_until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -75,7 +76,7 @@ impl Site {
 
         let http = &site.cluster.http;
         assert_eq!(http.get(&format!("http://{web_address}/")).await.status, 200);
-        site.wait_proxy(proxy_address).await;
+        wait_proxy(&site.cluster, proxy_address).await;
         wait_until("the cluster owns its store", LONG, async || {
             let FilesStores { stores } =
                 http.get(&format!("{}/ctrl/files/stores", site.cluster.url(0))).await.ok();
@@ -83,14 +84,6 @@ impl Site {
         })
         .await;
         site
-    }
-
-    pub async fn wait_proxy(&self, address: SocketAddr) {
-        wait_until("the proxy is ready", LONG, async || {
-            let ready = self.cluster.http.get(&format!("http://{address}/ready")).await;
-            if ready.status == 200 { Ok(()) } else { Err(ready) }
-        })
-        .await;
     }
 
     /// Calls `/ctrl` with the web tier's token.
@@ -114,12 +107,7 @@ impl Site {
     /// Kills the drone that runs a key, with its guards and backends, and deletes its disk.
     pub async fn destroy_machine_of(&mut self, key: &str) {
         let held = self.cluster.key(key).await.expect("a held key");
-        let index = self.cluster.drones.iter().position(|drone| drone.label == held.drone).unwrap();
-        let disk = self.cluster.dir().join(&self.cluster.drones[index].label);
-        self.cluster.drones[index].kill9();
-        kill_writers_below(&disk);
-        // A process that is being killed may still finish a system call that adds a file.
-        wait_until("the disk is deleted", LONG, async || std::fs::remove_dir_all(&disk)).await;
+        destroy_drone(self.cluster.drones.iter_mut().find(|drone| drone.label == held.drone).unwrap()).await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! Links between a drone and its controllers that are slow, or drop large packets: the keys that the drone holds stay renewed.
 
-use crate::backup::holdfast;
+use crate::cli::{holdfast, holdfast_command};
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone};
 use holdfast_api::http::ConnectRequest;
-use holdfast_tests::harness::{Cluster, EventKind, LONG, Proxy, SHORT, binary, command, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, Proxy, SHORT, wait_until};
 use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone};
 use serde_json::json;
 use std::process::Stdio;
@@ -112,7 +112,7 @@ async fn output_crosses_a_slow_link_whole_and_delays_no_renewal() {
 async fn output_that_is_cut_short_ends_in_an_error() {
     let cluster = Cluster::builder().controllers(1).proxied_drones().start().await;
     let backend = chatty_backend(&cluster, 1).await;
-    let mut cli = tokio::process::Command::from(command(&binary("holdfast"), None));
+    let mut cli = holdfast_command();
     cli.args(["--controller", &cluster.url(0), "backends", "logs", &backend, "--follow"]);
     let mut cli = cli.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut printed = BufReader::new(cli.stdout.take().unwrap()).lines();

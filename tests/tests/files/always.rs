@@ -7,6 +7,7 @@ use super::key::Key;
 use super::service::{Service, Setup, plan};
 use super::site::rows_in;
 use super::visitor::Visitor;
+use crate::support::metric;
 use futures::{SinkExt, StreamExt};
 use holdfast_test_s3::Fault;
 use holdfast_tests::harness::{ClusterBuilder, KeySocket, LONG, wait_until};
@@ -169,24 +170,14 @@ async fn the_last_broadcast_of_a_backend_that_has_ended_arrives_when_it_is_saved
     assert_eq!(saved_rows(&service).await, [1]);
 }
 
-fn metric(page: &str, name: &str) -> u64 {
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.expect(page).parse().unwrap()
-}
-
 async fn check_that_reading_is_free(other_files: usize) {
     const READS: u64 = 50;
     let mut setup = setup(plan(), None).await.env("BALLAST_FILES", other_files);
-    let metrics = setup.site.cluster.free_addr();
-    setup.site.cluster.drones[0].terminate().await;
-    setup.site.cluster.drones[0].set_flag("--metrics-listen", &metrics.to_string());
-    setup.site.restart(0).await;
+    let metrics = setup.site.restart_with_metrics(0).await;
     let service = setup.start().await;
     let cluster = &service.site.cluster;
-    let stops_and_requests = async || {
-        let page = cluster.http.get(&format!("http://{metrics}/metrics")).await.text;
-        (metric(&page, "holdfast_drone_files_stop_seconds_count"), service.s3.requests())
-    };
+    let stops_and_requests =
+        async || (service.site.drone_metric(metrics, "stop_seconds_count").await, service.s3.requests());
     let log_index = async || metric(&cluster.metrics(0).await, "holdfast_log_last_index");
     let mut socket = open_socket(&service).await;
     let mut read_and_echo = async || {

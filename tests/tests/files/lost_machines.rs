@@ -2,7 +2,8 @@
 
 use super::database::Engine;
 use super::service::{Service, Setup, plan};
-use super::visitor::{assert_none_lost, wall_ms};
+use super::visitor::assert_none_lost;
+use crate::support::wall_ms;
 use futures::future::join_all;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::{FilesState, SaveKind};

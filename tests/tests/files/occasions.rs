@@ -26,17 +26,12 @@ async fn unsaved() -> Service {
 /// Also returns the address of its drone's metrics.
 async fn with_metrics(engine: Engine, files: Value) -> (Service, SocketAddr) {
     let mut setup = Setup::new(plan(), engine).await.files(files);
-    let metrics = setup.site.cluster.free_addr();
-    setup.site.cluster.drones[0].terminate().await;
-    setup.site.cluster.drones[0].set_flag("--metrics-listen", &metrics.to_string());
-    setup.site.restart(0).await;
+    let metrics = setup.site.restart_with_metrics(0).await;
     (setup.start().await, metrics)
 }
 
 async fn stops(service: &Service, metrics: SocketAddr) -> u64 {
-    let page = service.site.cluster.http.get(&format!("http://{metrics}/metrics")).await.text;
-    let stops = page.lines().find_map(|line| line.strip_prefix("holdfast_drone_files_stop_seconds_count "));
-    stops.expect(&page).parse().unwrap()
+    service.site.drone_metric(metrics, "stop_seconds_count").await
 }
 
 #[tokio::test]

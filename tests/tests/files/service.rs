@@ -2,20 +2,18 @@
 
 use super::database::Engine;
 use super::key::{Key, SHORT_TTL_MS};
-use super::site::{Site, holdfast};
+use super::site::{Site, holdfast, untar};
 use super::visitor::{Visitor, assert_none_lost};
+use crate::support::destroy_drone;
 use holdfast_api::files::Save;
 use holdfast_test_s3::S3;
-use holdfast_tests::harness::{
-    Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, kill_writers_below, wait_until,
-};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, wait_until};
 use holdfast_tests::hosts::HostClient;
 use serde_json::{Value, json};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tempfile::TempDir;
-use tokio::process::Command;
 
 const TEMPLATE: &str = "app";
 
@@ -129,9 +127,7 @@ impl Service {
             0,
         )
         .await;
-        let dir = tempfile::tempdir_in(self.site.cluster.dir()).unwrap();
-        let tar = Command::new("tar").args(["-xf", path]).current_dir(&dir).output().await.unwrap();
-        assert!(tar.status.success(), "{tar:?}");
+        let dir = untar(&archive).await;
         fs::remove_file(archive).unwrap();
         dir
     }
@@ -155,13 +151,7 @@ impl Service {
         if let Some(link) = self.site.cluster.links.get(index) {
             link.silence();
         }
-        self.site.cluster.drones[index].kill9();
-        kill_writers_below(&self.site.data_dir(index));
-        // A process that is being killed may still finish a system call that adds a file.
-        wait_until("the disk is deleted", LONG, async || {
-            tokio::fs::remove_dir_all(self.site.data_dir(index)).await
-        })
-        .await;
+        destroy_drone(&mut self.site.cluster.drones[index]).await;
     }
 
     /// Waits until the drone has one copy of the key's files set aside, and the cluster's status says so.

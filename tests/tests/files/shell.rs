@@ -55,10 +55,7 @@ impl ShellService {
         let mut setup = Setup::new(plan().drones(2), Engine::Plain).await;
         let server = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/shell_server.py");
         setup.key = Key::new("k", json!({"command": ["python3", "-I", "-S", server]}));
-        let metrics = setup.site.cluster.free_addr();
-        setup.site.cluster.drones[0].terminate().await;
-        setup.site.cluster.drones[0].set_flag("--metrics-listen", &metrics.to_string());
-        setup.site.restart(0).await;
+        let metrics = setup.site.restart_with_metrics(0).await;
         setup.site.steer(0).await;
         Self { service: setup.files(files).start().await, metrics }
     }
@@ -72,9 +69,7 @@ impl ShellService {
 
     /// The first drone's `holdfast_drone_files_NAME_total`.
     pub async fn counter(&self, name: &str) -> u64 {
-        let page = self.service.site.cluster.http.get(&format!("http://{}/metrics", self.metrics)).await.text;
-        let prefix = format!("holdfast_drone_files_{name}_total ");
-        page.lines().find_map(|line| line.strip_prefix(&prefix)).expect(&page).parse().unwrap()
+        self.service.site.drone_metric(self.metrics, &format!("{name}_total")).await
     }
 
     /// Waits until the first drone watches so many inodes. Only root can see that, and other file systems are

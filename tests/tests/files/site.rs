@@ -1,25 +1,21 @@
 //! What the tests do with a cluster whose drones have a store.
 
 use super::key::{Found, Key, Request};
-use crate::backup::said;
+use crate::cli::assert_exits;
+use crate::support::metric;
 use holdfast_api::files::{FilesInfo, FilesState, FilesStores, Save};
 use holdfast_api::http::{BackendInfo, ConnectResponse, DrainRequest, DroneInfo, DronePage};
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
-use holdfast_tests::harness::{
-    Answer, Cluster, ClusterBuilder, LONG, PowerCut, binary, command, wait_slowly, wait_until,
-};
+use holdfast_tests::harness::{Answer, Cluster, ClusterBuilder, LONG, PowerCut, wait_slowly, wait_until};
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use tempfile::TempDir;
 use tokio::process::Command;
-use tokio::time::timeout;
 
 /// Runs the command line, which must exit with `code`, and returns what it said.
 pub async fn holdfast(args: &[&str], variables: &[(String, String)], code: i32) -> String {
-    let mut cli = Command::from(command(&binary("holdfast"), None));
-    cli.args(args).envs(variables.iter().cloned()).kill_on_drop(true);
-    let output = timeout(2 * LONG, cli.output()).await.expect("the command ends").unwrap();
-    assert_eq!(output.status.code(), Some(code), "{args:?}: {}", said(&output));
-    said(&output)
+    assert_exits(args, variables, code, 2 * LONG).await
 }
 
 /// The numbers of the files `row-NUMBER` in a directory.
@@ -37,10 +33,16 @@ pub async fn export(key: &Key, store: &str, variables: &[(String, String)], arch
     let args =
         ["--controller", "http://127.0.0.1:9", "files", "export", &key.name, "-o", archive.to_str().unwrap()];
     holdfast(&[&args[..], &["--files-store", store]].concat(), variables, 0).await;
-    let unpacked = tempfile::tempdir().unwrap();
-    let tar = Command::new("tar").arg("-xf").arg(archive).current_dir(&unpacked).output().await.unwrap();
+    rows_in(untar(archive).await.path())
+}
+
+/// Unpacks an archive into a new directory beside it.
+pub async fn untar(archive: impl AsRef<Path>) -> TempDir {
+    let archive = archive.as_ref();
+    let dir = tempfile::tempdir_in(archive.parent().unwrap()).unwrap();
+    let tar = Command::new("tar").arg("-xf").arg(archive).current_dir(&dir).output().await.unwrap();
     assert!(tar.status.success(), "{tar:?}");
-    rows_in(unpacked.path())
+    dir
 }
 
 pub struct Site {
@@ -128,6 +130,21 @@ impl Site {
             }
         })
         .await;
+    }
+
+    /// Restarts a running drone so that it serves metrics, and returns their address.
+    pub async fn restart_with_metrics(&mut self, index: usize) -> SocketAddr {
+        let address = self.cluster.free_addr();
+        self.cluster.drones[index].terminate().await;
+        self.cluster.drones[index].set_flag("--metrics-listen", &address.to_string());
+        self.restart(index).await;
+        address
+    }
+
+    /// Reads `holdfast_drone_files_NAME` from the drone that serves metrics at `address`.
+    pub async fn drone_metric(&self, address: SocketAddr, name: &str) -> u64 {
+        let page = self.cluster.http.get(&format!("http://{address}/metrics")).await.text;
+        metric(&page, &format!("holdfast_drone_files_{name}"))
     }
 
     /// Cuts the power of a drone's machine, and boots it again.

@@ -1,6 +1,7 @@
 //! Clients of one key URL, and what they have seen acknowledged.
 
 use super::key::Found;
+use crate::support::wall_ms;
 use holdfast_tests::harness::{Answer, KeySocket, KeyUrl, LONG, wait_until};
 use holdfast_tests::hosts::HostClient;
 use parking_lot::Mutex;
@@ -9,17 +10,12 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// Time between two requests of a writer. It leaves CPU time to the tests that run in parallel.
 const PAUSE: Duration = Duration::from_millis(20);
-
-/// The clock of a save's `as_of_ms`.
-pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
-}
 
 /// A write that has been acknowledged.
 #[derive(Debug, Clone, Copy)]

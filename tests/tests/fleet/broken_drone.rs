@@ -1,14 +1,14 @@
 //! One of three drones is alive but broken, while sleeping keys wake through their URLs.
 
 use super::site::Site;
+use crate::support::mount_or_skip;
 use futures::future::join_all;
 use holdfast_tests::harness::{Cluster, KeyUrl, Responder, binary, lacks_root, skip, target_tmp};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use reqwest::Method;
 use serde_json::json;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 const BROKEN: &str = "dr-broken";
@@ -32,28 +32,11 @@ const FAULTS: [Fault; 5] = [
     Fault::TooLittleMemory,
 ];
 
-/// A tmpfs, which is unmounted when this is dropped.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(path: PathBuf) -> Option<Self> {
-        fs::create_dir(&path).unwrap();
-        let mounted = mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=32m,mode=700"));
-        mounted.map_err(|error| skip(format!("a tmpfs cannot be mounted here: {error}"))).ok()?;
-        Some(Self(path))
-    }
-
-    fn fill(&self) {
-        let mut ballast = File::create(self.0.join("ballast")).unwrap();
-        let error = std::io::copy(&mut std::io::repeat(7), &mut ballast).unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
-    }
+/// Unlike `Disk::fill`, this leaves no byte free.
+fn fill(disk: &Path) {
+    let mut ballast = File::create(disk.join("ballast")).unwrap();
+    let error = std::io::copy(&mut std::io::repeat(7), &mut ballast).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
 }
 
 /// Backends with a memory limit need root, and cgroups that are writable and the machine's own.
@@ -122,8 +105,9 @@ async fn wake(fault: Fault, keys: u32, interval: Option<Duration>) -> Option<Fig
         urls.extend(join_all(names.iter().map(|name| site.sleeping(name))).await);
     }
 
+    let data_dir = site.cluster.dir().join(BROKEN);
     let disk = match fault {
-        Fault::DiskFull => Some(SmallDisk::mount(site.cluster.dir().join(BROKEN))?),
+        Fault::DiskFull => Some(mount_or_skip(&data_dir, "size=32m,mode=700")?),
         _ => None,
     };
     let path = install(&programs.path().join("broken"), Some(fault));
@@ -134,7 +118,9 @@ async fn wake(fault: Fault, keys: u32, interval: Option<Duration>) -> Option<Fig
         }
     })
     .await;
-    disk.iter().for_each(SmallDisk::fill);
+    if disk.is_some() {
+        fill(&data_dir);
+    }
 
     let site = &site;
     let open = async |url: &KeyUrl, after: Duration| {

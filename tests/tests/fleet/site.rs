@@ -1,5 +1,7 @@
 //! A cluster with a proxy and one template, whose keys are woken by their URLs.
 
+use crate::cli::holdfast_command;
+use crate::support::wait_proxy;
 use holdfast_api::BackendStatus;
 use holdfast_tests::harness::{Answer, Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, wait_until};
 use holdfast_tests::hosts::HostClient;
@@ -17,11 +19,7 @@ pub struct Site {
 impl Site {
     pub async fn new(mut cluster: Cluster) -> Self {
         let proxy = cluster.start_proxy();
-        wait_until("the proxy is ready", LONG, async || {
-            let answer = cluster.http.get(&format!("http://{}/ready", proxy.1)).await;
-            if answer.status.is_success() { Ok(()) } else { Err(answer) }
-        })
-        .await;
+        wait_proxy(&cluster, proxy.1).await;
         Self { proxy, cluster }
     }
 
@@ -82,7 +80,7 @@ impl Site {
     /// Repeats a `holdfast` command until its standard output is as expected.
     pub async fn wait_printed(&self, line: &str, is_expected: impl Fn(&str) -> bool) {
         wait_until(line, LONG, async || {
-            let mut command = tokio::process::Command::new(holdfast_tests::harness::binary("holdfast"));
+            let mut command = holdfast_command();
             command.arg("--controller").arg(self.cluster.url(0)).args(line.split_whitespace());
             let output = command.output().await.unwrap();
             if is_expected(&String::from_utf8_lossy(&output.stdout)) { Ok(()) } else { Err(output) }

@@ -1,6 +1,7 @@
 //! The Rust client's rounds on a real cluster.
 
-use super::{plan, request};
+use super::plan;
+use crate::support::lock_request;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use holdfast_api::lock::{AcquireLock, NamedLock, RenewLocks};
@@ -16,7 +17,7 @@ async fn rounds_survive_the_leader_while_a_prevented_and_a_dropped_lock_expire()
     let acquisitions = stream::iter(0..100).map(async |number: usize| {
         let namespace = ["", "other"][number % 2].to_owned();
         let ttl_ms = [None, Some(13_000)][number / 2 % 2];
-        let request = AcquireLock { namespace, ttl_ms, ..request(&number.to_string()) };
+        let request = AcquireLock { namespace, ttl_ms, ..lock_request(&number.to_string()) };
         Lease::acquire(&client, &request).await.unwrap()
     });
     let mut leases: Vec<Lease> = acquisitions.buffered(16).collect().await;

@@ -2,6 +2,7 @@
 
 use super::site::{API_PORT, CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
 use super::{backend_template, curl, fetch, three_machines, wait_until_healthy};
+use crate::support::wait_verdict;
 use holdfast_api::http::{ConnectRequest, ConnectResponse};
 use holdfast_api::key_url::PARAMETER;
 use holdfast_test_s3::{Fault, S3};
@@ -154,14 +155,11 @@ async fn the_domain_and_the_cas_are_replaced_under_a_backend_that_keeps_taking_w
 
 /// Waits until the verdict has a problem of this kind whose message contains all these texts.
 async fn wait_for_problem(controller: &Machine, kind: &str, texts: &[&str]) {
-    let client = controller.client();
-    wait_slowly(&format!("{kind} with {texts:?}"), LONG, async || {
-        let health = client.verdict_at(&controller.url()).await.map_err(|error| error.to_string())?;
-        let is_found = health
+    wait_verdict(&controller.client(), &controller.url(), &format!("{kind} with {texts:?}"), |health| {
+        health
             .problems
             .iter()
-            .any(|problem| problem.kind == kind && texts.iter().all(|text| problem.message.contains(*text)));
-        if is_found { Ok(()) } else { Err(format!("{health:?}")) }
+            .any(|it| it.kind == kind && texts.iter().all(|text| it.message.contains(*text)))
     })
     .await;
 }

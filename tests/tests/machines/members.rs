@@ -4,6 +4,7 @@ use super::checks::assert_refused;
 use super::day_two::connect;
 use super::site::{Machine, PROXY_PORT, Site, run};
 use super::{backend_template, curl, fetch};
+use crate::support::lock_request;
 use futures::StreamExt;
 use holdfast_api::lock::AcquireLock;
 use holdfast_api::watch::KeyPosition;
@@ -37,12 +38,7 @@ await new Client().hold('js', async ({ signal }) => {
 });";
 
 async fn hold(controller: &Machine, name: &str) -> Lease {
-    let request = AcquireLock {
-        name: name.into(),
-        holder: "test".into(),
-        wait_ms: Some(60_000),
-        ..AcquireLock::default()
-    };
+    let request = AcquireLock { wait_ms: Some(60_000), ..lock_request(name) };
     Lease::acquire(&controller.client(), &request).await.unwrap()
 }
 

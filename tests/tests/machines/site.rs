@@ -1,10 +1,9 @@
 //! Machines that are directories, each with its own loopback address, because their ports are fixed.
 
+use crate::support::contents;
 use holdfast_api::ControllerUrl;
 use holdfast_client::{Client, ClientTls, RequestOptions};
-use holdfast_tests::harness::{
-    LONG, Namespace, PortBlock, binary, command, files_below, kill_writers_below, wait_slowly,
-};
+use holdfast_tests::harness::{LONG, Namespace, PortBlock, binary, command, kill_writers_below, wait_slowly};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -95,8 +94,7 @@ impl Machine {
 
     /// All its files with their contents.
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
-        let read = |file: PathBuf| (file.clone(), fs::read(self.dir.join(file)).unwrap());
-        files_below(&self.dir).into_iter().map(read).collect()
+        contents(&self.dir)
     }
 
     /// A command that takes `--dir`. The words are separated by spaces.

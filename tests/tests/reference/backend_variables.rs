@@ -4,10 +4,9 @@
 //! containers with what it passes to the engine.
 
 use super::{assert_current, row, table_head};
-use crate::backup::json;
-use holdfast_tests::harness::{Cluster, binary, command, target_tmp};
+use crate::cli::{holdfast_command, json};
+use holdfast_tests::harness::{Cluster, binary, target_tmp};
 use std::collections::BTreeSet;
-use tokio::process::Command;
 
 const INTRODUCTION: &str = "\
 # Environment variables of backends
@@ -119,7 +118,7 @@ async fn names_in_a_process(cluster: &Cluster, storage: &str) -> BTreeSet<String
 }
 
 async fn names_under_run(cluster: &Cluster) -> BTreeSet<String> {
-    let mut run = Command::from(command(&binary("holdfast"), None));
+    let mut run = holdfast_command();
     run.env_clear().args(["--controller", &cluster.url(0), "run", "--key", "command", "--", "/usr/bin/env"]);
     let output = run.output().await.unwrap();
     assert!(output.status.success(), "{output:?}");

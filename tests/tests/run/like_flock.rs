@@ -1,17 +1,13 @@
 //! What scripts, service managers and cron jobs expect of a lock wrapper.
 
 use super::containment::{containments, run};
-use super::{cluster_key, waiting};
+use super::{cluster, cluster_key, waiting};
 use holdfast_tests::harness::{Cluster, LONG, binary, lacks_root, skip, wait_until};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-
-async fn cluster() -> Cluster {
-    Cluster::builder().controllers(1).drones(0).start().await
-}
 
 /// A process that leads its own group, and has printed its first line.
 struct Started(Child, BufReader<ChildStdout>);

@@ -1,6 +1,7 @@
 //! `holdfast run` in the sandboxes of service managers, and with arguments in other encodings: it runs the command, or says what
 //! is missing.
 
+use super::cluster;
 use super::containment::{UNPRIVILEGED, filter, run};
 use holdfast_tests::checker::processes_of;
 use holdfast_tests::harness::{Cluster, lacks_root};
@@ -11,10 +12,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
-
-async fn cluster() -> Cluster {
-    Cluster::builder().controllers(1).drones(0).start().await
-}
 
 fn texts(output: &Output) -> (Option<i32>, String, String) {
     let [out, err] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text).into_owned());

@@ -131,6 +131,16 @@ impl Admin {
         assert_eq!(responder.key, url.key);
         responder
     }
+
+    /// Checks that each key responds with that version, and returns their fencing tokens.
+    pub async fn assert_version(&self, urls: &[KeyUrl], version: &str) -> Vec<u64> {
+        let responders = join_all(urls.iter().map(|url| self.open(url, Method::GET, "/"))).await;
+        assert!(
+            responders.iter().all(|responder| responder.version == version),
+            "not {version}: {responders:?}"
+        );
+        responders.iter().map(|responder| responder.token).collect()
+    }
 }
 
 impl Drop for Admin {

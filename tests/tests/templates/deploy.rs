@@ -1,14 +1,12 @@
 //! `holdfast templates deploy` and `rollback`, and `holdfast keys restart`.
 
 use super::admin::{Admin, TEMPLATE};
-use crate::backup::said;
+use crate::cli::assert_exits;
 use futures::future::join_all;
 use holdfast_tests::harness::{
-    Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, binary, command, libfaketime, skip, wait_until,
+    Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, libfaketime, skip, wait_until,
 };
-use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 /// The kept keys `k000` and `k001`, and the key `visitor`, run the version `old`.
 struct Site {
@@ -16,7 +14,7 @@ struct Site {
     cluster: Cluster,
     urls: Vec<KeyUrl>,
     /// The command line's environment.
-    variables: Vec<(&'static str, String)>,
+    variables: Vec<(String, String)>,
 }
 
 impl Site {
@@ -35,14 +33,8 @@ impl Site {
 
     /// Runs a command that must exit with `code`, and returns what it said.
     async fn holdfast(&self, args: &[&str], code: i32) -> String {
-        let mut cli = tokio::process::Command::from(command(&binary("holdfast"), None));
-        cli.args(["--controller", &self.cluster.url(0)])
-            .args(args)
-            .envs(self.variables.clone())
-            .kill_on_drop(true);
-        let output = timeout(3 * LONG, cli.output()).await.expect("the command ends").unwrap();
-        assert_eq!(output.status.code(), Some(code), "{args:?}: {}", said(&output));
-        said(&output)
+        let url = self.cluster.url(0);
+        assert_exits(&[&["--controller", &url], args].concat(), &self.variables, code, 3 * LONG).await
     }
 
     /// The executable of a version that a shell script starts as `"$@"`.
@@ -69,9 +61,7 @@ impl Site {
 
     /// Checks that all keys run this version, and returns their fencing tokens.
     async fn tokens(&self, version: &str) -> Vec<u64> {
-        let responders = join_all(self.urls.iter().map(|url| self.admin.open(url, Method::GET, "/"))).await;
-        assert!(responders.iter().all(|responder| responder.version == version), "{responders:?}");
-        responders.iter().map(|responder| responder.token).collect()
+        self.admin.assert_version(&self.urls, version).await
     }
 }
 
@@ -172,9 +162,9 @@ async fn a_key_that_has_just_failed_is_not_held_against_a_version_however_far_cl
     let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
     let mut site = Site::start().await;
     site.variables = vec![
-        ("LD_PRELOAD", library.display().to_string()),
-        ("FAKETIME", "+3600".to_owned()),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ("LD_PRELOAD".to_owned(), library.display().to_string()),
+        ("FAKETIME".to_owned(), "+3600".to_owned()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC".to_owned(), "1".to_owned()),
     ];
     // Whatever the version, the key `sick` works only at its second start.
     let starts = site.cluster.dir().join("starts").display().to_string();

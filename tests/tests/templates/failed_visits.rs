@@ -1,5 +1,6 @@
 //! The verdict while visitors get errors.
 
+use crate::support::wait_verdict;
 use holdfast_api::health::Health;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
@@ -10,11 +11,7 @@ const KEYS: [&str; 3] = ["acme", "globex", "initech"];
 
 async fn wait_at_every_controller(cluster: &Cluster, what: &str, holds: impl Fn(&Health) -> bool) {
     for url in cluster.urls() {
-        wait_slowly(what, LONG, async || match cluster.client().verdict_at(&url).await {
-            Ok(health) if holds(&health) => Ok(()),
-            other => Err(other),
-        })
-        .await;
+        wait_verdict(&cluster.client(), &url, what, &holds).await;
     }
 }
 

@@ -1,10 +1,10 @@
 //! `holdfast templates roll` while clients use the keys.
 
 use super::admin::{Admin, TEMPLATE};
-use crate::backup::said;
+use crate::cli::{holdfast_command, said};
 use futures::TryStreamExt;
 use futures::future::join_all;
-use holdfast_tests::harness::{Cluster, KeyUrl, LONG, Responder, binary, command, deliveries, wait_until};
+use holdfast_tests::harness::{Cluster, KeyUrl, LONG, Responder, binary, deliveries, wait_until};
 use reqwest::Method;
 use serde_json::json;
 use std::cell::Cell;
@@ -26,7 +26,7 @@ struct Sent {
 }
 
 async fn roll(cluster: &Cluster) -> Output {
-    let mut cli = tokio::process::Command::from(command(&binary("holdfast"), None));
+    let mut cli = holdfast_command();
     cli.args(["--controller", &cluster.urls().join(","), "templates", "roll", TEMPLATE, "--settle", "0s"]);
     timeout(2 * LONG, cli.kill_on_drop(true).output()).await.expect("the roll ends").unwrap()
 }
@@ -49,13 +49,6 @@ async fn follow_roll(admin: &Admin, urls: &[KeyUrl], client: usize, is_over: &Ce
     sent
 }
 
-/// Checks that all these keys run this version, and returns their fencing tokens.
-async fn assert_version(admin: &Admin, urls: &[KeyUrl], version: &str) -> Vec<u64> {
-    let responders = join_all(urls.iter().map(|url| admin.open(url, Method::GET, "/"))).await;
-    assert!(responders.iter().all(|responder| responder.version == version), "not {version}: {responders:?}");
-    responders.iter().map(|responder| responder.token).collect()
-}
-
 /// Rolls to a good version under requests, twice to one that cannot start, and then to a fixed one. Backends go on serving for
 /// `term_delay_ms` after SIGTERM. Returns how many keys got requests just before their restart.
 async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
@@ -69,7 +62,7 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
     assert_eq!(urls.len(), keys);
 
     admin.put(&version("new"), json!({})).await;
-    assert_version(&admin, &urls, "old").await;
+    admin.assert_version(&urls, "old").await;
     let (is_over, began) = (Cell::new(false), Instant::now());
     let clients = join_all((0..CLIENTS).map(|client| follow_roll(&admin, &urls, client, &is_over)));
     let (sent, ()) = tokio::join!(clients, async {
@@ -88,7 +81,7 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
     for Sent { path, responder, .. } in &sent {
         assert_eq!(delivered.get(path), Some(&1), "deliveries of {path}, which got {responder:?}");
     }
-    let tokens = assert_version(&admin, &urls, "new").await;
+    let tokens = admin.assert_version(&urls, "new").await;
 
     for run in ["first", "second"] {
         // It exits before it listens.
@@ -103,7 +96,7 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
         println!("the {run} roll to a bad version stopped after {:.1?}", began.elapsed());
         // The roll has gone back, so the first key runs again too.
         admin.wait_kept_ready().await;
-        assert_eq!(assert_version(&admin, &urls, "new").await[1..], tokens[1..]);
+        assert_eq!(admin.assert_version(&urls, "new").await[1..], tokens[1..]);
         assert!(admin.keys().await.get(&urls[0].key).is_none_or(|key| key.token > tokens[0]));
     }
 
@@ -114,8 +107,8 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
     let rolled = roll(&cluster).await;
     assert!(rolled.status.success(), "{}", said(&rolled));
     assert!(said(&rolled).contains("left on older versions"), "{}", said(&rolled));
-    assert_version(&admin, kept, "fixed").await;
-    assert_eq!(assert_version(&admin, unkept, "new").await, tokens[kept.len()..]);
+    admin.assert_version(kept, "fixed").await;
+    assert_eq!(admin.assert_version(unkept, "new").await, tokens[kept.len()..]);
     cluster.journal.assert_no_overlap();
 
     let old = sent.into_iter().flat_map(|sent| sent.responder).filter(|responder| responder.version == "old");

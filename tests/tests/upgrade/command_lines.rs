@@ -1,6 +1,6 @@
 //! The command lines of commit 8c4fa31 still form, grow and restore a cluster.
 
-use crate::backup::json;
+use crate::cli::{json, said};
 use holdfast_tests::harness::{Cluster, LONG, binary, command, wait_until};
 
 const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
@@ -160,9 +160,7 @@ fn holdfast_config_applies_unless_the_programs_own_variable_is_set() {
     ] {
         let mut run = command(&binary(program), None);
         run.arg("--log=off").env("HOLDFAST_CONFIG", "/missing/shared");
-        assert!(crate::backup::said(&run.output().unwrap()).contains("/missing/shared"), "{program}");
-        assert!(
-            crate::backup::said(&run.env(own, "/missing/own").output().unwrap()).contains("/missing/own")
-        );
+        assert!(said(&run.output().unwrap()).contains("/missing/shared"), "{program}");
+        assert!(said(&run.env(own, "/missing/own").output().unwrap()).contains("/missing/own"));
     }
 }

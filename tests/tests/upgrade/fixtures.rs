@@ -9,7 +9,7 @@
 //!
 //! They never change. `make fixtures NAME=…` writes those of a new release beside them.
 
-use crate::backup::json;
+use crate::cli::json;
 use holdfast_agent::{Boot, DirVerdict, Judged, Record, judge};
 use holdfast_api::http::{ClusterInfo, KeyInfo};
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind};

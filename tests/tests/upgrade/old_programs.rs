@@ -3,7 +3,7 @@
 use super::command_lines::planned;
 use super::released;
 use super::stored::refusal;
-use crate::backup::holdfast;
+use crate::cli::holdfast;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, wait_until};
 use nix::sys::signal::Signal;

@@ -2,12 +2,12 @@
 
 use super::fixture;
 use super::stored_files::{ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, assert_keys_wake};
-use crate::backup::{holdfast, json, said};
+use crate::cli::{holdfast, json, said};
+use crate::support::contents;
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
-use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, files_below, libfaketime, skip, wait_until};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, libfaketime, skip, wait_until};
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,10 +39,6 @@ fn turn_clocks_back(cluster: &mut Cluster) {
     for controller in &mut cluster.controllers {
         controller.set_wall_clock(&library, &format!("{:+}", RELEASED_AT_S - now_s));
     }
-}
-
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    files_below(dir).into_iter().map(|file| (file.clone(), fs::read(dir.join(file)).unwrap())).collect()
 }
 
 fn held(holds: &Value) -> Vec<KeyInfo> {

@@ -2,6 +2,7 @@
 //! `python.txt` and `js.txt` what those clients exported.
 
 use super::fixture;
+use crate::cli::said;
 use holdfast_tests::harness::{Cluster, binary, command};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +40,7 @@ fn api(document: &Value) -> BTreeSet<String> {
 fn help(words: &str) -> String {
     let mut words = words.split(' ');
     let output = command(&binary(words.next().unwrap()), None).args(words).arg("--help").output().unwrap();
-    crate::backup::said(&output)
+    said(&output)
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! A controller returns, and catches up with what has happened to the files meanwhile.
 
 use super::copies::plan;
-use crate::backup::{holdfast, said};
+use crate::cli::{holdfast, said};
 use crate::files::key::Key;
 use crate::files::site::Site;
 use holdfast_tests::harness::{LONG, wait_slowly};

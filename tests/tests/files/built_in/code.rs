@@ -5,6 +5,7 @@ use super::moves::switch;
 use super::restores::{LEASE, restore_first};
 use crate::files::key::{Key, LARGE_BYTES};
 use crate::files::site::Site;
+use crate::support::destroy_drone;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::files::FilesState;
 use holdfast_api::template_versions::RollbackRequest;
@@ -51,7 +52,7 @@ async fn go_back_to(site: &Site, version: u64) {
 
 /// The controllers get the last state that the backup at `url` has.
 async fn lose_everything_and_restore(site: &mut Site, url: &str) {
-    site.destroy_drone(0).await;
+    destroy_drone(&mut site.cluster.drones[0]).await;
     site.destroy_controller(0);
 
     let backup = site.cluster.dir().join("fetched");

@@ -1,16 +1,16 @@
 //! What the controllers say of their copies, and what those directories hold.
 
-use crate::backup::{holdfast, said};
+use crate::cli::{holdfast, said};
 use crate::files::key::Key;
-use crate::files::site::{Site, rows_in};
+use crate::files::site::{Site, rows_in, untar};
+use crate::support::metric;
 use holdfast_api::files::SaveId;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
-use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, kill_writers_below, wait_slowly, wait_until};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, wait_slowly};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
-use tokio::process::Command;
 
 pub const STORE: &str = "cluster://";
 
@@ -47,10 +47,7 @@ impl Site {
 
     /// The value of `holdfast_files_copy_NAME` at a controller.
     pub async fn copy_metric(&self, index: usize, name: &str) -> u64 {
-        let page = self.cluster.metrics(index).await;
-        let prefix = format!("holdfast_files_copy_{name} ");
-        let value = page.lines().find_map(|line| line.strip_prefix(&prefix));
-        value.unwrap_or_else(|| panic!("no {prefix}in {page}")).parse().unwrap()
+        metric(&self.cluster.metrics(index).await, &format!("holdfast_files_copy_{name}"))
     }
 
     /// A controller's copy as a store of its own.
@@ -84,10 +81,7 @@ impl Site {
         if !output.status.success() {
             return Err(said(&output));
         }
-        let dir = tempfile::tempdir_in(self.cluster.dir()).unwrap();
-        let tar = Command::new("tar").args(["-xf", &archive]).current_dir(&dir).output().await.unwrap();
-        assert!(tar.status.success(), "{tar:?}");
-        Ok(dir)
+        Ok(untar(archive).await)
     }
 
     /// Waits until the copy at `index` could restore the key's last save alone, and returns that save's
@@ -113,14 +107,5 @@ impl Site {
         let id = self.cluster.wipe(index);
         fs::remove_dir_all(self.cluster.controllers[index].files_dir()).unwrap();
         id
-    }
-
-    /// Kills a drone with its guards and backends, and deletes its disk.
-    pub async fn destroy_drone(&mut self, index: usize) {
-        let dir = self.data_dir(index);
-        self.cluster.drones[index].kill9();
-        kill_writers_below(&dir);
-        // A process that is being killed may still finish a system call that adds a file.
-        wait_until("the disk is deleted", LONG, async || fs::remove_dir_all(&dir)).await;
     }
 }

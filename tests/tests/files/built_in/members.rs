@@ -4,6 +4,7 @@ use super::app::App;
 use super::copies::plan;
 use crate::files::key::{Key, SHORT_TTL_MS};
 use crate::files::site::Site;
+use crate::support::destroy_drone;
 use holdfast_api::files_copies::FilesStatus;
 use holdfast_tests::harness::{FileSystem, LONG, Machine, lacks_machines, wait_slowly};
 use reqwest::Method;
@@ -22,7 +23,7 @@ async fn replace_under_writes(site: &mut Site, app: &App, index: usize) {
     let writers = app.visitor.writers(16);
     app.visitor.wait_acks(50).await;
     let lost_id = site.destroy_controller(index);
-    site.destroy_drone(index).await;
+    destroy_drone(&mut site.cluster.drones[index]).await;
     app.visitor.read_all().await;
     app.visitor.wait_acks(32).await;
     site.wait_copies_at((index + 1) % 3, 2).await;

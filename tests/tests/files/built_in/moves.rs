@@ -2,11 +2,10 @@
 
 use super::copies::STORE;
 use crate::files::key::Key;
-use crate::files::site::{Site, holdfast, rows_in};
+use crate::files::site::{Site, holdfast, rows_in, untar};
 use holdfast_api::files::{FilesHistory, FilesState, Save};
 use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
-use tokio::process::Command;
 
 /// It takes a drone that has the key's store.
 async fn history(site: &Site, key: &Key) -> Vec<Save> {
@@ -21,9 +20,7 @@ async fn rows_of(site: &Site, s3: &S3, store: &str, key: &Key, save: &Save) -> V
     let id = save.id.to_string();
     let export = ["files", "export", &key.name, "--save", &id, "--files-store", store, "-o", &archive];
     holdfast(&[&["--controller", &site.url()], &export[..]].concat(), &s3.variables(), 0).await;
-    let dir = tempfile::tempdir().unwrap();
-    assert!(Command::new("tar").args(["-xf", &archive]).current_dir(&dir).status().await.unwrap().success());
-    rows_in(dir.path())
+    rows_in(untar(archive).await.path())
 }
 
 /// Drains the drones, moves the keys, and restarts the drones with the new store.

@@ -4,6 +4,7 @@ use super::copies::plan;
 use crate::backup::restore;
 use crate::files::key::Key;
 use crate::files::site::Site;
+use crate::support::destroy_drone;
 use holdfast_api::files::FilesStores;
 use holdfast_tests::harness::{LONG, wait_until};
 use std::path::{Path, PathBuf};
@@ -59,11 +60,17 @@ async fn assert_is_told(site: &Site, key: &Key) {
     assert!(found.is_resumed() || site.cluster.journal.events().len() > starts + 1, "{found:?}");
 }
 
-async fn lose_two_of_three(restores_the_survivor: bool) {
+#[derive(PartialEq)]
+enum RestoreFrom {
+    Survivor,
+    EarlierBackup,
+}
+
+async fn lose_two_of_three(source: RestoreFrom) {
     let (mut site, backup, keys) = Box::pin(outdate_a_backup()).await;
     site.destroy_controller(1);
     site.destroy_controller(2);
-    if restores_the_survivor {
+    if source == RestoreFrom::Survivor {
         let rescued = reqwest::get(format!("{}/ctrl/snapshot?consistency=local", site.url())).await.unwrap();
         std::fs::write(&backup, rescued.error_for_status().unwrap().bytes().await.unwrap()).unwrap();
     }
@@ -88,12 +95,12 @@ async fn lose_two_of_three(restores_the_survivor: bool) {
 
 #[tokio::test]
 async fn two_of_three_are_lost_and_the_survivor_is_restored() {
-    lose_two_of_three(true).await;
+    lose_two_of_three(RestoreFrom::Survivor).await;
 }
 
 #[tokio::test]
 async fn two_of_three_are_lost_and_an_earlier_backup_is_restored() {
-    lose_two_of_three(false).await;
+    lose_two_of_three(RestoreFrom::EarlierBackup).await;
 }
 
 #[tokio::test]
@@ -129,7 +136,7 @@ async fn all_three_are_lost_and_a_backup_of_the_files_brings_the_keys_back() {
     site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;
     // This row is lost.
     site.visit(0, &mut keys[1].clone()).await;
-    site.destroy_drone(0).await;
+    destroy_drone(&mut site.cluster.drones[0]).await;
     for index in 0..3 {
         site.destroy_controller(index);
     }

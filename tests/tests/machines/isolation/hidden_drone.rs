@@ -3,18 +3,13 @@
 use super::internet::Internet;
 use super::probe::ProbeBackend;
 use crate::machines::site::Machine;
+use crate::support::wait_verdict;
 use holdfast_tests::harness::{LONG, lacks_root, wait_slowly};
 use serde_json::json;
 
 async fn wait_for_problems(machine: &Machine, kinds: &[&str]) {
-    let client = machine.client();
-    wait_slowly(&format!("the problems are {kinds:?}"), LONG, async || {
-        match client.verdict_at(&machine.url()).await {
-            Ok(health) if health.problems.iter().map(|it| it.kind.as_str()).eq(kinds.iter().copied()) => {
-                Ok(())
-            }
-            other => Err(other),
-        }
+    wait_verdict(&machine.client(), &machine.url(), &format!("the problems are {kinds:?}"), |health| {
+        health.problems.iter().map(|it| it.kind.as_str()).eq(kinds.iter().copied())
     })
     .await;
 }
