@@ -11,8 +11,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice the first four, and the torture finds
-/// the fifth.
+/// Bugs that the simulation does not reach. The scripts in `tests/planted` name what finds each.
 const FOUND_ELSEWHERE: [Bug; 16] = [
     Bug::UnknownOutageIsShort,
     Bug::PlaneSpawnResentUnrecorded,
