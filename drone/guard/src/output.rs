@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The loop never touches the disk and never waits for the thread. While the buffer is full, output stays in
-//! the pipe, so that a burst is kept whole. After [`STALL_TIMEOUT`] the disk counts as stuck: the oldest
+//! the pipe, so that a burst is kept whole. After `STALL_TIMEOUT` the disk counts as stuck: the oldest
 //! output is dropped, and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
