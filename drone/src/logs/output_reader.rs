@@ -49,16 +49,23 @@ fn read_to(
     sender: &mpsc::Sender<io::Result<Vec<u8>>>,
 ) -> io::Result<()> {
     let path = dirs.output_log(backend);
-    let mut file = open(&path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => {
-            io::Error::new(ErrorKind::NotFound, "it has written nothing yet, or it was removed")
+    let mut file = match open(&path) {
+        Ok(mut file) => {
+            let last = last_lines(&mut file, &older(&path), lines)?;
+            if sender.blocking_send(Ok(last)).is_err() {
+                return Ok(());
+            }
+            file
         }
-        _ => error,
-    })?;
-    let last = last_lines(&mut file, &older(&path), lines)?;
-    if sender.blocking_send(Ok(last)).is_err() {
-        return Ok(());
-    }
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        Err(_) if follow && dirs.is_guarded(backend) => {
+            let Some(file) = wait_for_first_output(dirs, backend, sender)? else { return Ok(()) };
+            file
+        }
+        Err(_) => {
+            return Err(io::Error::new(ErrorKind::NotFound, "it has written nothing yet, or it was removed"));
+        }
+    };
     while follow && !sender.is_closed() {
         // Looked at first, so that nothing that it wrote before its end is missed.
         let is_over = !dirs.is_guarded(backend);
@@ -80,6 +87,26 @@ fn read_to(
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// The guard creates the file with the first output. Returns `None` if the backend ends without any, or the
+/// receiver is dropped.
+fn wait_for_first_output(
+    dirs: &BackendsDir,
+    backend: &str,
+    sender: &mpsc::Sender<io::Result<Vec<u8>>>,
+) -> io::Result<Option<File>> {
+    // The controller's request times out without a first piece.
+    let _ = sender.blocking_send(Ok(Vec::new()));
+    loop {
+        let is_over = sender.is_closed() || !dirs.is_guarded(backend);
+        match open(&dirs.output_log(backend)) {
+            Ok(file) => return Ok(Some(file)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            Err(_) if is_over => return Ok(None),
+            Err(_) => thread::sleep(POLL_INTERVAL),
+        }
+    }
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -168,6 +195,22 @@ mod tests {
         }
         let missing = read(dirs.clone(), "bb".into(), 1, true).recv().await;
         assert!(matches!(missing, Some(Err(error)) if error.kind() == ErrorKind::NotFound));
+    }
+
+    #[tokio::test]
+    async fn following_a_quiet_backend_yields_all_of_its_first_output() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = DataDir::open(dir.path()).unwrap().backends();
+        for (backend, text) in [("ba", "one\ntwo\nthree\n"), ("bb", "")] {
+            let guard = BackendsDir::open_guard_log(&dirs.create(backend).unwrap()).unwrap();
+            let mut output = read(dirs.clone(), backend.into(), 1, true);
+            assert_eq!(output.recv().await.unwrap().unwrap(), b"");
+            if !text.is_empty() {
+                fs::write(dirs.output_log(backend), text).unwrap();
+            }
+            drop(guard);
+            assert_eq!(rest(output).await, text);
+        }
     }
 
     #[tokio::test]
