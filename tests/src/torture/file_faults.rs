@@ -21,8 +21,10 @@ const SLOW_BEFORE_LOSS: StoreFault = StoreFault::Slow(Duration::from_millis(200)
 const SLOW_BEFORE_LOSS_FOR: Duration = Duration::from_millis(1_500);
 /// The time in which a drone begins to save the files of a backend that has ended.
 const SAVE_BEGINS_WITHIN: Duration = Duration::from_millis(500);
-/// A drone gives a request to the store up after 15 s, and then has nothing to commit.
-const STALL_MAX: Duration = Duration::from_secs(13);
+/// How long the store stalls for a drone that has lost its controllers. The drone gives up after 15 s.
+const STALL_AFTER_CUT: Duration = Duration::from_secs(8);
+/// How long a key may take to end, and then to move. A commit waits 10 s for a session after the stall.
+const MOVE_MAX: Duration = Duration::from_secs(16);
 
 /// A store that fails until this is dropped.
 #[must_use]
@@ -146,8 +148,19 @@ impl Site {
         self.recover(&[home]).await
     }
 
-    /// Stalls the last save of a backend and cuts its drone off, until the key has been written on another drone. That one is then
-    /// destroyed, so that no further save hides the effect of the first drone's commit, which now arrives.
+    /// Waits until a later backend of the key has acknowledged a write, and returns its drone.
+    async fn next_home(&self, key: &str) -> Result<&Node, String> {
+        let token = || self.durability.last_write(key).map(|(token, _)| token);
+        let old_token = token();
+        poll_until(&format!("{key} is written elsewhere"), async || {
+            if token() > old_token { self.home_of(key).await } else { Err("it is not".to_owned()) }
+        })
+        .await
+    }
+
+    /// Stalls the last save of a backend and cuts its drone off from the controllers, until the key has been
+    /// written on another drone. That one is then destroyed, so that no further save hides the effect of the
+    /// first drone's commit, which now arrives.
     pub(super) async fn commit_late(
         &self,
         choice: u64,
@@ -160,33 +173,27 @@ impl Site {
         // The drain also keeps the key from starting there again, which would cancel the save.
         let stalled = self.fail_store_for(old, StoreFault::Stalled);
         self.drain(old, json!({"deadline_ms": 0})).await?;
-        let mut cut = None;
-        let moved = timeout(STALL_MAX, async {
-            poll_until(&format!("{key} has ended"), async || match self.home_of(key).await {
-                Ok(home) if home.at == old.at => Err("it runs".to_owned()),
-                _ => Ok(()),
-            })
-            .await?;
-            sleep(SAVE_BEGINS_WITHIN).await;
-            cut = Some(self.break_lines(self.lines_of(old.at, Line::CUT)));
-            let token = || self.durability.last_write(key).map(|(token, _)| token);
-            let old_token = token();
-            poll_until(&format!("{key} is written elsewhere"), async || {
-                if token() > old_token { self.home_of(key).await } else { Err("it is not".to_owned()) }
-            })
-            .await
-        });
-        // Other faults may keep the key from moving in time.
-        let new = moved.await.ok().and_then(Result::ok);
-        let release = async {
-            cut.into_iter().for_each(|cut| self.mend_lines(cut));
+        // Other faults may keep the key from ending or moving in time.
+        let has_ended = async || match self.home_of(key).await {
+            Ok(home) if home.at == old.at => Err("it runs".to_owned()),
+            _ => Ok(()),
+        };
+        let _ = timeout(MOVE_MAX, poll_until(&format!("{key} has ended"), has_ended)).await;
+        sleep(SAVE_BEGINS_WITHIN).await;
+        let mut lines = self.lines_of(old.at, Line::CUT);
+        lines.retain(|(from, to), _| self.controllers.iter().any(|it| it.at == *from || it.at == *to));
+        let cut = self.break_lines(lines);
+        let end_stall = async {
+            sleep(STALL_AFTER_CUT).await;
             drop(stalled);
         };
+        let (moved, ()) = tokio::join!(timeout(MOVE_MAX, self.next_home(key)), end_stall);
+        let new = moved.ok().and_then(Result::ok);
         if let Some(new) = new {
             *target = format!("{} and {}", old.name, new.name);
-            tokio::join!(biased; self.destroy_machine(new, lasts), release);
+            tokio::join!(biased; self.destroy_machine(new, lasts), async { self.mend_lines(cut) });
         } else {
-            release.await;
+            self.mend_lines(cut);
         }
         self.drain(old, json!({"undo": true})).await?;
         drop(one_at_a_time);
