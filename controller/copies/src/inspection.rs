@@ -7,6 +7,7 @@ use crate::wire::SizeClass::Small;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_core::records::RequiredSave;
 use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ pub(crate) async fn inspect(completer: &Completer) {
     // A crash leaves a wrong size too, so that alone proves nothing.
     if has_changed
         && complete > 0
+        && !planted(Bug::EmptyDiskIsComplete)
         && !until_done(own, async || has_saves_up_to(completer, complete).await).await
     {
         tracing::warn!(
