@@ -127,6 +127,8 @@ def measure_bulk(machine: Machine, args: argparse.Namespace) -> None:
     with (directory / "data").open("wb") as file:
         for _ in range(args.bulk_mb):
             file.write(os.urandom(MB))
+            # One sync of gigabytes can stall the controllers, which share the disk.
+            os.fdatasync(file)
     os.sync()
     bystanders = Bystanders(cluster, drone)
     idle = bystanders.watch(partial(time.sleep, args.idle_seconds))
