@@ -8,13 +8,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 . tests/deploy/installed.sh
+. tests/deploy/notes.sh
 isolate debian-root "" "$@"
 
 # From installed packages to the first acknowledged write.
 readonly COMMANDS_MAX=6 FIRST_WRITE_MS_MAX=30000
 # From the death of the key's machine to the next response. The key's ttl is 6 s.
 readonly OUTAGE_MS_MAX=7000
-readonly WRITERS=16
 
 # transcribe NUMBER COMMANDS [EPILOGUE]: prints and runs a block, and counts its lines.
 transcribe() {
@@ -25,21 +25,6 @@ transcribe() {
         commands=$((commands + 1))
     done <<<"$2"
     show "$1" "$2; ${3:-}"
-}
-
-acknowledged() { wc -l <"$work/writes"; }
-has_acknowledged() { [ "$(acknowledged)" -ge "$1" ]; }
-await_writes() {
-    wait_until "$WAIT_S" has_acknowledged $(($(acknowledged) + 10 * WRITERS)) || fail "writes fail: $(tail -n 3 "$work/failures")"
-}
-
-# check_notes PROXY
-check_notes() {
-    local written
-    written=$(head -n "$(acknowledged)" "$work/writes" && echo milk)
-    through "$1" "$url" | sort >"$work/notes"
-    check "the key has all $(wc -l <<<"$written") acknowledged writes" "$(sort <<<"$written" | comm -23 - "$work/notes")" ""
-    check "it has no write twice" "$(uniq -d "$work/notes")" ""
 }
 
 for m in 1 2 3; do new_machine "$m"; done
@@ -58,13 +43,7 @@ note "$commands commands, no file edited, $took_ms ms"
 ((commands <= COMMANDS_MAX && took_ms <= FIRST_WRITE_MS_MAX)) || fail "the bar is $COMMANDS_MAX commands and $FIRST_WRITE_MS_MAX ms"
 await_three_copies
 healthy
-cp "$work/1/etc/holdfast/proxy-ca.pem" "$work/"
-
-url=$(cat "$work/shared/url")
-use_proxies 1 2 3
-: >"$work/writes"
-python3 tests/deploy/writers.py "$WRITERS" "$url" "$work/proxy-ca.pem" "$work/proxies" >>"$work/writes" 2>"$work/failures" &
-writers=$!
+start_writers
 
 outages=()
 for m in 1 2 3; do
@@ -90,8 +69,7 @@ for m in 1 2 3; do
     check_notes "$m"
 done
 
-kill "$writers"
-wait "$writers" || true
+stop_writers
 check_notes 1
 note "$(wc -l <"$work/failures") writes were not acknowledged"
 for took_ms in "${outages[@]}"; do
