@@ -129,18 +129,25 @@ pub(super) struct Baseline {
 
 impl Baseline {
     pub fn now() -> Self {
-        Self { at: now(ClockId::RealtimeCoarse), clock_offset: clock_offset() }
+        Self { at: now(ClockId::RealtimeCoarse), clock_offset: clock_offset(now) }
     }
 
     /// Whether the inode has not changed since. That is unknown if the clock has been set back.
     pub fn covers(&self, stamp: &Stamp) -> bool {
-        stamp.latest() < self.at && clock_offset() > self.clock_offset - TICK_MS_MAX * 1_000_000
+        stamp.latest() < self.at && clock_offset(now) > self.clock_offset - TICK_MS_MAX * 1_000_000
     }
 }
 
 /// The offset changes only when the clock is set, or the machine sleeps.
-fn clock_offset() -> i64 {
-    now(ClockId::RealtimeCoarse) - now(ClockId::MonotonicCoarse)
+fn clock_offset(mut now: impl FnMut(ClockId) -> i64) -> i64 {
+    // Both clocks must be read within one tick, or the time that this thread was preempted for would count.
+    loop {
+        let monotonic = now(ClockId::MonotonicCoarse);
+        let real = now(ClockId::RealtimeCoarse);
+        if now(ClockId::MonotonicCoarse) == monotonic {
+            return real - monotonic;
+        }
+    }
 }
 
 fn now(clock: ClockId) -> i64 {
@@ -150,4 +157,22 @@ fn now(clock: ClockId) -> i64 {
 
 fn nanoseconds(seconds: i64, nanos: i64) -> i64 {
     seconds.saturating_mul(SECOND_NS).saturating_add(nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preemption_between_two_readings_does_not_look_like_setting_the_clock() {
+        for preempted_after in 1..=3 {
+            let mut readings = 0;
+            let offset = clock_offset(|clock| {
+                readings += 1;
+                let monotonic = if readings > preempted_after { SECOND_NS } else { 0 };
+                if clock == ClockId::RealtimeCoarse { monotonic + 7 } else { monotonic }
+            });
+            assert_eq!(offset, 7, "preempted after reading {preempted_after}");
+        }
+    }
 }
