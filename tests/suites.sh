@@ -76,8 +76,8 @@ task_deploy() { ## the commands of the manual, on the package, the image and the
     # It runs alone, since it measures an outage. Each of the others has its own machines and network, and mostly waits.
     tests/deploy/survival.sh
     # shellcheck disable=SC2016 # the inner shell expands it
-    printf 'tests/deploy/%s.sh\n' day-two join machines upgrade lost-machines acme isolation planned-steps \
-        proxy-port key-store |
+    printf 'tests/deploy/%s.sh\n' day-two join machines upgrade upgrade-installed lost-machines acme isolation \
+        planned-steps proxy-port key-store |
         xargs --max-procs=2 --max-args=1 sh -c 'output=$("$0" 2>&1); code=$?; printf "%s\n" "$0: exit code $code" "$output"; exit $code'
     tests/deploy/quickstart.sh
     python3 -m venv target/tools/python

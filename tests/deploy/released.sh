@@ -10,7 +10,7 @@ readonly RELEASED=053163a7
 package_released() {
     local from=$work/released/deploy to=$work/package
     mkdir "$work/released"
-    git archive "$RELEASED" deploy docs/operating/by-hand.md | tar -x -C "$work/released"
+    git archive "$RELEASED" deploy docs/{operating/by-hand,start/install}.md | tar -x -C "$work/released"
     install -D -t "$to/usr/bin" "target/released/$RELEASED"/holdfast*
     install -D -t "$to/usr/share/holdfast" "$from/demo-backend.pl"
     install -D -m 0644 -t "$to/usr/lib/systemd/system" "$from"/systemd/*.{service,timer}
