@@ -112,7 +112,7 @@ async fn a_healthy_key_that_fails_after_its_trial_ends_the_deploy() {
 
 #[tokio::test]
 async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files() {
-    let (_store, site) = Store::with_site().await;
+    let (store, site) = Store::with_site().await;
     let mut version = old_version(&site);
     site.templates("put", TEMPLATE, &version, 0).await;
     version.template = Some(TEMPLATE);
@@ -121,12 +121,14 @@ async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files()
     }
     let last = site.cluster.key("c").await.unwrap().token;
 
+    // A start that did not wait would abort the old backend's final save.
+    store.s3.set_fault(Some(Fault::Slow(Duration::from_millis(200))));
     version.script = r#"touch migrated; [ "$SESSION_BACKEND_KEY" = a ] || exit 1"#.to_owned();
     let said = site.templates("deploy", TEMPLATE, &version, 1).await;
     assert_eq!(site.cluster.key("c").await.map(|held| held.token), Some(last), "{said}");
     assert!(site.cluster.key("a").await.is_some(), "{said}");
     assert!(said.contains("It is rolled back") && said.contains("left running on 1 key"), "{said}");
-    assert!(said.contains("holdfast files restore b --save"), "{said}");
+    assert!(said.contains("holdfast files restore b --save") && !said.contains("It lacks"), "{said}");
 }
 
 #[tokio::test]

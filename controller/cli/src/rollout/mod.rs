@@ -10,6 +10,7 @@ use crate::common::{Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable};
+use holdfast_api::files::{FilesInfo, FilesState};
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::TemplateHistory;
@@ -29,6 +30,8 @@ pub(crate) const RETRY: Duration = Duration::from_millis(500);
 pub(crate) const STARTS_MAX: usize = 2;
 /// A key leaves a crowded drone only if its connect can wait for the final save.
 const RESTART_WAIT_MS: u64 = 5_000;
+/// How long a start waits for the old backend to end and be saved.
+const SAVE_WAIT: Duration = Duration::from_secs(120);
 /// How long a key may find no drone. It is down meanwhile.
 const NO_DRONE_MAX: Duration = Duration::from_secs(30);
 /// How much of a failed backend's output is shown, and how long its drone has to send it.
@@ -71,6 +74,8 @@ pub(crate) struct Restarter<'a> {
     /// False below format level 3, where the cluster stores neither a template's versions nor a key's last
     /// backends. The first failure then ends a rollout, since there is no version to go back to.
     pub(crate) has_history: bool,
+    /// Whether a restart waits for the final save, so that the key can go back to it if a new version fails.
+    pub(crate) waits_for_saves: bool,
 }
 
 impl<'a> Restarter<'a> {
@@ -84,6 +89,7 @@ impl<'a> Restarter<'a> {
             timeout_ms,
             times_each_start: false,
             has_history: true,
+            waits_for_saves: false,
         }
     }
 
@@ -169,6 +175,25 @@ impl<'a> Restarter<'a> {
         }
     }
 
+    /// Waits for the final save of the terminated backend `old`, which the next start would abort, for as long
+    /// as `goes_on` says so. The leader starts a kept key without waiting, and so does a request to a key URL.
+    pub(crate) async fn wait_for_save(
+        &self,
+        key: &KeyConfig,
+        old: &str,
+        mut goes_on: impl FnMut(&FilesInfo) -> bool,
+    ) {
+        let began = Instant::now();
+        while began.elapsed() < SAVE_WAIT
+            && let Ok(info) = self.client.files(&key.name, &key.namespace).await
+            && goes_on(&info)
+            && matches!(info.state, FilesState::Running | FilesState::Saving)
+            && !self.client.get_key(&key.name, &key.namespace).await.is_ok_and(|held| held.backend != old)
+        {
+            sleep(POLL).await;
+        }
+    }
+
     /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
         if !self.times_each_start {
@@ -210,6 +235,11 @@ impl<'a> Restarter<'a> {
         if let Some(old) = &key.running {
             self.client.terminate(&old.id, TerminationKind::Soft).await?;
             self.follow(&old.id, u64::MAX, state).await?;
+            if self.waits_for_saves {
+                // A slow save leaves most of the time to the start, and does not fail the version.
+                let saved = self.wait_for_save(&key.key, &old.id, |info| info.problem.is_none());
+                let _ = timeout(Duration::from_millis(self.timeout_ms / 2), saved).await;
+            }
         }
         let works = |new: &BackendInfo| {
             let has_finished = matches!(new.termination_reason, None | Some(TerminationReason::Swept));
