@@ -13,6 +13,8 @@ block operating/by-hand "Install with cargo" | sed "s| URL | 'file://$PWD' |" >"
 # To save time, nothing is optimised and RocksDB comes from the cache. Cargo still resolves each package's features alone.
 rocksdb=$(.cargo/rocksdb.sh release)
 export ROCKSDB_LIB_DIR=${rocksdb%/*} CARGO_INSTALL_ROOT=$work CARGO_TARGET_DIR=$PWD/target/install CARGO_INCREMENTAL=0
+# Cargo would take our crates of an earlier commit for up to date.
+rm -rf "$CARGO_TARGET_DIR"/debug/.fingerprint/holdfast-*
 # shellcheck disable=SC2317 # the block calls it
 cargo() { command cargo "$@" --debug; }
 # shellcheck source=/dev/null
