@@ -122,6 +122,8 @@ pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
 pub const FORMAT_LEVEL_TLS: u32 = 5;
 /// From this level on, a template can have code.
 pub const FORMAT_LEVEL_CODE: u32 = 5;
+/// From this level on, a key waits for its final save before any change of version, not only before a trial.
+pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 5;
 

@@ -88,7 +88,7 @@ pub const JOIN_TOKENS_MAX: usize = 1_000;
 pub const TEMPLATES_MAX: u64 = 1_000;
 /// Most versions kept of one template. They always include the current one and the released one before it.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
-/// Longest wait for a backend's final save, before a trial and before its undo.
+/// Longest wait for a backend's final save, before another version starts and before the undo of a trial.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
 /// A key starts again so long after the end of a trial's backend, even if its files could not be restored.
 pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;

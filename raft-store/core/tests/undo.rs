@@ -53,6 +53,20 @@ impl Site {
         Self::with(4, &executable("resume"))
     }
 
+    /// With a new current version in place of the trial.
+    fn released(level: u32) -> Self {
+        let mut site = Self::with(level, &executable("resume"));
+        site.fleet.apply(put("t", Template { launch: executable("resume"), ..template() }));
+        site
+    }
+
+    fn fail_saves(&mut self) {
+        let generation = self.record().generation;
+        let save_problem =
+            FilesChange::SaveProblem { generation, kind: SaveProblemKind::Failing, message: String::new() };
+        self.change(self.fleet.drone_of(&self.old), save_problem);
+    }
+
     fn record(&self) -> FilesRecord {
         self.fleet.replica.view().files(&key("k", "")).unwrap().unwrap_or_default()
     }
@@ -117,11 +131,35 @@ fn a_trial_waits_for_the_final_save_and_then_gives_way_to_the_current_version() 
 #[test]
 fn a_trial_does_not_wait_for_a_home_that_cannot_save() {
     let mut site = Site::new();
-    let generation = site.record().generation;
-    let save_problem =
-        FilesChange::SaveProblem { generation, kind: SaveProblemKind::Failing, message: String::new() };
-    site.change(site.fleet.drone_of(&site.old), save_problem);
+    site.fail_saves();
     assert!(!is_brief(site.fleet.start("k", BOTH)));
+}
+
+#[test]
+fn a_released_version_waits_for_the_final_save_too() {
+    let mut site = Site::released(5);
+    assert!(is_brief(site.start_current()));
+    site.close(&site.old.clone());
+    site.start_current().unwrap();
+}
+
+#[test]
+fn a_released_version_starts_although_the_final_save_is_late_or_fails() {
+    let mut site = Site::released(5);
+    site.fleet.advance(TRIAL_SAVE_WAIT_MS - 1);
+    assert!(is_brief(site.start_current()));
+    site.fleet.advance(1);
+    site.start_current().unwrap();
+
+    let mut site = Site::released(5);
+    site.fail_saves();
+    site.start_current().unwrap();
+}
+
+#[test]
+fn neither_the_same_version_nor_a_cluster_at_level_4_waits_for_the_final_save() {
+    Site::with(5, &executable("resume")).start_current().unwrap();
+    Site::released(4).start_current().unwrap();
 }
 
 #[test]

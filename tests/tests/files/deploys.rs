@@ -132,6 +132,21 @@ async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files()
 }
 
 #[tokio::test]
+async fn a_kept_key_gets_a_released_version_only_after_its_final_save() {
+    let mut service = service_with_unsaved_rows().await;
+    service.key.script = "touch migrated".to_owned();
+    service.site.templates("put", TEMPLATE, &service.key, 0).await;
+    let client = service.site.cluster.client();
+    let old = service.site.cluster.key("k").await.unwrap().token;
+    service.site.holdfast(&["keys", "restart", "k"], 0).await;
+
+    service.s3.set_fault(None);
+    let history = client.files_history("k", "").await.unwrap();
+    let last = history.iter().find(|save| save.id.generation.token == old);
+    assert_eq!(last.map(|save| save.kind), Some(SaveKind::End), "{history:?}");
+}
+
+#[tokio::test]
 async fn a_version_that_crashes_seconds_after_it_is_ready_reaches_no_further_key() {
     let (_store, site) = Store::with_site().await;
     let mut version = old_version(&site);

@@ -30,8 +30,8 @@ pub(crate) const RETRY: Duration = Duration::from_millis(500);
 pub(crate) const STARTS_MAX: usize = 2;
 /// A key leaves a crowded drone only if its connect can wait for the final save.
 const RESTART_WAIT_MS: u64 = 5_000;
-/// How long a start waits for the old backend to end and be saved.
-const SAVE_WAIT: Duration = Duration::from_secs(120);
+/// How long the cluster lets a start wait for the old backend's final save.
+const SAVE_WAIT: Duration = Duration::from_secs(60);
 /// How long a key may find no drone. It is down meanwhile.
 const NO_DRONE_MAX: Duration = Duration::from_secs(30);
 /// How much of a failed backend's output is shown, and how long its drone has to send it.
@@ -74,8 +74,6 @@ pub(crate) struct Restarter<'a> {
     /// False below format level 3, where the cluster stores neither a template's versions nor a key's last
     /// backends. The first failure then ends a rollout, since there is no version to go back to.
     pub(crate) has_history: bool,
-    /// Whether a restart waits for the final save, so that the key can go back to it if a new version fails.
-    pub(crate) waits_for_saves: bool,
 }
 
 impl<'a> Restarter<'a> {
@@ -89,7 +87,6 @@ impl<'a> Restarter<'a> {
             timeout_ms,
             times_each_start: false,
             has_history: true,
-            waits_for_saves: false,
         }
     }
 
@@ -175,25 +172,6 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Waits for the final save of the terminated backend `old`, which the next start would abort, for as long
-    /// as `goes_on` says so. The leader starts a kept key without waiting, and so does a request to a key URL.
-    pub(crate) async fn wait_for_save(
-        &self,
-        key: &KeyConfig,
-        old: &str,
-        mut goes_on: impl FnMut(&FilesInfo) -> bool,
-    ) {
-        let began = Instant::now();
-        while began.elapsed() < SAVE_WAIT
-            && let Ok(info) = self.client.files(&key.name, &key.namespace).await
-            && goes_on(&info)
-            && matches!(info.state, FilesState::Running | FilesState::Saving)
-            && !self.client.get_key(&key.name, &key.namespace).await.is_ok_and(|held| held.backend != old)
-        {
-            sleep(POLL).await;
-        }
-    }
-
     /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
         if !self.times_each_start {
@@ -235,17 +213,13 @@ impl<'a> Restarter<'a> {
         if let Some(old) = &key.running {
             self.client.terminate(&old.id, TerminationKind::Soft).await?;
             self.follow(&old.id, u64::MAX, state).await?;
-            if self.waits_for_saves {
-                // A slow save leaves most of the time to the start, and does not fail the version.
-                let saved = self.wait_for_save(&key.key, &old.id, |info| info.problem.is_none());
-                let _ = timeout(Duration::from_millis(self.timeout_ms / 2), saved).await;
-            }
         }
         let works = |new: &BackendInfo| {
             let has_finished = matches!(new.termination_reason, None | Some(TerminationReason::Swept));
             new.status == BackendStatus::Ready || (has_finished && !key.is_kept && !key.has_failed(new))
         };
-        let mut had_drone_at = Instant::now();
+        let ended_at = Instant::now();
+        let mut had_drone_at = ended_at;
         loop {
             // The leader starts a kept key itself. The connect finds that backend, or says why it cannot.
             match self.connect_within(&key.key, RESTART_WAIT_MS).await? {
@@ -256,7 +230,7 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    if !lacks_drone || self.times_each_start {
+                    if !lacks_drone || self.times_each_start || self.awaits_save(&key.key, ended_at).await {
                         had_drone_at = Instant::now();
                     } else if had_drone_at.elapsed() > NO_DRONE_MAX {
                         return Ok(Restarted::TimedOut(format!("{} is not running: {why}", named(&key.key))));
@@ -277,6 +251,13 @@ impl<'a> Restarter<'a> {
             }
             sleep(RETRY).await;
         }
+    }
+
+    /// A key that waits for its final save is refused in the same way as one that finds no drone.
+    async fn awaits_save(&self, key: &KeyConfig, ended_at: Instant) -> bool {
+        let is_unsaved = |info: FilesInfo| matches!(info.state, FilesState::Saving | FilesState::Unsaved);
+        ended_at.elapsed() < SAVE_WAIT
+            && self.client.files(&key.name, &key.namespace).await.is_ok_and(is_unsaved)
     }
 
     /// Polls a backend until it has terminated or been ready for `watch_ms`. `None` if its record is gone.

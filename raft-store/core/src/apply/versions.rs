@@ -194,6 +194,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 start: start.clone(),
                 files: None,
                 is_trial: true,
+                changes_version: false,
                 needs_isolation: false,
                 code_store: backend.code.and(drone.scheduling().condition.code_store()).map(str::to_owned),
             };

@@ -194,7 +194,7 @@ impl<R: ReadState> View<R> {
                 `holdfast cluster status`";
             return Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief: false }));
         }
-        if let Some(refusal) = self.held_back_by_trial(key, &record, need.is_trial, now_ms)? {
+        if let Some(refusal) = self.held_back_by_deploy(key, &record, need, now_ms)? {
             return Ok(Some(refusal));
         }
         let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();

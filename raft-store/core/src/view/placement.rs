@@ -20,6 +20,8 @@ pub struct Need {
     pub files: Option<FilesNeed>,
     /// The backend is to run a version that is on trial.
     pub is_trial: bool,
+    /// The key's last backend ran another version.
+    pub changes_version: bool,
     /// See [`crate::records::Launch::needs_isolation`].
     pub needs_isolation: bool,
     /// See [`View::code_store`].
@@ -97,6 +99,7 @@ impl Need {
             files: None,
             cause: StartCause::Connect,
         };
+        let last_version = last.as_ref().and_then(|(_, last)| last.template_version());
         if let Some((id, last)) = last {
             start.previous = Some(id);
             start.never_ready = last.never_ready();
@@ -118,6 +121,7 @@ impl Need {
             start,
             files: None,
             is_trial: false,
+            changes_version: last_version.zip(version).is_some_and(|(last, next)| last != next),
             needs_isolation: false,
             code_store: None,
         }

@@ -1,4 +1,4 @@
-//! What keeps a trial from harming a key's files.
+//! What keeps a new version from harming a key's files.
 //!
 //! ```text
 //!   old backend ends ─▶ its final save ─▶ trial's backend ─▶ ready: its writes stay
@@ -8,9 +8,12 @@
 //! The undo restores the save from before the trial. It discards no acknowledged write: that save had closed
 //! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
 //! has opened or replaced the files. Every wait here ends with cluster time alone.
+//!
+//! Other keys that get the version have no undo. They wait for the final save too, so that an operator can
+//! restore it.
 
-use super::{View, read};
-use crate::codec::{FORMAT_LEVEL_UNDO, decode};
+use super::{Need, View, read};
+use crate::codec::{FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{TRIAL_SAVE_WAIT_MS, UNDO_WAIT_MS, UNDOS_MAX};
 use crate::outcome::Refusal;
@@ -113,13 +116,13 @@ impl<R: ReadState> View<R> {
             && self.home_state(record, ttl_ms, now_ms)? == HomeState::Present)
     }
 
-    /// Why a start with files must wait because of a trial. `is_trial`: it is to run the version on trial. If
-    /// that refusal is not brief, the proposer starts the current version instead.
-    pub(super) fn held_back_by_trial(
+    /// Why a start with files must wait because of a change of version. If a trial's refusal is not brief, the
+    /// proposer starts the current version instead.
+    pub(super) fn held_back_by_deploy(
         &self,
         key: &KeyConfig,
         record: &FilesRecord,
-        is_trial: bool,
+        need: &Need,
         now_ms: u64,
     ) -> Result<Option<Refusal>, StateError> {
         if self.format_level()? < FORMAT_LEVEL_UNDO {
@@ -134,14 +137,25 @@ impl<R: ReadState> View<R> {
                 format!("a version on trial never became ready, so save {} is being restored", undo.save);
             return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
         }
-        if !is_trial || !record.is_open {
+        if !record.is_open || !(need.is_trial || need.changes_version) {
             return Ok(None);
         }
-        let is_brief = match self.last_backend(key)? {
-            Some((_, last)) => self.is_being_saved(record, &last, now_ms)?,
+        let last = self.last_backend(key)?.map(|(_, last)| last);
+        let is_brief = match &last {
+            Some(last) => self.is_being_saved(record, last, now_ms)?,
             None => false,
         };
-        let cause = "a version on trial starts only after the previous backend's final save".to_owned();
-        Ok(Some(Refusal::FilesUnavailable { cause, is_brief }))
+        let cause = if need.is_trial {
+            "a version on trial starts only after the previous backend's final save"
+        } else if is_brief
+            // No other version can start instead, so the wait must have a deadline.
+            && last.as_ref().is_some_and(has_ended)
+            && self.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
+        {
+            "another version starts after the previous backend's final save"
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief }))
     }
 }

@@ -3,14 +3,16 @@
 
 use crate::commands::files::text::described;
 use crate::common::format::{named, shell_word};
-use crate::rollout::{RETRY, Restarter};
+use crate::rollout::{POLL, RETRY, Restarter};
 use holdfast_api::KeyConfig;
-use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
+use holdfast_api::files::{FilesInfo, FilesState, Save, SaveId, SaveKind};
 use holdfast_api::http::BackendInfo;
 use holdfast_client::{Client, ClientError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+/// How long a trial waits for the old backend to end and be saved.
+const SAVE_WAIT: Duration = Duration::from_secs(120);
 /// A little longer than the cluster keeps a key waiting for the restore after a trial.
 const RESTORE_WAIT: Duration = Duration::from_secs(130);
 
@@ -51,13 +53,23 @@ impl TrialFiles {
         Ok(())
     }
 
-    /// Below format level 4 the cluster does not wait for the final save before a trial.
-    pub(super) async fn wait_for_save(&mut self, restarter: &Restarter<'_>, old: &str) {
-        let record = |info: &FilesInfo| {
-            self.saves.extend(info.head.map(|head| (head.id, head)));
-            true
-        };
-        restarter.wait_for_save(&self.key, old, record).await;
+    /// Waits for the final save of the terminated backend `old`, which the next start would abort. Below
+    /// format level 4 the cluster does not: the leader starts a kept key without waiting, and so does a
+    /// request to a key URL.
+    pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
+        let began = Instant::now();
+        while began.elapsed() < SAVE_WAIT
+            && matches!(
+                self.poll(client).await.map(|info| info.state),
+                Some(FilesState::Running | FilesState::Saving)
+            )
+            && !client
+                .get_key(&self.key.name, &self.key.namespace)
+                .await
+                .is_ok_and(|held| held.backend != old)
+        {
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// What has become of the files, and how to get those from before the trial back. `None` if the key has

@@ -97,9 +97,8 @@ pub(crate) async fn run(
     let spawn = TemplateConfig::of_shown(&config).spawn;
     let restart_seconds: u32 =
         [spawn.drain_seconds, spawn.grace_seconds, spawn.ready_timeout_seconds].into_iter().flatten().sum();
-    let mut restarter =
+    let restarter =
         Restarter::new(client, &name, timeout.timeout_ms.max(u64::from(restart_seconds) * 1000), out);
-    restarter.waits_for_saves = true;
     let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
     if pending.is_none() && !force && *history.spawn_config(history.current) == config {
         if history.trial.is_some() && client.withdraw_trial(&name).await? {

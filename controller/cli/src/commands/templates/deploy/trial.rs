@@ -197,7 +197,7 @@ async fn verdict(
                     // Terminate the first holder with another version. A second means the key was skipped.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
-                        files.wait_for_save(restarter, &id).await;
+                        files.wait_for_save(client, &id).await;
                         terminated = Some(id);
                     } else if terminated != Some(id) && client.withdraw_trial(name).await? {
                         return Ok(None);
