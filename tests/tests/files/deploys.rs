@@ -138,9 +138,13 @@ async fn a_kept_key_gets_a_released_version_only_after_its_final_save() {
     service.site.templates("put", TEMPLATE, &service.key, 0).await;
     let client = service.site.cluster.client();
     let old = service.site.cluster.key("k").await.unwrap().token;
-    service.site.holdfast(&["keys", "restart", "k"], 0).await;
+    service.s3.set_fault(Some(Fault::HoldPuts));
+    // The wait is longer than the timeout of both starts, and does not count towards it.
+    tokio::join!(service.site.holdfast(&["keys", "restart", "k", "--timeout", "5s"], 0), async {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        service.s3.set_fault(None);
+    });
 
-    service.s3.set_fault(None);
     let history = client.files_history("k", "").await.unwrap();
     let last = history.iter().find(|save| save.id.generation.token == old);
     assert_eq!(last.map(|save| save.kind), Some(SaveKind::End), "{history:?}");

@@ -10,7 +10,7 @@ use crate::common::{Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable};
-use holdfast_api::files::{FilesInfo, FilesState};
+use holdfast_api::files::FilesState;
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::TemplateHistory;
@@ -195,12 +195,25 @@ impl<'a> Restarter<'a> {
     ) -> Result<Restarted, ClientError> {
         let limit_ms = self.limit_ms(watch_ms, starts);
         let mut state = "no controller responds".to_owned();
-        let restarted =
-            timeout(Duration::from_millis(limit_ms), self.replace(key, watch_ms, starts, &mut state)).await;
-        restarted.unwrap_or_else(|_| {
-            let waited = duration(limit_ms);
-            Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
-        })
+        tokio::select! {
+            restarted = self.replace(key, watch_ms, starts, &mut state) => return restarted,
+            () = self.run_out(&key.key, Duration::from_millis(limit_ms)) => {}
+        }
+        let waited = duration(limit_ms);
+        Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
+    }
+
+    /// Returns after `limit`, plus the time for which the cluster holds the key back for its final save.
+    async fn run_out(&self, key: &KeyConfig, limit: Duration) {
+        let began = Instant::now();
+        let mut held_back = Duration::ZERO;
+        while began.elapsed() < limit.saturating_add(held_back.min(SAVE_WAIT)) {
+            let polled_at = Instant::now();
+            sleep(RETRY).await;
+            if timeout(RETRY, self.is_unsaved(key)).await == Ok(true) {
+                held_back += polled_at.elapsed();
+            }
+        }
     }
 
     async fn replace(
@@ -230,7 +243,9 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    if !lacks_drone || self.times_each_start || self.awaits_save(&key.key, ended_at).await {
+                    // A key that waits for its final save is refused in the same way as one without a drone.
+                    let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
+                    if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();
                     } else if had_drone_at.elapsed() > NO_DRONE_MAX {
                         return Ok(Restarted::TimedOut(format!("{} is not running: {why}", named(&key.key))));
@@ -253,11 +268,10 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// A key that waits for its final save is refused in the same way as one that finds no drone.
-    async fn awaits_save(&self, key: &KeyConfig, ended_at: Instant) -> bool {
-        let is_unsaved = |info: FilesInfo| matches!(info.state, FilesState::Saving | FilesState::Unsaved);
-        ended_at.elapsed() < SAVE_WAIT
-            && self.client.files(&key.name, &key.namespace).await.is_ok_and(is_unsaved)
+    /// Whether the key's backend has ended, and its final save has not.
+    async fn is_unsaved(&self, key: &KeyConfig) -> bool {
+        let files = self.client.files(&key.name, &key.namespace).await;
+        files.is_ok_and(|info| matches!(info.state, FilesState::Saving | FilesState::Unsaved))
     }
 
     /// Polls a backend until it has terminated or been ready for `watch_ms`. `None` if its record is gone.
