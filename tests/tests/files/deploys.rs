@@ -128,6 +128,9 @@ async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files()
     assert_eq!(site.cluster.key("c").await.map(|held| held.token), Some(last), "{said}");
     assert!(site.cluster.key("a").await.is_some(), "{said}");
     assert!(said.contains("It is rolled back") && said.contains("left running on 1 key"), "{said}");
+    assert!(said.contains("what it has written: a."), "{said}");
+    let spared = Vec::from_iter(said.lines().filter(|line| line.contains("needs no restore")));
+    assert!(matches!(spared[..], [line] if line.contains(": a keeps")), "{said}");
     assert!(said.contains("holdfast files restore b --save") && !said.contains("It lacks"), "{said}");
 }
 

@@ -2,7 +2,7 @@
 
 use super::decisions::{TemplateKey, is_worth_going_back};
 use super::{RETRY, Restarted, Restarter};
-use crate::common::format::{cause, count, named};
+use crate::common::format::{cause, count, first_few, named};
 use crate::common::{CliError, progress};
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
@@ -182,16 +182,16 @@ impl Restarter<'_> {
             text += &format!("It is rolled back: version {version} has the earlier content. ");
             let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
-            let all = keys.len();
             let history = self.client.template_versions(self.name).await?;
-            if TemplateConfig::of_shown(history.spawn_config(broken)).has_own_data() {
-                keys.retain(|key| !key.is_ready());
-            }
-            if let left @ 1.. = all - keys.len() {
+            let has_own_data = TemplateConfig::of_shown(history.spawn_config(broken)).has_own_data();
+            let (left, keys): (Vec<_>, Vec<_>) =
+                keys.into_iter().partition(|key| has_own_data && key.is_ready());
+            if !left.is_empty() {
                 text += &format!(
-                    "It is left running on {}, because the earlier version may be unable to read what it has written; \
-                     `holdfast keys restart` tries that on one key. ",
-                    count(left as u64, "key")
+                    "Version {broken} is left running on {}, because the earlier version may be unable to read what it has \
+                     written: {}. `holdfast keys restart` moves one key back. ",
+                    count(left.len() as u64, "key"),
+                    first_few(&Vec::from_iter(left.iter().map(|it| named(&it.key))))
                 );
             }
             self.restart_all(keys, usize::MAX, 0, Watching::Meanwhile).await

@@ -4,9 +4,9 @@
 use crate::commands::files::text::described;
 use crate::common::format::{named, shell_word};
 use crate::rollout::{POLL, RETRY, Restarter};
-use holdfast_api::KeyConfig;
 use holdfast_api::files::{FilesInfo, FilesState, Save, SaveId, SaveKind};
 use holdfast_api::http::BackendInfo;
+use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -87,10 +87,16 @@ impl TrialFiles {
         let KeyConfig { name, namespace, .. } = &self.key;
         let tried = backends.iter().filter(|it| it.template_version == Some(self.version));
         let first_token = tried.clone().map(|it| it.fencing_token).min()?;
+        let works = tried.clone().any(|it| it.status == BackendStatus::Ready);
         let last_token = tried.map(|it| it.fencing_token).max()?;
         let old_token = backends.iter().map(|it| it.fencing_token).filter(|token| *token < first_token).max();
+        let why = if works {
+            "It works with that version, so it needs no restore unless its data is wrong."
+        } else {
+            "Only a trial that never becomes ready is undone."
+        };
         let kept = format!(
-            "No files are restored: {} keeps what version {} has written. Only a trial that never becomes ready is undone.",
+            "No files are restored: {} keeps what version {} has written. {why}",
             named(&self.key),
             self.version
         );
@@ -124,7 +130,8 @@ impl TrialFiles {
         }
         Some(format!(
             "{kept}\nIts last save from before that version is {}.{lacks}\n\
-             To restore it while the store still has it, which discards all later changes:\n  \
+             A restore discards all later changes, acknowledged writes included; `holdfast files export` copies them first. \
+             To restore it while the store still has it:\n  \
              holdfast files restore {key} --save {} --restart",
             described(save),
             save.id
