@@ -65,11 +65,22 @@ impl DroneJob for CodeJob {
 /// A job with its destination. Controllers exchange it, and its result, as JSON or in [`bulk`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob<J = FilesJob> {
+    /// Only the sender needs it.
+    #[serde(skip)]
+    drone: DroneProcess,
     /// The member that has the drone's session.
     controller: u64,
     session: String,
     job: J,
     timeout_ms: u64,
+}
+
+/// What stays the same from one session of a drone to the next.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct DroneProcess {
+    cluster: String,
+    name: String,
+    incarnation: String,
 }
 
 impl<J: DroneJob> Bulk for RelayedJob<J> {
@@ -81,28 +92,52 @@ impl<J: DroneJob> Bulk for RelayedJob<J> {
 impl<J: DroneJob> RelayedJob<J> {
     pub fn new(drone: &DroneRecord, job: J, timeout: Duration) -> Self {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        Self { controller: drone.session.controller, session: drone.session.id.clone(), job, timeout_ms }
+        Self {
+            drone: DroneProcess {
+                cluster: drone.cluster.clone(),
+                name: drone.name.clone(),
+                incarnation: drone.incarnation.clone(),
+            },
+            controller: drone.session.controller,
+            session: drone.session.id.clone(),
+            job,
+            timeout_ms,
+        }
     }
 
     /// `None` if the drone has certainly not got the job, because its session has ended. A controller of
     /// version 0.4 reports that as a failure.
     pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
-        if self.controller == store.id() {
-            return self.run_here(sessions).await;
+        let job = self.for_latest_session(store);
+        let controller = job.controller;
+        if controller == store.id() {
+            return job.run_here(sessions).await;
         }
-        let message = bulk::encode(self.clone()).unwrap_or_default();
-        let response = store.relay(self.controller, message, self.timeout() + RELAY_MARGIN).await;
+        let message = bulk::encode(job).unwrap_or_default();
+        let response = store.relay(controller, message, self.timeout() + RELAY_MARGIN).await;
         let result = response.and_then(|response| bulk::decode(&response).ok());
         result.unwrap_or_else(|| failed::<J>("the controller that has its session does not respond"))
     }
 
-    async fn run_here(&self, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
+    /// A request may have chosen the drone minutes ago, and drones follow the leader.
+    fn for_latest_session(&self, store: &Store) -> Self {
+        let DroneProcess { cluster, name, incarnation } = &self.drone;
+        match store.local().view.drone_by_name(cluster, name) {
+            Ok(Some((_, drone))) if drone.incarnation == *incarnation => {
+                Self::new(&drone, self.job.clone(), self.timeout())
+            }
+            _ => self.clone(),
+        }
+    }
+
+    async fn run_here(self, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
+        let limit = self.timeout();
         let result = async {
             let (to, result) = oneshot::channel();
-            sessions.begin_job(&self.session, self.job.clone().into_request(to)).await?;
+            sessions.begin_job(&self.session, self.job.into_request(to)).await?;
             result.await.map_or_else(|_| failed::<J>("its session has ended"), Some)
         };
-        timeout(self.timeout(), result).await.unwrap_or_else(|_| failed::<J>("it has not responded in time"))
+        timeout(limit, result).await.unwrap_or_else(|_| failed::<J>("it has not responded in time"))
     }
 
     fn timeout(&self) -> Duration {

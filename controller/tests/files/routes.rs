@@ -177,6 +177,26 @@ async fn a_job_that_fails_goes_to_a_drone_at_another_controller() {
 }
 
 #[tokio::test]
+async fn a_job_reaches_a_drone_that_has_changed_controllers_since_the_request_began() {
+    let servers = Server::start_cluster_with_tokens(3).await;
+    let mut first = FilesDrone::owner(&servers[0], "dr-a", STORE).await;
+    let _second = FilesDrone::connect(&servers[2], "dr-b", Some(STORE)).await;
+    let jobs = async {
+        let job = first.next("FilesJob").await;
+        let mut moved = FilesDrone::connect(&servers[0], "dr-b", Some(STORE)).await;
+        first.finish(&job, json!({"Err": {"Failed": "the store is down"}}));
+        let job = moved.next("FilesJob").await;
+        moved.finish(&job, json!({"Ok": [save(7, "end")]}));
+        moved
+    };
+    let (history, _moved) = tokio::join!(get(&servers[0], "/ctrl/key/files/history?name=k"), jobs);
+    assert_eq!(history["saves"][0]["id"], "1-7-1");
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn the_lock_is_released_although_the_client_has_hung_up() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;

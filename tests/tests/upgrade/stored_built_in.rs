@@ -66,6 +66,14 @@ async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpo
         .await
     };
     assert_eq!(visit().await, json!(["s", "after"]));
+    // The drone may have connected during the election. Its move to the leader would end a job in flight.
+    wait_slowly("the drone is at the leader", LONG, async || {
+        let leader = site.cluster.url(site.cluster.leader().await);
+        let log = site.cluster.drones[0].log();
+        let session = log.lines().rfind(|line| line.contains("session: connected"));
+        session.is_some_and(|line| line.contains(&leader)).then_some(()).ok_or("it is at a follower")
+    })
+    .await;
     site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart"], 0).await;
     assert_eq!(visit().await, json!(["s", "before"]));
     let note = site.holdfast(&["keys", "exec", "twin", "--template", "app", "--", "cat", "note"], 0).await;
