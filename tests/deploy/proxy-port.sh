@@ -64,7 +64,6 @@ quietly cli hosts add shop.example.net --key shop --template app --public
 step "The upgrade"
 quietly on 1 'dpkg -i /mnt/shared/new.deb'
 under_visits cli upgrade
-# The released proxy may still close a connection whose request is on its way.
 check "no visit was refused" "$(grep -c "^000 $CURL_REFUSED " "$work/visits")" 0
 
 step "A restart, also under 16 clients that keep their connections"
@@ -78,6 +77,9 @@ check "no visit has failed" "$(grep -v '^200 0 ' "$work/visits")" ""
 check "none of $(wc -l <"$work/served") writes has failed" "$(cat "$work/failed")" ""
 
 step "Another address with the same port"
+listen_on 0.0.0.0:443
+restart
+check "it has left the address that init chose" "$(on 1 'ss -Hltn sport = 443' | awk '{print $4}')" 0.0.0.0:443
 on 1 'echo 1 >/proc/sys/net/ipv6/bindv6only'
 listen_on '[::]:443'
 restart

@@ -2,9 +2,9 @@
 # The package of the last release. To be sourced after nspawn.sh.
 # shellcheck disable=SC2154 # nspawn.sh sets $work
 
-readonly RELEASED=053163a7
+readonly RELEASED=b5cf8d44 RELEASED_VERSION=0.6
 [ -e "${RELEASED_DEB:-target/released/$RELEASED}" ] ||
-    fail "the programs of 0.5 are missing. Run: tests/build-released.sh $RELEASED"
+    fail "the programs of $RELEASED_VERSION are missing. Run: tests/build-released.sh $RELEASED"
 
 # package_released FILE: the released programs, with the units and scripts of their commit.
 package_released() {
@@ -15,8 +15,10 @@ package_released() {
     install -D -t "$to/usr/share/holdfast" "$from/demo-backend.pl"
     install -D -m 0644 -t "$to/usr/lib/systemd/system" "$from"/systemd/*.{service,timer}
     install -D -m 0644 "$from/systemd/holdfast.sysusers.conf" "$to/usr/lib/sysusers.d/holdfast.conf"
+    install -D -m 0644 "$from/systemd/holdfast.sysctl.conf" "$to/usr/lib/sysctl.d/60-holdfast.conf"
     install -D -t "$to/DEBIAN" "$from"/debian/{postinst,prerm,postrm}
-    printf '%s\n' "Package: holdfast" "Version: 0.5.0-1" "Architecture: $(dpkg --print-architecture)" \
-        "Maintainer: The Holdfast authors" "Description: version 0.5" >"$to/DEBIAN/control"
+    printf '%s\n' "Package: holdfast" "Version: $RELEASED_VERSION.0-1" \
+        "Architecture: $(dpkg --print-architecture)" "Maintainer: The Holdfast authors" \
+        "Description: version $RELEASED_VERSION" >"$to/DEBIAN/control"
     dpkg-deb -Znone --build "$to" "$1" >/dev/null
 }

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Upgrades the three machines that `init` and `join` of version 0.5 have set up, under 16 writers and a held lock. Then it turns
-# the new features on, and destroys a machine. See nspawn.sh for the machines. Needs `tests/build-released.sh 053163a7`.
+# Upgrades the three machines that `init` and `join` of the last release have set up, under 16 writers and a
+# held lock. Then it changes their settings, deploys code, and destroys a machine. See released.sh for the
+# release, and nspawn.sh for the machines.
 # shellcheck disable=SC2016 # the machines' shells expand these
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -14,6 +15,13 @@ isolate debian-root "" "$@"
 
 backend() { cli keys show notes --json | jq -r .backend; }
 machine_of_key() { for m in 1 2 3; do [ "$(key_drone notes)" != "dr-${HOST_NAMES[m]}" ] || echo "$m"; done; }
+
+check_isolated() {
+    local address
+    address=$(cli connect --key notes --json | jq -r .address)
+    curl -s --noproxy "*" --max-time 2 "http://$address" >/dev/null && fail "a stranger reaches the backend at $address"
+    ok "a stranger does not reach the backend"
+}
 
 # undisturbed PROXY
 undisturbed() {
@@ -32,13 +40,14 @@ follow 1 "$manual" "Form the cluster"
 token=$(token_said)
 for m in 2 3; do EDIT="s|TOKEN|$token|" follow "$m" "$manual" "Form the cluster" 2; done
 EDIT='$a echo "$url" >/mnt/shared/url' follow 1 "$manual" "A key that survives its machine"
-on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.5"
+on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version $RELEASED_VERSION"
 await_three_copies
 healthy
 first=$(backend)
 quietly on 1 'systemd-run --unit holder holdfast run --key report -- sleep infinity'
 start_writers
 undisturbed 1
+check_isolated
 
 quietly cli snapshot save before.backup
 for m in 1 2 3; do cp "${HOLDFAST_DEB:-target/holdfast.deb}" "$work/$m/root/holdfast.deb"; done
@@ -52,11 +61,14 @@ follow 1 operating/upgrade "Upgrade a cluster" 2
 healthy
 undisturbed 1
 note "$(wc -l <"$work/failures") writes were not acknowledged"
-# A released proxy closes its idle connections when it stops, and a request may be on its way.
+check_isolated
 check "no write was refused, or answered with an error" "$(grep -E 'ConnectionRefused|HTTPException' "$work/failures")" ""
 for m in 1 2 3; do quietly on "$m" 'systemctl start holdfast-backup'; done
 ok "the hourly backups still work"
 
+step "Isolation, which the release's init has turned on, is turned off and on again"
+show 1 'holdfast machines isolate-backends --off'
+healthy
 follow 1 operating/isolation "Turn it on"
 healthy
 undisturbed 1
@@ -67,9 +79,7 @@ echo '{"executable": {"command": ["/run/holdfast-code/demo-backend.pl"]}, "files
 show 1 'holdfast templates deploy notes /mnt/shared/notes.json --code code'
 await_writes
 check_notes 1
-address=$(cli connect --key notes --json | jq -r .address)
-curl -s --noproxy "*" --max-time 2 "http://$address" >/dev/null && fail "a stranger reaches the backend at $address"
-ok "a stranger does not reach it"
+check_isolated
 show 1 'holdfast doctor'
 
 lost=$(machine_of_key)

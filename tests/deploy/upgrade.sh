@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs version 0.5 as its own manual says, upgrades it to target/holdfast.deb as today's says, and turns TLS on, under
-# requests to one backend, which must not end. Needs `tests/build-released.sh 053163a7`.
-# See nspawn.sh for the machines.
+# Installs the last release as its own manual says, upgrades it to target/holdfast.deb as today's says, and
+# turns TLS on, under requests to one backend, which must not end. See released.sh for the release, and
+# nspawn.sh for the machines.
 # shellcheck disable=SC2016 # the machines' shells expand these
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -30,7 +30,7 @@ undisturbed() {
     : >"$work/responses"
 }
 
-# The cluster has one proxy, so requests fail while it restarts.
+# The cluster has one proxy, so requests may fail while it restarts.
 restart_proxy() {
     undisturbed
     "$@"
@@ -76,7 +76,7 @@ mv "$work"/1/root/{drone,proxy}.env "$work/5/etc/holdfast/"
 follow 5 "$manual" "4. Start a drone and a proxy" 2
 follow 1 "$manual" "6. Back up every hour"
 for m in 2 3; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
-on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.5"
+on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version $RELEASED_VERSION"
 
 on 1 'echo "{\"executable\": {\"command\": [\"sh\", \"-c\", \"echo started; exec /usr/share/holdfast/demo-backend.pl\"]}}" |
     holdfast templates put demo -
