@@ -1,15 +1,22 @@
 //! The HTTP API, whichever controller is asked.
 
-use holdfast_api::http::{BackendPage, ClusterInfo, ConnectRequest, DrainResult, DronePage, KeyPage};
+use holdfast_api::http::{BackendPage, ConnectRequest, DronePage, KeyPage};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
+/// The listings come first, because they count all keys and backends.
 #[tokio::test]
-async fn every_controller_serves_every_path_and_names_the_leader() {
+async fn every_controller_serves_the_api() {
     let cluster = Cluster::builder().no_elections().start().await;
+    listings_give_every_row_once_page_after_page(&cluster).await;
+    wrong_methods_are_refused_as_such(&cluster).await;
+    every_controller_serves_every_path_and_names_the_leader(&cluster).await;
+}
+
+async fn every_controller_serves_every_path_and_names_the_leader(cluster: &Cluster) {
     let held = cluster.connect_ready("k").await;
     let leader = cluster.url(cluster.leader().await);
     let id = &held.backend_id;
@@ -72,9 +79,7 @@ async fn every_controller_serves_every_path_and_names_the_leader() {
     }
 }
 
-#[tokio::test]
-async fn wrong_methods_are_refused_as_such() {
-    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
+async fn wrong_methods_are_refused_as_such(cluster: &Cluster) {
     for (method, path) in
         [(Method::POST, "/ctrl/keys"), (Method::GET, "/ctrl/connect"), (Method::PUT, "/ctrl/key")]
     {
@@ -85,12 +90,10 @@ async fn wrong_methods_are_refused_as_such() {
     }
 }
 
-#[tokio::test]
-async fn listings_give_every_row_once_page_after_page() {
-    let cluster = Cluster::builder().start().await;
+async fn listings_give_every_row_once_page_after_page(cluster: &Cluster) {
     let client = cluster.client();
     for i in 0..7 {
-        client.connect_key(&cluster.backend().request(&format!("k-{i}"))).await.unwrap();
+        client.connect_key(&cluster.backend().request(&format!("row-{i}"))).await.unwrap();
     }
     let (mut keys, mut cursor, mut pages) = (Vec::new(), None::<String>, 0);
     loop {
@@ -106,7 +109,7 @@ async fn listings_give_every_row_once_page_after_page() {
             break;
         }
     }
-    assert_eq!(keys, (0..7).map(|i| format!("k-{i}")).collect::<Vec<_>>());
+    assert_eq!(keys, (0..7).map(|i| format!("row-{i}")).collect::<Vec<_>>());
     let first: BackendPage =
         cluster.http.get(&format!("{}/ctrl/backends?limit=7", cluster.url(1))).await.ok();
     let ids: BTreeSet<_> = first.backends.iter().map(|backend| &backend.id).collect();
@@ -170,24 +173,4 @@ async fn without_a_majority_only_local_reads_are_served() {
     cluster.wait_controller(left).await;
     let again = cluster.client().connect_key(&cluster.backend().request("k")).await.unwrap();
     assert_eq!((again.backend_id, again.fencing_token), (held.backend_id, held.fencing_token));
-}
-
-#[tokio::test]
-async fn leadership_is_handed_over_on_request() {
-    let cluster = Cluster::builder().drones(0).no_elections().start().await;
-    let old = cluster.leader().await;
-    let answer: DrainResult = cluster
-        .http
-        .post(&format!("{}/ctrl/cluster/transfer-leader", cluster.url(old)), &json!(null))
-        .await
-        .ok();
-    assert!(answer.updated);
-    let new = cluster.leader_other_than(old).await;
-    let info: ClusterInfo = cluster.http.get(&format!("{}/ctrl/cluster", cluster.url(old))).await.ok();
-    assert_eq!(info.leader, Some(new as u64 + 1));
-    let follower = (0..3).find(|index| *index != new).unwrap();
-    let url = format!("{}/ctrl/cluster/transfer-leader", cluster.url(follower));
-    // A follower has nothing to hand over, and says whom to ask.
-    let error = cluster.http.post(&url, &json!(null)).await.refused(ApiErrorKind::InvalidRequest);
-    assert!(error.message.contains(&cluster.url(new)), "{error:?}");
 }

@@ -5,10 +5,8 @@ use holdfast_api::drone::{
 };
 use holdfast_api::http::{ConnectResponse, KeyInfo};
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::{AccessRole, ApiErrorKind, BackendStatus};
-use holdfast_tests::harness::{
-    Certificates, Cluster, EventKind, LONG, NO_EXPIRY, SHORT, binary, command, wait_until,
-};
+use holdfast_api::{AccessRole, ApiErrorKind, BackendStatus, LeaseConfig};
+use holdfast_tests::harness::{Certificates, Cluster, EventKind, LONG, SHORT, binary, command, wait_until};
 use holdfast_tests::sim_drone::{Frames, SimError};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -16,6 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::connect_async;
 use tokio_tungstenite::tungstenite::{self, Message};
+
+/// No key is renewed while a test runs, however busy the machine is.
+const NO_RENEWAL: &str = "renew=300s,soft=400s,hard=500s,expiry=600s";
 
 /// What must not change: keys and backends, in full, and drones by name. No renewal comes in between, so that an unchanged
 /// key has the same expiry.
@@ -45,12 +46,28 @@ fn spawn(cluster: &Cluster) -> Value {
     serde_json::to_value(cluster.backend().spawn_config("x")).unwrap()
 }
 
+/// The steps compare the whole state, so they run one at a time, and each waits until its backends are ready.
 #[tokio::test]
-async fn each_bad_request_gets_its_named_error_and_changes_nothing() {
-    let cluster = Cluster::builder().no_elections().start().await;
+async fn bad_requests_and_frames_are_refused_and_change_nothing() {
+    let cluster = Cluster::builder().no_elections().lease(NO_RENEWAL).start().await;
     let held = cluster.connect_ready("held").await;
-    let before = state(&cluster).await;
-    let spawn = spawn(&cluster);
+    a_second_drone_under_a_live_drones_name_is_refused(&cluster, &held).await;
+    each_bad_request_gets_its_named_error_and_changes_nothing(&cluster, &held).await;
+    bodies_that_are_no_json_or_too_large_are_refused(&cluster).await;
+    unknown_backends_keys_and_drones_are_not_found(&cluster).await;
+    names_at_their_bounds_and_unknown_fields_are_fine(&cluster).await;
+    half_frames_on_the_drone_socket_are_a_lost_connection_and_nothing_more(&cluster, &held).await;
+    a_drone_can_neither_renew_nor_end_what_is_anothers(&cluster, &held).await;
+    frames_that_are_no_messages_close_the_drone_socket_with_a_reason(&cluster, &held).await;
+}
+
+async fn each_bad_request_gets_its_named_error_and_changes_nothing(
+    cluster: &Cluster,
+    held: &ConnectResponse,
+) {
+    let before = state(cluster).await;
+    let events = cluster.journal.events();
+    let spawn = spawn(cluster);
     let with = |field: &str, value: Value| {
         let mut spawn = spawn.clone();
         spawn[field] = value;
@@ -138,16 +155,14 @@ async fn each_bad_request_gets_its_named_error_and_changes_nothing() {
         let error = answer.refused(ApiErrorKind::InvalidRequest);
         assert!(error.message.starts_with("Idempotency-Key"), "{key:?}: {error:?}");
     }
-    assert_eq!(state(&cluster).await, before);
-    assert_eq!(cluster.journal.events().len(), 1);
+    assert_eq!(state(cluster).await, before);
+    assert_eq!(cluster.journal.events(), events);
 }
 
-#[tokio::test]
-async fn names_at_their_bounds_and_unknown_fields_are_fine() {
-    let cluster = Cluster::builder().no_elections().start().await;
+async fn names_at_their_bounds_and_unknown_fields_are_fine(cluster: &Cluster) {
     let mut body = json!({
         "key": {"name": "ä".repeat(512), "namespace": "x".repeat(256), "tag": "y".repeat(256), "new": 1},
-        "spawn_config": spawn(&cluster),
+        "spawn_config": spawn(cluster),
         "user": "u".repeat(256),
         // Capped, not refused.
         "wait_ms": u64::MAX,
@@ -238,10 +253,8 @@ async fn a_drone_that_does_not_trust_the_controller_says_so() {
     drone.wait_log(0, "no TLS connection to the controller: its certificate was not issued by", LONG).await;
 }
 
-#[tokio::test]
-async fn bodies_that_are_no_json_or_too_large_are_refused() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let before = state(&cluster).await;
+async fn bodies_that_are_no_json_or_too_large_are_refused(cluster: &Cluster) {
+    let before = state(cluster).await;
     let url = format!("{}/ctrl/connect", cluster.url(0));
     for (body, says) in [
         (&b""[..], "body is empty"),
@@ -277,13 +290,11 @@ async fn bodies_that_are_no_json_or_too_large_are_refused() {
         .await
         .unwrap();
     drop(half);
-    assert_eq!(state(&cluster).await, before);
+    assert_eq!(state(cluster).await, before);
 }
 
-#[tokio::test]
-async fn unknown_backends_keys_and_drones_are_not_found() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let before = state(&cluster).await;
+async fn unknown_backends_keys_and_drones_are_not_found(cluster: &Cluster) {
+    let before = state(cluster).await;
     let base = cluster.url(1);
     let name = &cluster.name;
     for (method, path) in [
@@ -307,7 +318,7 @@ async fn unknown_backends_keys_and_drones_are_not_found() {
     }
     let body = json!({"backend_id": "ba-none", "user": "ann"});
     cluster.http.post(&format!("{base}/ctrl/b/revoke"), &body).await.refused(ApiErrorKind::NotFound);
-    assert_eq!(state(&cluster).await, before);
+    assert_eq!(state(cluster).await, before);
 }
 
 /// A drone's end of the socket, which sends what a test gives it.
@@ -351,11 +362,11 @@ impl Socket {
     }
 }
 
-#[tokio::test]
-async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let held = cluster.connect_ready("held").await;
-    let before = state(&cluster).await;
+async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason(
+    cluster: &Cluster,
+    held: &ConnectResponse,
+) {
+    let before = state(cluster).await;
     // Instead of the handshake.
     let version = json!({"version": "0", "git_hash": "0"});
     for (i, (frame, says)) in [
@@ -380,7 +391,7 @@ async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
     .into_iter()
     .enumerate()
     {
-        let mut socket = Socket::open(&cluster, i % 3).await;
+        let mut socket = Socket::open(cluster, i % 3).await;
         socket.say(frame).await;
         let (code, reason) = socket.closed().await;
         assert!(code == CLOSE_BAD_MESSAGE && reason.starts_with(says), "{says}: {code} {reason}");
@@ -392,7 +403,7 @@ async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
     let url = format!("{}/ctrl/c/a%20b/drone-socket", cluster.url(0).replace("http://", "ws://"));
     let error = connect_async(url).await.unwrap_err();
     assert!(matches!(&error, tungstenite::Error::Http(answer) if answer.status() == 400), "{error}");
-    assert_eq!(state(&cluster).await, before);
+    assert_eq!(state(cluster).await, before);
 
     // After the handshake: a drone that exists from then on, and nothing more.
     let mut all = Vec::new();
@@ -412,7 +423,7 @@ async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
     .into_iter()
     .enumerate()
     {
-        let mut socket = Socket::open(&cluster, i % 3).await;
+        let mut socket = Socket::open(cluster, i % 3).await;
         socket.handshake(&format!("dr-bad-{i}")).await;
         let _: ControllerHandshake = socket.hear_json().await;
         // Of a kind that this version does not know: not an error.
@@ -422,17 +433,17 @@ async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
         assert!(code == CLOSE_BAD_MESSAGE && !reason.is_empty(), "{frame:.80}: {code} {reason}");
         all.push(format!("dr-bad-{i}"));
     }
-    let after = state(&cluster).await;
+    let after = state(cluster).await;
     assert_eq!((&after.keys, &after.backends), (&before.keys, &before.backends));
     assert_eq!(after.drones.len(), before.drones.len() + all.len());
     assert_eq!(cluster.ask(&held.backend_id).await["SESSION_BACKEND_KEY"], "held");
 }
 
-#[tokio::test]
-async fn half_frames_on_the_drone_socket_are_a_lost_connection_and_nothing_more() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let held = cluster.connect_ready("held").await;
-    let before = state(&cluster).await;
+async fn half_frames_on_the_drone_socket_are_a_lost_connection_and_nothing_more(
+    cluster: &Cluster,
+    held: &ConnectResponse,
+) {
+    let before = state(cluster).await;
     for (i, rest) in [
         // A text frame of 100 bytes, masked, of which 3 come.
         &b"\x81\xe4\x00\x00\x00\x00{\"H"[..],
@@ -470,23 +481,20 @@ async fn half_frames_on_the_drone_socket_are_a_lost_connection_and_nothing_more(
         // A reset is an end too.
         drop(read.expect("the controller ends the connection"));
     }
-    assert_eq!(state(&cluster).await, before);
+    assert_eq!(state(cluster).await, before);
     for index in 0..3 {
         cluster.wait_controller(index).await;
     }
     assert_eq!(cluster.ask(&held.backend_id).await["SESSION_BACKEND_KEY"], "held");
 }
 
-#[tokio::test]
-async fn a_drone_can_neither_renew_nor_end_what_is_anothers() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let held = cluster.connect_ready("held").await;
+async fn a_drone_can_neither_renew_nor_end_what_is_anothers(cluster: &Cluster, held: &ConnectResponse) {
     let said = cluster.ask(&held.backend_id).await;
-    let before = state(&cluster).await;
-    let mut socket = Socket::open(&cluster, 1).await;
+    let before = state(cluster).await;
+    let mut socket = Socket::open(cluster, 1).await;
     socket.handshake("dr-thief").await;
     let handshake: ControllerHandshake = socket.hear_json().await;
-    assert_eq!(handshake.lease.unwrap().to_string(), NO_EXPIRY);
+    assert_eq!(handshake.lease.unwrap(), NO_RENEWAL.parse::<LeaseConfig>().unwrap());
     assert!(handshake.cluster_id.is_some());
     socket.say(json!({"Heartbeat": {"local_time": 5}}).to_string()).await;
     // It gets no action before its list of backends.
@@ -542,25 +550,22 @@ async fn a_drone_can_neither_renew_nor_end_what_is_anothers() {
             other => panic!("{other:?}"),
         }
     }
-    let after = state(&cluster).await;
+    let after = state(cluster).await;
     assert_eq!((&after.keys, &after.backends), (&before.keys, &before.backends));
     assert_eq!(cluster.ask(&held.backend_id).await["instance"], said["instance"]);
     assert_eq!(cluster.journal.kinds("held"), [EventKind::Start]);
 }
 
-#[tokio::test]
-async fn a_second_drone_under_a_live_drones_name_is_refused() {
-    let cluster = Cluster::builder().no_elections().start().await;
-    let held = cluster.connect_ready("held").await;
-    let before = state(&cluster).await;
+async fn a_second_drone_under_a_live_drones_name_is_refused(cluster: &Cluster, held: &ConnectResponse) {
+    let before = state(cluster).await;
     for index in 0..3 {
-        let mut socket = Socket::open(&cluster, index).await;
+        let mut socket = Socket::open(cluster, index).await;
         socket.handshake("dr-0").await;
         let (code, reason) = socket.closed().await;
         assert_eq!(code, CLOSE_NAME_TAKEN, "{reason}");
         assert!(!reason.is_empty());
     }
-    assert_eq!(state(&cluster).await, before);
+    assert_eq!(state(cluster).await, before);
     // The first one still works.
     cluster.wait_drone(0).await;
     assert_eq!(cluster.connect_ready("another").await.drone, held.drone);

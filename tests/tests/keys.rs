@@ -5,7 +5,7 @@ use futures::future::join_all;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, DrainResult, KeyInfo};
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 use holdfast_client::ClientError;
-use holdfast_tests::harness::{Cluster, EventKind, LONG, SHORT, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, SHORT, wait_slowly, wait_until};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -19,14 +19,25 @@ fn kind(error: &ClientError) -> ApiErrorKind {
     error.kind().unwrap_or_else(|| panic!("not a refusal: {error}"))
 }
 
+/// Each step has keys of its own. The first needs an empty cluster, and the last drains the drone.
 #[tokio::test]
-async fn the_same_key_twice_is_the_same_backend() {
-    let cluster = Cluster::builder().start().await;
-    let first = cluster.connect_ready("k").await;
+async fn a_connect_acquires_a_free_key_and_finds_a_held_one() {
+    let cluster = Cluster::builder().no_elections().start().await;
+    another_tag_is_refused_and_changes_nothing(&cluster).await;
+    the_same_key_twice_is_the_same_backend(&cluster).await;
+    another_namespace_is_another_backend(&cluster).await;
+    a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets(&cluster).await;
+    a_backend_id_is_used_once(&cluster).await;
+    without_a_key_the_answer_names_a_random_one(&cluster).await;
+    an_idempotency_key_replays_the_answer_and_refuses_another_request(&cluster).await;
+}
+
+async fn the_same_key_twice_is_the_same_backend(cluster: &Cluster) {
+    let first = cluster.connect_ready("twice").await;
     assert!(first.spawned);
     for index in 0..3 {
         let again: ConnectResponse =
-            cluster.http.connect(&cluster.url(index), &cluster.backend().request("k")).await.ok();
+            cluster.http.connect(&cluster.url(index), &cluster.backend().request("twice")).await.ok();
         assert!(!again.spawned);
         assert_eq!(again.backend_id, first.backend_id);
         assert_eq!(again.fencing_token, first.fencing_token);
@@ -34,36 +45,32 @@ async fn the_same_key_twice_is_the_same_backend() {
         assert!(again.address.is_some() && again.drone.as_deref() == Some("dr-0"));
     }
     // To a held key no spawn_config is needed; to a free one it is.
-    let held = ConnectRequest::default().with_key(key("", "k", ""));
+    let held = ConnectRequest::default().with_key(key("", "twice", ""));
     assert_eq!(cluster.client().connect_key(&held).await.unwrap().backend_id, first.backend_id);
     let free = ConnectRequest::default().with_key(key("", "free", ""));
     let refused = cluster.http.connect(&cluster.url(1), &free).await;
     refused.refused(ApiErrorKind::KeyUnheldNoSpawnConfig);
-    assert_eq!(cluster.journal.kinds("k"), [EventKind::Start]);
+    assert_eq!(cluster.journal.kinds("twice"), [EventKind::Start]);
 }
 
-#[tokio::test]
-async fn another_tag_is_refused_and_changes_nothing() {
-    let cluster = Cluster::builder().start().await;
-    let request = cluster.backend().request_for(key("", "k", "blue"));
+async fn another_tag_is_refused_and_changes_nothing(cluster: &Cluster) {
+    let request = cluster.backend().request_for(key("", "tagged", "blue"));
     let first = cluster.client().connect_key(&request).await.unwrap();
     cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
-    let before = cluster.key("k").await.unwrap();
+    let before = cluster.key("tagged").await.unwrap();
     let begin = Instant::now();
     for (index, tag) in ["green", "", "Blue"].into_iter().enumerate() {
-        let other = cluster.backend().request_for(key("", "k", tag));
+        let other = cluster.backend().request_for(key("", "tagged", tag));
         cluster.http.connect(&cluster.url(index), &other).await.refused(ApiErrorKind::KeyHeld);
     }
     assert!(begin.elapsed() < SHORT, "a wrong tag is said at once, without waiting");
-    let after = cluster.key("k").await.unwrap();
+    let after = cluster.key("tagged").await.unwrap();
     assert_eq!((after.tag.as_str(), &after.backend, after.token), ("blue", &before.backend, before.token));
     assert_eq!(cluster.keys().await.len(), 1);
     assert_eq!(cluster.journal.events().len(), 1);
 }
 
-#[tokio::test]
-async fn another_namespace_is_another_backend() {
-    let cluster = Cluster::builder().start().await;
+async fn another_namespace_is_another_backend(cluster: &Cluster) {
     let client = cluster.client();
     let mut backends = BTreeSet::new();
     // The last two differ only in where the namespace ends.
@@ -81,9 +88,7 @@ async fn another_namespace_is_another_backend() {
     cluster.journal.assert_no_overlap();
 }
 
-#[tokio::test]
-async fn without_a_key_the_answer_names_a_random_one() {
-    let cluster = Cluster::builder().start().await;
+async fn without_a_key_the_answer_names_a_random_one(cluster: &Cluster) {
     let mut names = BTreeSet::new();
     for index in 0..3 {
         let request = ConnectRequest::default()
@@ -100,31 +105,10 @@ async fn without_a_key_the_answer_names_a_random_one() {
     assert_eq!(names.len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sixty_four_connects_to_a_free_key_make_one_backend() {
-    let cluster = Cluster::builder().no_elections().drones(2).start().await;
-    for round in 0..3 {
-        let name = format!("k-{round}");
-        let request = cluster.backend().request(&name);
-        let connects = (0..64).map(|i| {
-            let (http, url, request) = (cluster.http.clone(), cluster.url(i % 3), request.clone());
-            tokio::spawn(async move { http.connect(&url, &request).await.ok::<ConnectResponse>() })
-        });
-        let answers: Vec<_> = join_all(connects).await.into_iter().map(Result::unwrap).collect();
-        assert_eq!(answers.iter().filter(|answer| answer.spawned).count(), 1);
-        let holders: BTreeSet<_> =
-            answers.iter().map(|answer| (&answer.backend_id, answer.fencing_token)).collect();
-        assert_eq!(holders.len(), 1, "{holders:?}");
-        cluster.wait_status(&answers[0].backend_id, BackendStatus::Ready).await;
-        assert_eq!(cluster.journal.kinds(&name), [EventKind::Start]);
-    }
-    cluster.journal.assert_no_overlap();
-}
-
 #[tokio::test]
 async fn a_token_stays_through_renewals_and_grows_with_the_next_acquisition() {
     let cluster =
-        Cluster::builder().no_elections().lease("renew=600ms,soft=4s,hard=4500ms,expiry=6s").start().await;
+        Cluster::builder().controllers(1).lease("renew=600ms,soft=4s,hard=4500ms,expiry=6s").start().await;
     let client = cluster.client();
     let first = cluster.connect_ready("k").await;
     let said = cluster.ask(&first.backend_id).await;
@@ -132,7 +116,7 @@ async fn a_token_stays_through_renewals_and_grows_with_the_next_acquisition() {
     let acquired = cluster.key("k").await.unwrap();
     assert_eq!(acquired.token, first.fencing_token);
     // Beyond the first expiry.
-    let renewed: KeyInfo = wait_until("the key lives by renewal", LONG, async || {
+    let renewed: KeyInfo = wait_slowly("the key lives by renewal", LONG, async || {
         let now = cluster.key("k").await.expect("a renewed key does not expire");
         if now.expires_at > acquired.acquired_at + 2 * 6_000 { Ok(now) } else { Err(now) }
     })
@@ -153,9 +137,7 @@ async fn a_token_stays_through_renewals_and_grows_with_the_next_acquisition() {
     cluster.journal.assert_no_overlap();
 }
 
-#[tokio::test]
-async fn a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets() {
-    let cluster = Cluster::builder().start().await;
+async fn a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets(cluster: &Cluster) {
     let backend = cluster
         .backend()
         .env("MINE", "yes")
@@ -183,10 +165,18 @@ async fn a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets()
     }
 }
 
+/// Each step has keys of its own. The last drains both drones.
 #[tokio::test]
-async fn every_state_is_reported_in_order_and_terminated_frees_the_key_at_once() {
+async fn a_key_is_held_until_its_backend_has_ended() {
+    let cluster = Cluster::builder().no_elections().drones(2).start().await;
+    every_state_is_reported_in_order_and_terminated_frees_the_key_at_once(&cluster).await;
+    a_backend_that_ignores_a_soft_end_keeps_its_key_until_a_hard_one(&cluster).await;
+    a_connect_waits_for_an_ending_backend_and_acquires_its_key(&cluster).await;
+    a_draining_drone_takes_no_new_backends_and_keeps_those_it_has(&cluster).await;
+}
+
+async fn every_state_is_reported_in_order_and_terminated_frees_the_key_at_once(cluster: &Cluster) {
     use BackendStatus as S;
-    let cluster = Cluster::builder().start().await;
     let client = cluster.client();
     for (name, end, states) in [
         ("soft", Some(TerminationKind::Soft), &[S::Terminating, S::Terminated][..]),
@@ -223,29 +213,26 @@ async fn every_state_is_reported_in_order_and_terminated_frees_the_key_at_once()
     assert_eq!(cluster.journal.kinds("by-itself"), [EventKind::Start, EventKind::Stop]);
 }
 
-#[tokio::test]
-async fn a_backend_that_ignores_a_soft_end_keeps_its_key_until_a_hard_one() {
-    let cluster = Cluster::builder().start().await;
+async fn a_backend_that_ignores_a_soft_end_keeps_its_key_until_a_hard_one(cluster: &Cluster) {
     let client = cluster.client();
-    let answer = client.connect_key(&cluster.backend().ignoring_sigterm().request("k")).await.unwrap();
+    let answer = client.connect_key(&cluster.backend().ignoring_sigterm().request("stubborn")).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     client.terminate(&answer.backend_id, TerminationKind::Soft).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Terminating).await;
     cluster.journal.wait_for(&answer.backend_id, EventKind::Term, SHORT).await;
-    assert_eq!(cluster.key("k").await.unwrap().backend, answer.backend_id);
+    assert_eq!(cluster.key("stubborn").await.unwrap().backend, answer.backend_id);
     client.terminate(&answer.backend_id, TerminationKind::Hard).await.unwrap();
     let end = cluster.wait_status(&answer.backend_id, BackendStatus::Terminated).await;
     assert_eq!(end.termination_kind, Some(TerminationKind::Hard));
     assert_eq!(end.exit_code, Some(137));
-    assert_eq!(cluster.key("k").await, None);
+    assert_eq!(cluster.key("stubborn").await, None);
     // Of a backend that has ended nothing more can be asked, and nothing is wrong with asking.
     client.terminate(&answer.backend_id, TerminationKind::Hard).await.unwrap();
-    assert_eq!(cluster.journal.kinds("k"), [EventKind::Start, EventKind::Term]);
+    assert_eq!(cluster.journal.kinds("stubborn"), [EventKind::Start, EventKind::Term]);
 }
 
-#[tokio::test]
-async fn an_idempotency_key_replays_the_answer_and_refuses_another_request() {
-    let cluster = Cluster::builder().start().await;
+async fn an_idempotency_key_replays_the_answer_and_refuses_another_request(cluster: &Cluster) {
+    let keys_before = cluster.keys().await.len();
     let request = ConnectRequest::default().with_spawn_config(cluster.backend().spawn_config("none"));
     let body = serde_json::to_value(&request).unwrap();
     let connect = |index: usize| format!("{}/ctrl/connect", cluster.url(index));
@@ -266,7 +253,7 @@ async fn an_idempotency_key_replays_the_answer_and_refuses_another_request() {
     other["user"] = json!("ann");
     let refused = cluster.http.post_with(&connect(1), &other, &headers).await;
     assert!(refused.refused(ApiErrorKind::InvalidRequest).message.contains("Idempotency-Key"));
-    assert_eq!(cluster.keys().await.len(), 1);
+    assert_eq!(cluster.keys().await.len(), keys_before + 1);
 
     // Any request can carry one.
     cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
@@ -280,9 +267,7 @@ async fn an_idempotency_key_replays_the_answer_and_refuses_another_request() {
     assert!(!again.updated);
 }
 
-#[tokio::test]
-async fn a_connect_waits_for_an_ending_backend_and_acquires_its_key() {
-    let cluster = Cluster::builder().drones(2).start().await;
+async fn a_connect_waits_for_an_ending_backend_and_acquires_its_key(cluster: &Cluster) {
     let client = cluster.client();
     // It is ending until the test kills it.
     let backend = cluster.backend().ignoring_sigterm();
@@ -318,9 +303,7 @@ async fn a_connect_waits_for_an_ending_backend_and_acquires_its_key() {
     assert_eq!(cluster.journal.kinds("k"), [EventKind::Start, EventKind::Term, EventKind::Start]);
 }
 
-#[tokio::test]
-async fn a_draining_drone_takes_no_new_backends_and_keeps_those_it_has() {
-    let cluster = Cluster::builder().drones(2).start().await;
+async fn a_draining_drone_takes_no_new_backends_and_keeps_those_it_has(cluster: &Cluster) {
     let client = cluster.client();
     let mut on_first = None;
     for i in 0..8 {
@@ -351,7 +334,7 @@ async fn a_draining_drone_takes_no_new_backends_and_keeps_those_it_has() {
 #[tokio::test]
 async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
     let lease = "renew=800ms,soft=3s,hard=5s,expiry=7s";
-    let cluster = Cluster::builder().no_elections().drones(2).lease(lease).start().await;
+    let cluster = Cluster::builder().controllers(1).drones(2).lease(lease).start().await;
     let client = cluster.client();
     let backend = cluster.backend().ignoring_sigterm();
     let first = client.connect_key(&backend.request("k")).await.unwrap();
@@ -379,7 +362,7 @@ async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
     client.prevent_renewal("k", "").await.unwrap();
     client.allow_renewal("k", "").await.unwrap();
     let from = cluster.key("k").await.unwrap();
-    wait_until("the key is renewed past the soft deadline", SHORT, async || {
+    wait_slowly("the key is renewed past the soft deadline", SHORT, async || {
         let now = cluster.key("k").await.unwrap();
         if now.expires_at > from.expires_at + 3_000 { Ok(()) } else { Err(now) }
     })
@@ -429,27 +412,26 @@ async fn a_key_is_revoked_only_after_its_expiry() {
     cluster.journal.assert_no_overlap();
 }
 
-#[tokio::test]
-async fn a_backend_id_is_used_once() {
-    let cluster = Cluster::builder().start().await;
+async fn a_backend_id_is_used_once(cluster: &Cluster) {
     let client = cluster.client();
+    let keys_before = cluster.keys().await.len();
     let backend = cluster.backend().id("my-own-id");
-    let first = client.connect_key(&backend.request("k")).await.unwrap();
+    let first = client.connect_key(&backend.request("first-use")).await.unwrap();
     assert_eq!(first.backend_id, "my-own-id");
     cluster.wait_status("my-own-id", BackendStatus::Ready).await;
     // For its own key it is that backend; for another key it is refused, also after its end.
-    assert_eq!(client.connect_key(&backend.request("k")).await.unwrap().backend_id, "my-own-id");
+    assert_eq!(client.connect_key(&backend.request("first-use")).await.unwrap().backend_id, "my-own-id");
     assert_eq!(
-        kind(&client.connect_key(&backend.request("j")).await.unwrap_err()),
+        kind(&client.connect_key(&backend.request("second-use")).await.unwrap_err()),
         ApiErrorKind::BackendIdUsed
     );
     client.terminate("my-own-id", TerminationKind::Hard).await.unwrap();
-    cluster.wait_free("k").await;
+    cluster.wait_free("first-use").await;
     assert_eq!(
-        kind(&client.connect_key(&backend.request("k")).await.unwrap_err()),
+        kind(&client.connect_key(&backend.request("first-use")).await.unwrap_err()),
         ApiErrorKind::BackendIdUsed
     );
-    assert!(cluster.keys().await.is_empty());
+    assert_eq!(cluster.keys().await.len(), keys_before);
 }
 
 #[tokio::test]

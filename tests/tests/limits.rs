@@ -22,9 +22,16 @@ fn request(
 }
 
 #[tokio::test]
-async fn a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free() {
-    let cluster = Cluster::builder().lease(LEASE).start().await;
-    let request = request(&cluster, "short-lived", |spawn| spawn.lifetime_limit_seconds = Some(3));
+async fn backends_end_at_their_time_limits() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
+    tokio::join!(
+        a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free(&cluster),
+        a_backend_ends_when_no_one_was_connected_for_its_idle_time(&cluster),
+    );
+}
+
+async fn a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free(cluster: &Cluster) {
+    let request = request(cluster, "short-lived", |spawn| spawn.lifetime_limit_seconds = Some(3));
     let began = Instant::now();
     let answer = cluster.client().connect_key(&request).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
@@ -40,10 +47,8 @@ async fn a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free() {
     cluster.journal.assert_no_overlap();
 }
 
-#[tokio::test]
-async fn a_backend_ends_when_no_one_was_connected_for_its_idle_time() {
-    let cluster = Cluster::builder().lease(LEASE).start().await;
-    let request = request(&cluster, "visited", |spawn| spawn.max_idle_seconds = Some(3));
+async fn a_backend_ends_when_no_one_was_connected_for_its_idle_time(cluster: &Cluster) {
+    let request = request(cluster, "visited", |spawn| spawn.max_idle_seconds = Some(3));
     let answer = cluster.client().connect_key(&request).await.unwrap();
     let ready = cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     let visitor = TcpStream::connect(ready.address.unwrap()).await.unwrap();
@@ -63,7 +68,7 @@ async fn a_backend_ends_when_no_one_was_connected_for_its_idle_time() {
 
 #[tokio::test]
 async fn a_drone_that_is_killed_and_started_again_at_once_keeps_its_backends() {
-    let mut cluster = Cluster::builder().lease(LEASE).start().await;
+    let mut cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
     let mut held = Vec::new();
     for n in 0..5 {
         held.push(cluster.connect_ready(&format!("kept-{n}")).await);
@@ -101,7 +106,7 @@ async fn a_drone_that_is_killed_and_started_again_at_once_keeps_its_backends() {
 
 #[tokio::test]
 async fn a_drone_that_shuts_down_takes_no_new_backends_and_ends_those_it_has() {
-    let mut cluster = Cluster::builder().lease(LEASE).drones(2).start().await;
+    let mut cluster = Cluster::builder().controllers(1).lease(LEASE).drones(2).start().await;
     let mut held = Vec::new();
     for n in 0..6 {
         held.push(cluster.connect_ready(&format!("moved-{n}")).await);
