@@ -1,7 +1,7 @@
 //! Wrong wall clocks: no lease depends on them, only on their rate.
 
 use holdfast_api::http::{ClusterInfo, ConnectResponse, KeyInfo};
-use holdfast_tests::harness::{Cluster, EventKind, LONG, libfaketime, skip, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, libfaketime, skip, wait_slowly};
 use reqwest::Method;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -72,7 +72,8 @@ fn assert_steady(looks: &[Look]) {
 
 /// Looks at cluster time until every key was renewed past `until_ms`; no key may be missing or have another holder.
 async fn follow(cluster: &Cluster, looks: &mut Vec<Look>, held: &[ConnectResponse], until_ms: u64) {
-    wait_until("all keys are renewed", LONG, async || {
+    let looks_before = looks.len();
+    wait_slowly("all keys are renewed", LONG, async || {
         looks.extend(look(cluster).await);
         let keys: Vec<KeyInfo> = cluster.keys().await;
         for answer in held {
@@ -80,7 +81,8 @@ async fn follow(cluster: &Cluster, looks: &mut Vec<Look>, held: &[ConnectRespons
             let key = key.unwrap_or_else(|| panic!("{} is lost: {keys:?}", answer.key.name));
             assert_eq!((&key.backend, key.token), (&answer.backend_id, answer.fencing_token));
         }
-        if keys.iter().all(|key| key.expires_at > until_ms) { Ok(()) } else { Err(keys) }
+        let is_renewed = keys.iter().all(|key| key.expires_at > until_ms);
+        if is_renewed && looks.len() > looks_before { Ok(()) } else { Err(keys) }
     })
     .await;
 }

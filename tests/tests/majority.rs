@@ -6,7 +6,7 @@ use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ClusterInfo, MemberChangeResult};
 use holdfast_client::RequestOptions;
-use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, wait_slowly, wait_until};
 use holdfast_tests::hosts::Hosts;
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -15,7 +15,7 @@ use tokio::process::Command;
 
 /// Waits until `holdfast cluster status` contains these words, and returns all of it.
 async fn wait_status(cluster: &Cluster, words: &str) -> String {
-    wait_until(&format!("cluster status says {words:?}"), LONG, async || {
+    wait_slowly(&format!("cluster status says {words:?}"), LONG, async || {
         let mut status = Command::from(for_cluster(cluster, &binary("holdfast")));
         let output = status.args(["--timeout", "1s", "cluster", "status"]).output().await.unwrap();
         let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -26,7 +26,7 @@ async fn wait_status(cluster: &Cluster, words: &str) -> String {
 
 /// Waits until the metrics of a controller have all of `present` and none of `absent`.
 async fn wait_metrics(cluster: &Cluster, index: usize, present: &[&str], absent: &[&str]) {
-    wait_until(&format!("the metrics have {present:?} and not {absent:?}"), LONG, async || {
+    wait_slowly(&format!("the metrics have {present:?} and not {absent:?}"), LONG, async || {
         let text = cluster.metrics(index).await;
         let has = |part: &&str| text.contains(part);
         if present.iter().all(has) && !absent.iter().any(has) { Ok(()) } else { Err(text) }

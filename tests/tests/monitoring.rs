@@ -6,7 +6,7 @@ use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::health::Health;
 use holdfast_api::templates::KeepKey;
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_tests::harness::{Cluster, LONG, binary, command, copy_dir, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, command, copy_dir, wait_slowly, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -153,7 +153,7 @@ impl Prometheus {
 
     /// Waits until an expression has a result.
     async fn wait(&self, expression: &str) {
-        wait_until(expression, LONG, async || {
+        wait_slowly(expression, LONG, async || {
             let data = self.ask("query", &[("query", expression)]).await?;
             if data["result"].as_array().is_some_and(|result| !result.is_empty()) {
                 Ok(())
@@ -258,7 +258,7 @@ async fn alerts_and_dashboard_show_a_failover() {
     // All that alerts and panels name exists. The rate of a clock is known after some seconds.
     let rules = read("deploy/monitoring/alerts.yaml");
     let named = metric_names(&(panel_queries().join(" ") + &rules));
-    wait_until("all metrics are known", LONG, async || {
+    wait_slowly("all metrics are known", LONG, async || {
         let known = prometheus.ask("label/__name__/values", &[]).await?;
         let known: BTreeSet<String> = serde_json::from_value(known).map_err(|error| error.to_string())?;
         let missing: Vec<&String> = named.difference(&known).collect();
@@ -268,7 +268,7 @@ async fn alerts_and_dashboard_show_a_failover() {
     for query in panel_queries() {
         prometheus.ask("query", &[("query", &query)]).await.unwrap();
     }
-    wait_until("all rules are evaluated", LONG, async || {
+    wait_slowly("all rules are evaluated", LONG, async || {
         let data = prometheus.ask("rules", &[]).await?;
         let groups = data["groups"].as_array().into_iter().flatten();
         let rules: Vec<&Value> = groups.flat_map(|group| group["rules"].as_array()).flatten().collect();

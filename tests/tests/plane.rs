@@ -12,7 +12,7 @@ mod types;
 
 use drone::PlaneDrone;
 use holdfast_api::BackendStatus;
-use holdfast_tests::harness::{Cluster, LONG, SHORT, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, SHORT, wait_slowly, wait_until};
 use serde_json::{Value, json};
 use types::{BackendAction, MessageToDrone, TerminationKind, TerminationReason};
 
@@ -115,7 +115,7 @@ async fn a_plane_drone_runs_backends_from_spawn_to_both_kinds_of_end() {
         // Renewed, one key at a time, without a token: the first past its expiry.
         let acquired_at = cluster.key(key).await.unwrap().acquired_at;
         let renewed = async {
-            wait_until("it is renewed", LONG, async || {
+            wait_slowly("it is renewed", LONG, async || {
                 let held = cluster.key(key).await.unwrap();
                 assert_eq!((held.token.cast_signed(), &held.backend), (token, &backend));
                 if held.expires_at > acquired_at + (expiries + 1) * EXPIRY_MS { Ok(()) } else { Err(held) }
@@ -203,7 +203,7 @@ async fn a_plane_drone_reconnects_and_keeps_what_it_holds() {
     status(&cluster, &mut plane, &backend, BackendStatus::Terminated).await;
     plane.until("all reports are acknowledged", SHORT, |plane| plane.unacknowledged() == 0).await;
     // Its spawn was sent twice, so a second process might run: the key goes with its expiry and not before.
-    let expires = wait_until("the key expires", SHORT, async || match cluster.key("k").await {
+    let expires = wait_slowly("the key expires", SHORT, async || match cluster.key("k").await {
         None => Ok(()),
         Some(key) => Err(key),
     });

@@ -2,7 +2,7 @@
 
 use futures::{SinkExt, StreamExt};
 use holdfast_api::http::ConnectResponse;
-use holdfast_tests::harness::{Cluster, LONG, boot_ms, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, boot_ms, wait_slowly, wait_until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
 
     let next = cluster.leader_other_than(leader).await;
     cluster.controllers[next].kill9();
-    wait_until("the proxy has tried the last controller again and again", LONG, async || {
+    wait_slowly("the proxy has tried the last controller again and again", LONG, async || {
         for connected in [&first, &second] {
             assert_opens(&cluster, address, connected).await;
         }
@@ -83,7 +83,7 @@ async fn without_controllers_a_long_key_opens_for_longer_than_the_clusters_lease
     assert_opens(&cluster, address, &long).await;
     cluster.controllers[0].kill9();
     let killed_ms = boot_ms();
-    wait_until("the cluster's lease is over", LONG, async || {
+    wait_slowly("the cluster's lease is over", LONG, async || {
         let passed_ms = boot_ms() - killed_ms;
         assert_opens(&cluster, address, &long).await;
         if passed_ms > 10_000 { Ok(()) } else { Err(passed_ms) }

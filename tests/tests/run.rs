@@ -9,7 +9,7 @@ mod surroundings;
 use crate::support::KillOnDrop;
 use holdfast_tests::checker::{Checker, guard_of};
 use holdfast_tests::harness::{
-    Cluster, EventKind, LONG, binary, boot_ms, command, public_program, wait_until,
+    Cluster, EventKind, LONG, binary, boot_ms, command, public_program, wait_slowly, wait_until,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -208,7 +208,7 @@ async fn the_death_of_the_leader_ends_no_command_and_no_wait() {
     cluster.make_leader(0).await;
     cluster.controllers[0].kill9();
     let held = cluster.key("k").await.unwrap();
-    wait_until("the key is renewed for longer than a lease", LONG, async || {
+    wait_slowly("the key is renewed for longer than a lease", LONG, async || {
         let now = cluster.key("k").await.expect("a renewed key does not expire");
         assert_eq!(now.token, held.token);
         if now.expires_at > held.expires_at + 2 * EXPIRY_MS { Ok(()) } else { Err(now) }

@@ -5,7 +5,7 @@ use crate::cli::{holdfast, json, said};
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::ClientError;
-use holdfast_tests::harness::{Cluster, EventKind, LONG, boot_ms, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, boot_ms, wait_slowly};
 use nix::sys::signal::Signal;
 
 async fn connect(cluster: &Cluster, key: &str, ttl_ms: u64) -> Result<ConnectResponse, ClientError> {
@@ -16,7 +16,7 @@ async fn connect(cluster: &Cluster, key: &str, ttl_ms: u64) -> Result<ConnectRes
 /// Waits until the key was renewed later than its ttl from now: every lease that was granted before is over then.
 async fn assert_outlives_its_ttl(cluster: &Cluster, name: &str, ttl_ms: u64) {
     let now = cluster.info().await.cluster_time;
-    wait_until("the key is renewed", LONG, async || match cluster.key(name).await.expect("held") {
+    wait_slowly("the key is renewed", LONG, async || match cluster.key(name).await.expect("held") {
         key if key.expires_at > now + ttl_ms * 5 / 3 => Ok(()),
         key => Err(key),
     })
@@ -27,7 +27,7 @@ async fn assert_outlives_its_ttl(cluster: &Cluster, name: &str, ttl_ms: u64) {
 #[tokio::test]
 async fn a_short_key_moves_within_its_ttl_while_a_long_one_stays_with_the_cut_off_drone() {
     let cluster =
-        Cluster::builder().no_elections().max_ttl_ms(600_000).drones(2).proxied_drones().start().await;
+        Cluster::builder().controllers(1).max_ttl_ms(600_000).drones(2).proxied_drones().start().await;
     let refused = connect(&cluster, "short", 5_999).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::InvalidRequest), "{refused}");
     let first = connect(&cluster, "short", 6_000).await.unwrap();
@@ -50,7 +50,7 @@ async fn a_short_key_moves_within_its_ttl_while_a_long_one_stays_with_the_cut_of
     cluster.links[usize::from(first.drone.as_deref() == Some("dr-1"))].silence();
     let cut_ms = boot_ms();
     let second =
-        wait_until("another backend", LONG, async || match connect(&cluster, "short", 6_000).await {
+        wait_slowly("another backend", LONG, async || match connect(&cluster, "short", 6_000).await {
             Ok(connected) if connected.spawned => Ok(connected),
             other => Err(other),
         })
