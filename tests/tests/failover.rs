@@ -127,9 +127,10 @@ async fn fifty_keys_and_their_clients_survive_the_death_of_the_leader() {
     assert_undisturbed(&cluster, &held).await;
     // The new leader renews them all, the old one catches up and agrees.
     wait_renewed(&cluster, &held, killed_ms + 1_000).await;
+    let while_away = cluster.connect_ready("while-away").await;
     cluster.restart_controller(old);
     cluster.wait_controller(old).await;
-    for answer in held.values().take(5) {
+    for answer in std::iter::once(&while_away).chain(held.values().take(5)) {
         let request = cluster.backend().request(&answer.key.name);
         let again: ConnectResponse = cluster.http.connect(&cluster.url(old), &request).await.ok();
         assert_eq!(again.backend_id, answer.backend_id);
@@ -164,6 +165,13 @@ async fn everything_acknowledged_survives_the_death_of_all_controllers_at_once()
         assert!(held.values().all(|answer| answer.fencing_token < new.fencing_token));
     }
     assert_undisturbed(&cluster, &held).await;
+
+    // The drones have resumed without a list of their backends, and take orders as before.
+    for drone in &cluster.drones {
+        drone.wait_log(0, "resumed=true", LONG).await;
+    }
+    cluster.client().terminate(&held["held-00"].backend_id, TerminationKind::Soft).await.unwrap();
+    cluster.wait_free("held-00").await;
 }
 
 #[tokio::test]
@@ -306,38 +314,4 @@ async fn a_deposed_leader_that_wakes_answers_nothing_from_old_state() {
         (status.status, status.termination_kind),
         (BackendStatus::Terminated, Some(TerminationKind::Hard))
     );
-}
-
-#[tokio::test]
-async fn a_follower_that_was_away_catches_up_before_it_answers() {
-    let mut cluster = Cluster::builder().lease(LEASE).start().await;
-    let held = hold(&cluster, 5).await;
-    let leader = cluster.leader().await;
-    let follower = (0..3).find(|index| *index != leader).unwrap();
-    cluster.controllers[follower].kill9();
-    let while_away = cluster.connect_ready("while-away").await;
-    cluster.restart_controller(follower);
-    cluster.wait_controller(follower).await;
-    let request = cluster.backend().request("while-away");
-    let seen: ConnectResponse = cluster.http.connect(&cluster.url(follower), &request).await.ok();
-    assert_eq!(seen.backend_id, while_away.backend_id);
-    assert_undisturbed(&cluster, &held).await;
-}
-
-#[tokio::test]
-async fn a_drone_resumes_without_a_list_and_takes_orders_as_before() {
-    let mut cluster = Cluster::builder().lease(LEASE).drones(1).start().await;
-    let held = hold(&cluster, 3).await;
-    // The drone's session may be at any of them.
-    cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
-    (0..3).for_each(|at| cluster.restart_controller(at));
-    wait_until("the drone resumes", LONG, async || {
-        let log = cluster.drones[0].log();
-        if log.contains("resumed=true") { Ok(()) } else { Err(log) }
-    })
-    .await;
-    cluster.connect_ready("new").await;
-    assert_undisturbed(&cluster, &held).await;
-    cluster.client().terminate(&held["held-00"].backend_id, TerminationKind::Soft).await.unwrap();
-    cluster.wait_free("held-00").await;
 }

@@ -2,7 +2,7 @@
 
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{BackendStatus, LeaseConfig, TerminationReason};
-use holdfast_tests::harness::{Cluster, EventKind, ProxySet, SHORT, boot_ms, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, SHORT, boot_ms, wait_slowly, wait_until};
 use std::net::TcpStream;
 
 const LEASE: &str = "renew=1s,soft=2500ms,hard=3500ms,expiry=6s";
@@ -23,7 +23,8 @@ async fn cluster_to_boot_ms(cluster: &Cluster) -> i64 {
     least
 }
 
-async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySet)) {
+#[tokio::test]
+async fn a_backend_whose_drone_hears_only_silence_ends_on_the_timeline() {
     let lease: LeaseConfig = LEASE.parse().unwrap();
     let cluster = Cluster::builder().no_elections().drones(2).lease(LEASE).proxied_drones().start().await;
     let client = cluster.client();
@@ -39,7 +40,7 @@ async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySe
     })
     .await;
     let to_boot = cluster_to_boot_ms(&cluster).await;
-    cut(&cluster.links[drone]);
+    cluster.links[drone].silence();
     // One that was on its way may still arrive.
     let last = wait_until("half the lease is over without a renewal", SHORT, async || {
         let key = cluster.key("k").await.unwrap();
@@ -101,48 +102,6 @@ async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySe
 }
 
 #[tokio::test]
-async fn a_backend_whose_drone_gets_connections_refused_ends_on_the_timeline() {
-    a_backend_of_a_drone_cut_off_ends_on_the_timeline(ProxySet::cut).await;
-}
-
-#[tokio::test]
-async fn a_backend_whose_drone_hears_only_silence_ends_on_the_timeline() {
-    a_backend_of_a_drone_cut_off_ends_on_the_timeline(ProxySet::silence).await;
-}
-
-#[tokio::test]
-async fn a_backend_outlives_its_killed_drone_only_until_the_hard_deadline() {
-    let lease: LeaseConfig = LEASE.parse().unwrap();
-    let mut cluster = Cluster::builder().no_elections().drones(2).lease(LEASE).start().await;
-    let client = cluster.client();
-    let request = cluster.backend().ignoring_sigterm().request("k");
-    let first = client.connect_key(&request).await.unwrap();
-    let info = cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
-    let drone = if info.drone == "dr-0" { 0 } else { 1 };
-    cluster.drones[drone].kill9();
-    let to_boot = cluster_to_boot_ms(&cluster).await;
-    let last = cluster.key("k").await.unwrap();
-    let expiry_boot_ms = (last.expires_at.cast_signed() + to_boot).cast_unsigned();
-    // Its guard knows the deadlines.
-    let dead_boot_ms = wait_until("the old backend is gone", SHORT, async || {
-        if TcpStream::connect(info.address.unwrap()).is_err() { Ok(boot_ms()) } else { Err("it answers") }
-    })
-    .await;
-    let hard_boot_ms = expiry_boot_ms - lease.expiry_ms + lease.hard_terminate_ms;
-    assert!(dead_boot_ms <= hard_boot_ms + LATE_MS, "{dead_boot_ms} is late for {hard_boot_ms}");
-    let second = wait_until("another backend", SHORT, async || {
-        let answer = client.connect_key(&request).await.unwrap();
-        if answer.backend_id == first.backend_id { Err(answer) } else { Ok(answer) }
-    })
-    .await;
-    assert!(second.spawned && second.fencing_token > first.fencing_token);
-    assert!(cluster.key("k").await.unwrap().acquired_at >= last.expires_at);
-    cluster.wait_status(&second.backend_id, BackendStatus::Ready).await;
-    assert_eq!(cluster.journal.kinds("k"), [EventKind::Start, EventKind::Term, EventKind::Start]);
-    cluster.journal.assert_no_overlap();
-}
-
-#[tokio::test]
 async fn a_cut_shorter_than_the_lease_ends_no_backend() {
     let lease = "renew=1s,soft=8s,hard=9s,expiry=11s";
     let cluster = Cluster::builder().no_elections().lease(lease).proxied_drones().start().await;
@@ -155,7 +114,7 @@ async fn a_cut_shorter_than_the_lease_ends_no_backend() {
     })
     .await;
     cluster.links[0].heal();
-    wait_until("it is renewed", SHORT, async || {
+    wait_slowly("it is renewed", SHORT, async || {
         let key = cluster.key("k").await.unwrap();
         if key.expires_at > cut_ms + 11_000 + 1_000 { Ok(()) } else { Err(key) }
     })

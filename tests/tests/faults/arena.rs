@@ -14,8 +14,6 @@ const LEASE: &str = "renew=600ms,soft=2s,hard=2500ms,expiry=4500ms";
 pub const LATE_MS: u64 = 1_300;
 /// Between two renewals lies enough for an election, so that nothing is lost by one.
 pub const CALM: &str = "renew=700ms,soft=5s,hard=5500ms,expiry=7500ms";
-/// And enough for a drone to notice that its controller says nothing any more (3 s), and to find another.
-pub const CALMER: &str = "renew=1s,soft=8s,hard=9s,expiry=11s";
 /// Drones; any two of them can hold all keys.
 const DRONES: usize = 3;
 

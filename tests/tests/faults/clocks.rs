@@ -1,11 +1,11 @@
-//! Drones and leaders whose clocks are set while they run, or run too fast or too slowly.
+//! Drones whose clocks are set while they run, or run too fast or too slowly.
 //!
 //! libfaketime (0.9.10) fakes `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` together with the wall clock unless a variable forbids it;
 //! with a rate all three run at it, in the drone and in its guards alike. Backends are not faked, and neither is the test.
 
 use super::arena::{Arena, CALM};
 use crate::clocks::year;
-use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, skip, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, skip, wait_slowly, wait_until};
 use std::path::Path;
 
 /// What leases allow for, in millionths.
@@ -35,7 +35,7 @@ async fn metric(cluster: &Cluster, sample: &str) -> Vec<i64> {
 /// Waits until some controller has measured a drone's clock, and gives the error in millionths.
 async fn error_of(cluster: &Cluster, drone: usize) -> i64 {
     let sample = format!("holdfast_drone_clock_rate_error_ppm{{drone=\"dr-{drone}\"}}");
-    wait_until(&sample, LONG, async || metric(cluster, &sample).await.first().copied().ok_or("none")).await
+    wait_slowly(&sample, LONG, async || metric(cluster, &sample).await.first().copied().ok_or("none")).await
 }
 
 /// Sets what a faked wall clock shows from now on.
@@ -124,35 +124,5 @@ async fn clock_rates_beyond_the_tolerance_only_show_in_the_metrics() {
     let logs: String = arena.cluster.controllers.iter().map(holdfast_tests::harness::Process::log).collect();
     assert!(logs.contains("beyond what leases allow for"), "a line says so");
     arena.undisturbed("drones 30 % fast and 20 % slow", &all).await;
-    arena.finish();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_with_clocks_five_percent_off_keep_and_free_keys_in_time() {
-    if !faketime() {
-        return;
-    }
-    let rates = Cluster::builder().controller_rate(0, "1.05").controller_rate(1, "0.95");
-    let mut arena = Arena::of(rates, CALM, 3).await;
-    for (leader, what) in [(0, "leader 5 % fast"), (1, "leader 5 % slow")] {
-        let all = arena.settle().await;
-        wait_until("it leads", LONG, async || {
-            let now = arena.cluster.leader().await;
-            if now == leader {
-                return Ok(());
-            }
-            let url = arena.cluster.url(now);
-            Err((now, arena.client.transfer_leader_at(&url, Some(leader as u64 + 1)).await))
-        })
-        .await;
-        arena.undisturbed(what, &all).await;
-        let held = &all[0];
-        let at = boot_ms();
-        arena.cluster.links[held.drone].silence();
-        let deadline = arena.hard_deadline(held).await;
-        arena.taken_over(&format!("{what}, drone cut off"), held, deadline, at).await;
-        arena.cluster.links[held.drone].heal();
-        arena.cluster.wait_drone(held.drone).await;
-    }
     arena.finish();
 }

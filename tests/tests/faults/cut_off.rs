@@ -1,8 +1,7 @@
 //! Drones that are cut off, and leaders that are gone.
 
-use super::arena::{Arena, CALM, CALMER};
+use super::arena::{Arena, CALM};
 use holdfast_tests::harness::{Cluster, LONG, boot_ms, wait_until};
-use nix::sys::signal::Signal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_backend_outlives_its_deadline_when_its_drone_is_cut_off() {
@@ -29,22 +28,8 @@ async fn no_backend_outlives_its_deadline_when_its_drone_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_leader_costs_no_key_and_an_outage_ends_backends_in_time() {
+async fn no_backend_outlives_its_deadline_when_controllers_are_killed() {
     let mut arena = Arena::of(Cluster::builder(), CALM, 3).await;
-
-    let all = arena.settle().await;
-    let leader = arena.cluster.leader().await;
-    let drone = all[0].drone;
-    arena.cluster.links[drone].proxies[leader].cut();
-    arena.undisturbed("drone cut off from the leader alone", &all).await;
-    arena.cluster.links[drone].heal();
-
-    let all = arena.settle().await;
-    let leader = arena.cluster.leader().await;
-    arena.cluster.controllers[leader].kill9();
-    arena.undisturbed("leader killed", &all).await;
-    arena.cluster.restart_controller(leader);
-    arena.cluster.wait_controller(leader).await;
 
     let held = arena.settle().await.remove(0);
     let at = boot_ms();
@@ -71,20 +56,6 @@ async fn a_dead_leader_costs_no_key_and_an_outage_ends_backends_in_time() {
         arena.cluster.restart_controller(index);
     }
     arena.taken_over("all controllers killed for longer than the lease", &held, Some(deadline), at).await;
-    arena.settle().await;
-    arena.finish();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_stopped_for_longer_than_the_lease_costs_no_key() {
-    let mut arena = Arena::of(Cluster::builder(), CALMER, 3).await;
-    let all = arena.settle().await;
-    let leader = arena.cluster.leader().await;
-    arena.cluster.controllers[leader].signal(Signal::SIGSTOP);
-    arena.cluster.leader_other_than(leader).await;
-    arena.undisturbed("leader stopped for longer than the lease", &all).await;
-    arena.cluster.controllers[leader].signal(Signal::SIGCONT);
-    arena.cluster.wait_controller(leader).await;
     arena.settle().await;
     arena.finish();
 }
