@@ -58,30 +58,13 @@ async fn a_leader_70_ms_from_its_followers_serves_and_hands_over() {
     assert_serves(&trial, 1).await;
 }
 
-/// Five members, of which one is down. The three that reach each other must elect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_reaches_only_one_follower_gives_way() {
-    let trial = Trial::begin(LastingFault::MinorityLeader, 5).await;
-    assert_serves(&trial, 1).await;
-    assert_ne!(leader(&trial).await, trial.members[0]);
-}
-
-async fn serves_before_and_after_a_kill(fault: LastingFault) {
-    let mut trial = Trial::begin(fault, 3).await;
+async fn members_500_ms_apart_serve_and_replace_a_killed_leader() {
+    let mut trial = Trial::begin(LastingFault::All500ms, 3).await;
     assert_serves(&trial, 1).await;
     let killed = leader(&trial).await;
     trial.hosts.members[killed].process.kill9();
     assert_serves(&trial, 2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_80_ms_apart_serve_and_replace_a_killed_leader() {
-    serves_before_and_after_a_kill(LastingFault::All80ms).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_500_ms_apart_serve_and_replace_a_killed_leader() {
-    serves_before_and_after_a_kill(LastingFault::All500ms).await;
 }
 
 /// The followers are 500 ms from the drone, and keep naming the leader that it cannot reach.

@@ -11,7 +11,7 @@ async fn on_an_idle_cluster_the_key_of_a_dead_drone_expires_by_itself() {
     /// The expiry of four seconds, and what a tick, a sweep and a busy machine add.
     const GONE_WITHIN: Duration = Duration::from_secs(14);
     let cluster =
-        Cluster::builder().no_elections().drones(0).lease("renew=1s,soft=2s,hard=3s,expiry=4s").start().await;
+        Cluster::builder().controllers(1).drones(0).lease("renew=1s,soft=2s,hard=3s,expiry=4s").start().await;
     let clock = LocalClock::reading(0);
     let mut sim = drone(&cluster, &Identity::new(&cluster.name, "dr-dead", "a"), &clock).await;
     let (answer, key) = hold(&cluster, &mut sim, "k").await;
@@ -21,7 +21,7 @@ async fn on_an_idle_cluster_the_key_of_a_dead_drone_expires_by_itself() {
     let held = cluster.key("k").await.expect("held");
     drop(sim);
 
-    // Stale reads make no entry and no round between controllers: nothing but the leader itself moves the cluster on.
+    // Stale reads make no entry: nothing but the leader itself moves the cluster on.
     let url = format!("{}/ctrl/keys?consistency=local&limit=10", cluster.url(cluster.leader().await));
     wait_until("the key is gone from the listing", GONE_WITHIN, async || {
         let page: holdfast_api::http::KeyPage = cluster.http.get(&url).await.ok();

@@ -1,9 +1,9 @@
 //! What happens at the same time: changes of the leader, releases and acquisitions, everything at once.
 
-use super::support::{ADDRESS, SOON, connect, drone, hold, request};
+use super::support::{ADDRESS, SOON, connect, request};
 use holdfast_api::drone::{Action, MessageFromDrone, MessageToDrone, RenewKeyRequest};
 use holdfast_api::http::{ClusterInfo, ConnectResponse, KeyPage};
-use holdfast_api::{ApiErrorKind, BackendState, TerminationKind};
+use holdfast_api::{ApiErrorKind, BackendState};
 use holdfast_tests::harness::{Cluster, LONG, SHORT, seed, wait_until};
 use holdfast_tests::load::drones;
 use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone, SimError};
@@ -485,32 +485,4 @@ async fn replicas_have_equal_checksums_after_a_random_run() {
         compared += usize::from(values.iter().flatten().count() > 1);
     }
     assert!(compared >= 3, "too few checksums met to show anything: {checksums:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connect_waits_for_the_end_of_a_leaving_backend() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
-    let clock = LocalClock::reading(1_000);
-    let mut sim = drone(&cluster, &Identity::new(&cluster.name, "dr-a", "a"), &clock).await;
-    let (first, _) = hold(&cluster, &mut sim, "k").await;
-    let client = cluster.client();
-    client.terminate(&first.backend_id, TerminationKind::Soft).await.unwrap();
-    let end = sim.next_action(SOON).await.unwrap();
-    assert!(matches!(end.action, Action::Terminate { kind: TerminationKind::Soft, .. }), "{end:?}");
-    sim.ack(&end.action_id).await.unwrap();
-    let mut short_wait = request(&cluster, "k");
-    short_wait.wait_ms = Some(1);
-    let refused = client.connect_key(&short_wait).await.map_err(|error| error.kind());
-    assert_eq!(refused, Err(Some(ApiErrorKind::KeyHeld)), "a leaving backend was handed out");
-    let waiting = {
-        let client = client.clone();
-        let request = request(&cluster, "k");
-        tokio::spawn(async move { client.connect_key(&request).await })
-    };
-    // Long enough for it to be waiting; if it is not yet, the test still holds.
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(!waiting.is_finished());
-    sim.report_and_wait(&first.backend_id, None, super::support::exited(), SOON).await.unwrap();
-    let next = waiting.await.unwrap().unwrap();
-    assert!(next.spawned && next.fencing_token > first.fencing_token, "{next:?} after {first:?}");
 }

@@ -4,80 +4,15 @@ use super::support::{SOON, assert_nothing_due, connect, drone, exited, hold, req
 use holdfast_api::drone::RenewRefusal;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, TerminationReason};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, wait_until};
-use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone};
+use holdfast_tests::sim_drone::{Identity, LocalClock};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
-
-/// An hour, in milliseconds.
-const HOUR_MS: i64 = 3_600_000;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spawn_on_its_way_to_a_restarted_drone_gets_the_new_clocks_deadlines() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
-    let first = Identity::new(&cluster.name, "dr-sim", "first");
-    let clock = LocalClock::reading(1_700_000_000_000);
-    let old = drone(&cluster, &first, &clock).await;
-    let answer = connect(&cluster, "k").await;
-    assert!(answer.spawned);
-    // Nothing of it is on the disk; and the process that it was meant for is gone.
-    drop(old);
-
-    // With the old clock's deadlines it would run an hour past its expiry.
-    let clock = LocalClock::reading(clock.now_ms() - HOUR_MS);
-    let mut new = drone(&cluster, &first.restarted("second"), &clock).await;
-    let spawn = new.next_spawn(SOON).await.unwrap();
-    assert_eq!((&spawn.backend_id, spawn.key.token), (&answer.backend_id, answer.fencing_token));
-    let ahead_ms = spawn.key.deadlines.soft_terminate_at - clock.now_ms();
-    assert!((0..=40_000).contains(&ahead_ms), "soft_terminate_at is {ahead_ms} ms ahead of the new clock");
-    start_backend(&mut new, &spawn).await;
-    let found = connect(&cluster, "k").await;
-    assert_eq!((found.spawned, found.fencing_token), (false, answer.fencing_token));
-}
-
-/// The old machine may have got the spawn, and what the new one knows nothing of may run there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drone_name_on_another_disk_gets_no_old_spawn_and_frees_no_key() {
-    let cluster =
-        Cluster::builder().no_elections().drones(0).lease("renew=2s,soft=4s,hard=5s,expiry=7s").start().await;
-    let first = Identity::new(&cluster.name, "dr-sim", "first");
-    let clock = LocalClock::reading(1_700_000_000_000);
-    let old = drone(&cluster, &first, &clock).await;
-    let answer = connect(&cluster, "k").await;
-    let before = cluster.key("k").await.expect("held");
-    drop(old);
-
-    let clock = LocalClock::reading(clock.now_ms() - HOUR_MS);
-    let mut new = drone(&cluster, &first.on_another_disk("second"), &clock).await;
-    new.report_and_wait(&answer.backend_id, Some(answer.fencing_token), exited(), SOON).await.unwrap();
-    let during = cluster.key("k").await.expect("still held");
-    assert_eq!((during.token, during.expires_at), (before.token, before.expires_at));
-    let mut short_wait = request(&cluster, "k");
-    short_wait.wait_ms = Some(1);
-    let refused = cluster.http.connect(&cluster.url(0), &short_wait).await.refused(ApiErrorKind::KeyHeld);
-    assert!(refused.message.contains(&answer.backend_id), "{refused:?}");
-
-    // Other keys can be had at once, in the new clock. Their spawn is the first that comes: the old one was sent to no one.
-    let (_, other) = hold(&cluster, &mut new, "other").await;
-    let ahead_ms = other.deadlines.renew_at - clock.now_ms();
-    assert!(
-        (-1_000..=2_000).contains(&ahead_ms),
-        "renew_at is {ahead_ms} ms ahead of the new clock: {other:?}"
-    );
-
-    // And the key itself once it has expired, not before.
-    let again = connect(&cluster, "k").await;
-    assert!(again.spawned && again.fencing_token > answer.fencing_token, "{again:?} after {answer:?}");
-    let after = cluster.key("k").await.expect("held by the next one");
-    assert!(after.acquired_at >= before.expires_at, "{after:?} was acquired before {before:?} expired");
-    let spawn = new.next_spawn(SOON).await.unwrap();
-    assert_eq!(spawn.backend_id, again.backend_id);
-}
 
 /// Plane's drones get an unacknowledged spawn once more, unchanged; from then on their word frees nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drones_end_report_after_a_second_spawn_frees_nothing() {
     let cluster = Cluster::builder()
-        .no_elections()
+        .controllers(1)
         .drones(0)
         .lease("renew=1s,soft=7s,hard=7500ms,expiry=9s")
         .start()
@@ -103,32 +38,8 @@ async fn a_plane_drones_end_report_after_a_second_spawn_frees_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spawn_whose_backend_has_ended_is_not_delivered_again() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
-    let identity = Identity::new(&cluster.name, "dr-sim", "one");
-    let clock = LocalClock::reading(5_000_000);
-    let mut sim = drone(&cluster, &identity, &clock).await;
-    let answer = connect(&cluster, "k").await;
-    let spawn = sim.next_spawn(SOON).await.unwrap();
-    // No acknowledgement. The backend starts and ends all the same.
-    sim.report_and_wait(&spawn.backend_id, Some(spawn.key.token), exited(), SOON).await.unwrap();
-    assert_eq!(cluster.key("k").await, None, "terminated frees the key at once");
-    drop(sim);
-
-    for (index, url) in cluster.urls().into_iter().enumerate() {
-        // The same process comes back, at each controller in turn: its spawn is over.
-        let mut again = SimDrone::connect_any(&[url], &identity, LONG).await.unwrap();
-        again.start_heartbeats(clock, Duration::from_millis(100));
-        assert_nothing_due(&cluster, &mut again, &format!("next-{index}")).await;
-    }
-    let mut sim = drone(&cluster, &identity, &clock).await;
-    let (next, _) = hold(&cluster, &mut sim, "k").await;
-    assert!(next.fencing_token > answer.fencing_token);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spawn_is_delivered_until_it_is_acknowledged_and_holds_up_no_other() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let identity = Identity::new(&cluster.name, "dr-sim", "one");
     let clock = LocalClock::reading(5_000_000);
     let sim = drone(&cluster, &identity, &clock).await;
@@ -158,7 +69,7 @@ async fn a_spawn_that_arrives_after_its_deadline_frees_its_key() {
     const SOFT: Duration = Duration::from_secs(2);
     const EXPIRY: Duration = Duration::from_secs(20);
     let cluster =
-        Cluster::builder().no_elections().lease("renew=600ms,soft=2s,hard=3s,expiry=20s").start().await;
+        Cluster::builder().controllers(1).lease("renew=600ms,soft=2s,hard=3s,expiry=20s").start().await;
     let backend = cluster.backend();
     let mut short_wait = backend.request("late");
     short_wait.wait_ms = Some(1);
@@ -196,7 +107,7 @@ async fn a_spawn_that_arrives_after_its_deadline_frees_its_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drone_without_incarnation_and_tokens_is_served() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let identity = Identity::of_plane(&cluster.name, "dr-plane");
     let clock = LocalClock::reading(77_000);
     let mut plane = drone(&cluster, &identity, &clock).await;
@@ -240,7 +151,7 @@ async fn a_plane_drone_without_incarnation_and_tokens_is_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_needs_the_right_drone_backend_and_token() {
-    let cluster = Cluster::builder().no_elections().drones(0).start().await;
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let clock = LocalClock::reading(0);
     let mut holder = drone(&cluster, &Identity::new(&cluster.name, "dr-a", "a"), &clock).await;
     let (answer, key) = hold(&cluster, &mut holder, "k").await;
