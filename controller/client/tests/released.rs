@@ -24,6 +24,11 @@ mod names_of_0_5 {
     include!("../../../tests/fixtures/053163a7/names.rs");
 }
 
+#[allow(dead_code, clippy::all, reason = "that it compiles is the test")]
+mod names_of_0_6 {
+    include!("../../../tests/fixtures/b5cf8d44/names.rs");
+}
+
 use holdfast_client::wire::http::AddMember;
 use holdfast_client::{Client, normal_url, random_idempotency_key};
 use holdfast_fake_controller::{Fake, json};
