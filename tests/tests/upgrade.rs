@@ -8,6 +8,7 @@ mod rolling;
 mod stored;
 mod stored_built_in;
 mod stored_files;
+mod stored_shipped;
 mod surface;
 
 use holdfast_api::http::StatusResponse;

@@ -18,6 +18,7 @@ type Version = fn(&str) -> PathBuf;
 
 const V0_4: Version = |program| released("d4d9bae2", program);
 const V0_5: Version = |program| released("053163a7", program);
+const V0_6: Version = |program| released("b5cf8d44", program);
 const NEW: Version = binary;
 
 struct Service {
@@ -185,18 +186,28 @@ async fn at_level_4_a_drone_of_d4d9bae2_keeps_its_keys_and_gets_none_that_a_newe
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
 async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7_and_todays() {
-    let mut service = Service::start(V0_5, Cluster::builder().built_in_files()).await;
+    assert_built_in_store_mixes(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_b5cf8d44_and_todays() {
+    assert_built_in_store_mixes(V0_6).await;
+}
+
+async fn assert_built_in_store_mixes(old: Version) {
+    let mut service = Service::start(old, Cluster::builder().built_in_files()).await;
     service.visitor.write().await;
     let writers = service.visitor.writers(2);
     service.move_to(0).await;
-    for version in [NEW, V0_5] {
+    for version in [NEW, old] {
         for index in 0..3 {
             replace(&mut service.site.cluster, index, &version("holdfast-controller")).await;
             service.check().await;
             // Each version leads the other, and keeps a copy for it.
             if index == 0 {
                 service.site.cluster.make_leader(index).await;
-                service.mix(V0_5).await;
+                service.mix(old).await;
             }
         }
     }
@@ -204,6 +215,24 @@ async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7
     service.visitor.read_all().await;
     service.site.wait_copies(3).await;
     service.site.cluster.journal.assert_no_overlap();
+}
+
+/// Deploys a template with code, and returns a key whose backend starts only if it sees that code.
+async fn deploy_code(site: &Site) -> Key {
+    let mut key = Key::plain(&site.cluster, "coded");
+    key.template = Some("coded");
+    key.script = r#"test -f "$HOLDFAST_CODE_DIR/template.json""#.to_owned();
+    let upload = format!("{}/ctrl/templates/coded/code/upload", site.url());
+    wait_until("a drone's record says that it mounts code", LONG, async || {
+        site.cluster.http.post(&upload, &key.spawn_config()).await.success::<Value>()
+    })
+    .await;
+    let code = tempfile::tempdir().unwrap();
+    let file = code.path().join("template.json");
+    fs::write(&file, key.spawn_config().to_string()).unwrap();
+    let [file, dir] = [file.as_path(), code.path()].map(|path| path.to_str().unwrap());
+    site.holdfast(&["templates", "deploy", "coded", file, "--code", dir], 0).await;
+    key
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,19 +243,7 @@ async fn a_drone_of_053163a7_gets_no_start_with_code() {
     replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
     reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
     assert!(raise_level(&site.cluster, 5).await.status.is_success());
-    let mut key = Key::plain(&site.cluster, "coded");
-    key.template = Some("coded");
-    key.script = r#"test -f "$HOLDFAST_CODE_DIR/template.json""#.to_owned();
-    let upload = format!("{}/ctrl/templates/coded/code/upload", site.url());
-    wait_until("the newer drone's record says that it mounts code", LONG, async || {
-        site.cluster.http.post(&upload, &key.spawn_config()).await.success::<Value>()
-    })
-    .await;
-    let code = tempfile::tempdir().unwrap();
-    let file = code.path().join("template.json");
-    fs::write(&file, key.spawn_config().to_string()).unwrap();
-    let [file, dir] = [file.as_path(), code.path()].map(|path| path.to_str().unwrap());
-    site.holdfast(&["templates", "deploy", "coded", file, "--code", dir], 0).await;
+    let mut key = deploy_code(site).await;
     site.visit(0, &mut key).await;
 
     site.steer(1).await;
@@ -241,4 +258,17 @@ async fn a_drone_of_053163a7_gets_no_start_with_code() {
 
     reload_drone(&mut site.cluster, 1, &NEW("holdfast-drone")).await;
     site.visit(1, &mut key).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn a_key_with_code_moves_between_the_programs_of_b5cf8d44_and_todays() {
+    let mut service = Service::start(V0_6, Cluster::builder().controllers(1).files()).await;
+    let site = &mut service.site;
+    let mut key = deploy_code(site).await;
+    reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
+    site.visit(0, &mut key).await;
+    replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
+    site.visit(1, &mut key).await;
+    site.visit(0, &mut key).await;
 }

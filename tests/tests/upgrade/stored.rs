@@ -1,7 +1,9 @@
 //! What the programs of the released commits have stored opens, whole. `tests/fixtures/README.md` describes the files.
 
 use super::fixture;
-use super::stored_files::{ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, assert_keys_wake};
+use super::stored_files::{
+    ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, SAVES_OF_0_6, assert_keys_wake,
+};
 use crate::cli::{holdfast, json, said};
 use crate::support::contents;
 use holdfast_api::BackendStatus;
@@ -30,14 +32,18 @@ pub(super) fn read_json(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
-/// From their next start on, the controllers have the date of the releases. Otherwise the stored alarms would
+/// From their next start on, the controllers have the date of that release. Otherwise the stored alarms would
 /// ring one day, and the stored saves expire.
-fn turn_clocks_back(cluster: &mut Cluster) {
-    const RELEASED_AT_S: i64 = 1_798_843_000;
+fn turn_clocks_back(cluster: &mut Cluster, commit: &str) {
+    let released_at_s: i64 = match commit {
+        "8c4fa31" | "1f9606c" | "934b95c1" | "d4d9bae2" | "053163a7" => 1_798_843_000,
+        "b5cf8d44" => 1_799_071_100,
+        _ => panic!("add a time just after the fixtures of {commit} were written"),
+    };
     let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
     let now_s = UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed();
     for controller in &mut cluster.controllers {
-        controller.set_wall_clock(&library, &format!("{:+}", RELEASED_AT_S - now_s));
+        controller.set_wall_clock(&library, &format!("{:+}", released_at_s - now_s));
     }
 }
 
@@ -64,7 +70,7 @@ pub(super) async fn refusal(source: &Path, into: &Path) -> String {
 async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) -> (Cluster, Value) {
     let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
     let (stored, holds) = unpack(commit, &cluster.dir());
-    turn_clocks_back(&mut cluster);
+    turn_clocks_back(&mut cluster, commit);
     let before = contents(&stored);
     let summary = json(&["snapshot", "inspect", stored.join("backup").to_str().unwrap()]).await;
     assert_eq!(
@@ -125,6 +131,12 @@ async fn the_backup_of_053163a7_is_restored_with_its_alarm_versions_and_files() 
     assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
 }
 
+#[tokio::test]
+async fn the_backup_of_b5cf8d44_is_restored_with_its_alarm_versions_and_files() {
+    let (cluster, holds) = assert_restores("b5cf8d44", 5, &["backup"]).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_6).await;
+}
+
 async fn get(cluster: &Cluster, path: &str) -> Value {
     cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.ok()
 }
@@ -179,11 +191,16 @@ async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
 /// Starts today's controllers on the data directories of that commit. Returns them, and what the directories hold.
 async fn continued(commit: &str, plan: ClusterBuilder) -> (Cluster, Value) {
     let holds = read_json(&fixture(commit, "holds.json"));
-    (start_on(&fixture(commit, "stored.tar.xz"), &holds["peer"], plan).await, holds)
+    (start_on(commit, "stored.tar.xz", &holds["peer"], plan).await, holds)
 }
 
-/// Starts today's controllers on the directories in an archive.
-pub(super) async fn start_on(archive: &Path, peer_ports: &Value, plan: ClusterBuilder) -> Cluster {
+/// Starts today's controllers on the directories in one of that commit's archives.
+pub(super) async fn start_on(
+    commit: &str,
+    archive: &str,
+    peer_ports: &Value,
+    plan: ClusterBuilder,
+) -> Cluster {
     // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
     // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
@@ -191,8 +208,8 @@ pub(super) async fn start_on(archive: &Path, peer_ports: &Value, plan: ClusterBu
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
     let mut cluster = plan.start().await;
-    turn_clocks_back(&mut cluster);
-    let stored = unpack_archive(archive, &cluster.dir());
+    turn_clocks_back(&mut cluster, commit);
+    let stored = unpack_archive(&fixture(commit, archive), &cluster.dir());
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
         controller.terminate().await;
         controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
@@ -245,6 +262,18 @@ async fn the_data_directories_of_053163a7_continue_with_their_alarm_versions_and
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
     assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
     raise_level(&cluster, 5).await;
+    assert_keys_wake(cluster).await;
+}
+
+#[tokio::test]
+async fn the_data_directories_of_b5cf8d44_continue_with_their_alarm_versions_and_files() {
+    let store = ReleasedStore::unpack("b5cf8d44");
+    let (mut cluster, holds) =
+        continued("b5cf8d44", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
+    assert_eq!(cluster.info().await.format_level, 5);
+    assert_has_keys_and_key_urls(&mut cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_6).await;
+    crate::members::assert_equal_checksums(&cluster).await;
     assert_keys_wake(cluster).await;
 }
 

@@ -1,5 +1,5 @@
-//! The built-in store of 053163a7, and its backup. The key `acme` has a host, a variable, and a file `note`
-//! that says `after`, or `before` in its checkpoint. `twin` is a fork of that checkpoint.
+//! The built-in stores in `built-in.tar.xz`, and their backups. The key `acme` has a host, a variable, and a
+//! file `note` that says `after`, or `before` in its checkpoint. `twin` is a fork of that checkpoint.
 
 use super::fixture;
 use super::stored::{read_json, restore, start_on, unpack_archive};
@@ -10,20 +10,53 @@ use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 
-const COMMIT: &str = "053163a7";
+/// The ids of the keys' last saves in a release's built-in store.
+struct BuiltInStore {
+    commit: &'static str,
+    acme: &'static str,
+    twin: &'static str,
+}
 
-fn plan() -> ClusterBuilder {
+const STORE_OF_0_5: BuiltInStore =
+    BuiltInStore { commit: "053163a7", acme: "1-13-1798842712909", twin: "1-36-1798842711903" };
+const STORE_OF_0_6: BuiltInStore =
+    BuiltInStore { commit: "b5cf8d44", acme: "1-16-1799070956140", twin: "1-30-1799070955203" };
+
+pub(super) fn plan() -> ClusterBuilder {
     Cluster::builder().waiting().name("localhost:9090").built_in_files()
 }
 
+/// The drone may have connected during the election. Its move to the leader would end a job in flight.
+pub(super) async fn wait_drone_at_leader(site: &Site) {
+    wait_slowly("the drone is at the leader", LONG, async || {
+        let leader = site.cluster.url(site.cluster.leader().await);
+        let log = site.cluster.drones[0].log();
+        let session = log.lines().rfind(|line| line.contains("session: connected"));
+        session.is_some_and(|line| line.contains(&leader)).then_some(()).ok_or("it is at a follower")
+    })
+    .await;
+}
+
+/// Forms a cluster of one controller from nothing but the `files-backup` in one of that commit's archives.
+pub(super) async fn restore_from_files_backup(commit: &str, archive: &str) -> Site {
+    let mut cluster = plan().controllers(1).start().await;
+    let stored = unpack_archive(&fixture(commit, archive), &cluster.dir());
+    let backup = format!("file://{}/files-backup", stored.display());
+    let state = cluster.dir().join("fetched");
+    holdfast(&["snapshot", "fetch", &backup, "-o", state.to_str().unwrap()], &[], 0).await;
+    restore(&mut cluster, &state).await;
+    let site = Site { cluster };
+    site.holdfast(&["files", "take-over", "--from", &backup, "--accept-loss", "--yes"], 0).await;
+    site
+}
+
 /// Exports both keys from a directory alone, and checks their contents.
-async fn assert_has_both_keys(dir: &Path) {
+async fn assert_has_both_keys(release: &BuiltInStore, dir: &Path) {
     let store = format!("file://{}", dir.display());
     let numbers: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
-    for (key, save, note, appended) in [
-        ("acme", "1-13-1798842712909", "after", "0\n1\n2\n3\n4\n"),
-        ("twin", "1-36-1798842711903", "before", ""),
-    ] {
+    for (key, save, note, appended) in
+        [("acme", release.acme, "after", "0\n1\n2\n3\n4\n"), ("twin", release.twin, "before", "")]
+    {
         let exported = export(key, save, &store).await;
         let read = |name: &str| fs::read_to_string(exported.path().join(name)).unwrap();
         assert_eq!(fs::read_dir(&exported).unwrap().count(), 7, "{key} in {store}");
@@ -38,23 +71,41 @@ async fn assert_has_both_keys(dir: &Path) {
 
 #[tokio::test]
 async fn each_copy_and_the_files_backup_of_053163a7_export_both_keys() {
+    assert_each_directory_exports(&STORE_OF_0_5).await;
+}
+
+#[tokio::test]
+async fn each_copy_and_the_files_backup_of_b5cf8d44_export_both_keys() {
+    assert_each_directory_exports(&STORE_OF_0_6).await;
+}
+
+async fn assert_each_directory_exports(release: &BuiltInStore) {
     let parent = tempfile::tempdir().unwrap();
-    let stored = unpack_archive(&fixture(COMMIT, "built-in.tar.xz"), parent.path());
+    let stored = unpack_archive(&fixture(release.commit, "built-in.tar.xz"), parent.path());
     for dir in ["files1", "files2", "files3", "files-backup"] {
-        assert_has_both_keys(&stored.join(dir)).await;
+        assert_has_both_keys(release, &stored.join(dir)).await;
     }
 }
 
 #[tokio::test]
 async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpoint_fork_and_backup() {
-    let peer_ports = &read_json(&fixture(COMMIT, "built-in.json"))["peer"];
-    let cluster = start_on(&fixture(COMMIT, "built-in.tar.xz"), peer_ports, plan().drones(1)).await;
+    assert_continues(&STORE_OF_0_5).await;
+}
+
+#[tokio::test]
+async fn the_built_in_store_of_b5cf8d44_continues_with_its_host_variable_checkpoint_fork_and_backup() {
+    assert_continues(&STORE_OF_0_6).await;
+}
+
+async fn assert_continues(release: &BuiltInStore) {
+    let peer_ports = &read_json(&fixture(release.commit, "built-in.json"))["peer"];
+    let cluster = start_on(release.commit, "built-in.tar.xz", peer_ports, plan().drones(1)).await;
     let mut site = Site { cluster };
     site.wait_copies(3).await;
     site.cluster.wait_drone(0).await;
     let backup = site.cluster.dir().join("stored/files-backup");
     site.holdfast(&["files", "backup", &format!("file://{}", backup.display())], 0).await;
-    assert_has_both_keys(&backup).await;
+    assert_has_both_keys(release, &backup).await;
 
     let (_proxy, address) = site.cluster.start_proxy();
     let visitor = reqwest::Client::builder().no_proxy().build().unwrap();
@@ -66,14 +117,7 @@ async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpo
         .await
     };
     assert_eq!(visit().await, json!(["s", "after"]));
-    // The drone may have connected during the election. Its move to the leader would end a job in flight.
-    wait_slowly("the drone is at the leader", LONG, async || {
-        let leader = site.cluster.url(site.cluster.leader().await);
-        let log = site.cluster.drones[0].log();
-        let session = log.lines().rfind(|line| line.contains("session: connected"));
-        session.is_some_and(|line| line.contains(&leader)).then_some(()).ok_or("it is at a follower")
-    })
-    .await;
+    wait_drone_at_leader(&site).await;
     site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart"], 0).await;
     assert_eq!(visit().await, json!(["s", "before"]));
     let note = site.holdfast(&["keys", "exec", "twin", "--template", "app", "--", "cat", "note"], 0).await;
@@ -82,14 +126,16 @@ async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpo
 
 #[tokio::test]
 async fn a_cluster_is_restored_from_the_files_backup_of_053163a7_alone() {
-    let mut cluster = plan().controllers(1).start().await;
-    let stored = unpack_archive(&fixture(COMMIT, "built-in.tar.xz"), &cluster.dir());
-    let backup = format!("file://{}/files-backup", stored.display());
-    let state = cluster.dir().join("fetched");
-    holdfast(&["snapshot", "fetch", &backup, "-o", state.to_str().unwrap()], &[], 0).await;
-    restore(&mut cluster, &state).await;
-    let site = Site { cluster };
-    site.holdfast(&["files", "take-over", "--from", &backup, "--accept-loss", "--yes"], 0).await;
-    assert_has_both_keys(&site.cluster.controllers[0].files_dir()).await;
+    assert_restores(&STORE_OF_0_5).await;
+}
+
+#[tokio::test]
+async fn a_cluster_is_restored_from_the_files_backup_of_b5cf8d44_alone() {
+    assert_restores(&STORE_OF_0_6).await;
+}
+
+async fn assert_restores(release: &BuiltInStore) {
+    let site = restore_from_files_backup(release.commit, "built-in.tar.xz").await;
+    assert_has_both_keys(release, &site.cluster.controllers[0].files_dir()).await;
     assert!(site.holdfast(&["hosts", "list"], 0).await.contains("acme.test"));
 }

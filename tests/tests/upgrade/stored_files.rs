@@ -1,4 +1,4 @@
-//! The saved files of d4d9bae2, in format 1, and of 053163a7, in format 2. The key `tree` has two saves,
+//! The saved files of d4d9bae2, in format 1, and of later commits, in format 2. The key `tree` has two saves,
 //! `copy` is an import of the second, and `gone` had one before it was deleted.
 
 use super::stored::unpack;
@@ -39,6 +39,14 @@ pub(super) const SAVES_OF_0_5: ReleasedSaves = ReleasedSaves {
     copy: "1-59-1798842632469",
     gone: ["1-48-1798842631845", "1-55-1798842632029"],
     stored_at: "@2027-01-01 22:31:00",
+};
+
+pub(super) const SAVES_OF_0_6: ReleasedSaves = ReleasedSaves {
+    commit: "b5cf8d44",
+    tree: ["1-43-1799070908359", "1-50-1799070908766"],
+    copy: "1-66-1799070909468",
+    gone: ["1-56-1799070909006", "1-62-1799070909156"],
+    stored_at: "@2027-01-04 13:56:00",
 };
 
 /// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another
@@ -156,6 +164,11 @@ async fn every_save_of_d4d9bae2_is_exported_whole() {
 #[tokio::test]
 async fn every_save_of_053163a7_is_exported_whole() {
     assert_exports(&SAVES_OF_0_5).await;
+}
+
+#[tokio::test]
+async fn every_save_of_b5cf8d44_is_exported_whole() {
+    assert_exports(&SAVES_OF_0_6).await;
 }
 
 async fn assert_exports(saves: &ReleasedSaves) {

@@ -67,7 +67,7 @@ async fn nothing_that_was_released_has_disappeared() {
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
     }
-    for commit in ["8c4fa31", "1f9606c", "934b95c1", "d4d9bae2", "053163a7"] {
+    for commit in ["8c4fa31", "1f9606c", "934b95c1", "d4d9bae2", "053163a7", "b5cf8d44"] {
         let surface = std::fs::read(fixture(commit, "surface.json")).unwrap();
         let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
         assert!(missing.len() > 100);
@@ -89,7 +89,7 @@ fn the_python_and_javascript_clients_export_all_that_they_did() {
         assert!(output.status.success(), "{output:?}");
         let exported = String::from_utf8(output.stdout).unwrap();
         let exported: BTreeSet<_> = exported.lines().collect();
-        for commit in ["d4d9bae2", "053163a7"] {
+        for commit in ["d4d9bae2", "053163a7", "b5cf8d44"] {
             let released = std::fs::read_to_string(fixture(commit, list)).unwrap();
             let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
             assert!(missing.is_empty(), "{commit} had {missing:#?}");
