@@ -3,7 +3,7 @@
 use crate::support::{mount_or_skip, not_ready_reason};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;
-use holdfast_tests::harness::{Cluster, Disk, LONG, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, Disk, LONG, target_tmp, wait_slowly, wait_until};
 use holdfast_tests::power::Shim;
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -22,7 +22,7 @@ fn work_dir(prefix: &str) -> TempDir {
 }
 
 async fn wait_not_ready(cluster: &Cluster, index: usize, word: &str) -> String {
-    wait_until(&format!("controller {} is not ready: {word}", index + 1), LONG, async || {
+    wait_slowly(&format!("controller {} is not ready: {word}", index + 1), LONG, async || {
         let seen = not_ready_reason(cluster, index).await;
         if seen.as_ref().is_ok_and(|reason| reason.contains(word)) { seen } else { Err(format!("{seen:?}")) }
     })
@@ -137,7 +137,7 @@ async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() 
 
     // Longer than a lease: a key that expires by the stuck leader's clock, or depends on its renewals, would be gone.
     let from = cluster.info().await.cluster_time;
-    wait_until("a lease and more has passed, and keys are acquired", LONG, async || {
+    wait_slowly("a lease and more has passed, and keys are acquired", LONG, async || {
         let now = cluster.http.get(&format!("{}/ctrl/cluster", cluster.url(new))).await.json();
         let past = now["cluster_time"].as_u64().unwrap().saturating_sub(from);
         if past >= 11_000 { Ok(()) } else { Err(past) }

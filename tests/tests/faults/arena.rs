@@ -85,7 +85,7 @@ impl Arena {
     /// Connects until the key has a ready backend of a token above `above`.
     pub async fn ready(&self, key: &str, above: u64) -> Held {
         let request = self.request(key);
-        wait_until(&format!("{key} is held by a ready backend"), LONG, async || {
+        wait_slowly(&format!("{key} is held by a ready backend"), LONG, async || {
             let answer = self.client.connect_key(&request).await.map_err(|e| e.to_string())?;
             if answer.fencing_token <= above {
                 return Err(format!("the old one: {answer:?}"));

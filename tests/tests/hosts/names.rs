@@ -1,7 +1,7 @@
 //! Controllers that are known by name, and a name server that is slow, silent or out of date.
 
 use super::KEY;
-use holdfast_tests::harness::{LONG, wait_until};
+use holdfast_tests::harness::{LONG, wait_slowly};
 use holdfast_tests::hosts::{Hosts, NameServer};
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -16,7 +16,7 @@ async fn wait_renewals(hosts: &Hosts, at: usize) {
     for _ in 0..2 {
         let before = expiry().await;
         let has_grown = async || if expiry().await > before { Ok(()) } else { Err(before) };
-        wait_until("the key is renewed", LONG, has_grown).await;
+        wait_slowly("the key is renewed", LONG, has_grown).await;
     }
 }
 
