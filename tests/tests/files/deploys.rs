@@ -10,7 +10,7 @@ use holdfast_api::files::SaveKind;
 use holdfast_api::template_versions::{TemplateVersionState, TrialRequest};
 use holdfast_api::{KeyConfig, TerminationKind};
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::{LONG, wait_until};
+use holdfast_tests::harness::{LONG, wait_slowly};
 use serde_json::json;
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ async fn the_cluster_restores_the_files_without_the_command_that_began_the_trial
     let request = TrialRequest::new(service.key.spawn_config()).with_key(key);
     let version = client.start_trial(TEMPLATE, &request).await.unwrap().version;
     client.terminate(&service.backend().await, TerminationKind::Soft).await.unwrap();
-    wait_until("the version has failed", LONG, async || {
+    wait_slowly("the version has failed", LONG, async || {
         let state = client.template_versions(TEMPLATE).await.unwrap().get(version).unwrap().state;
         if state == TemplateVersionState::Failed { Ok(()) } else { Err(state) }
     })

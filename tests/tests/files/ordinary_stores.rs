@@ -26,12 +26,10 @@ async fn the_keys_of_a_lost_machine_do_not_each_write_the_drones_probe() {
     site.cluster.drones[0].kill9();
     kill_writers_below(&site.data_dir(0));
 
-    let site = &site;
-    join_all(keys.iter_mut().map(async |key| {
+    for key in &keys {
         site.cluster.wait_free(&key.name).await;
-        site.wake(key).await
-    }))
-    .await;
+    }
+    join_all(keys.iter_mut().map(|key| site.wake(key))).await;
     assert_eq!(store.s3.take_requests().refused, 0);
 }
 

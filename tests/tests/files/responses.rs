@@ -6,7 +6,7 @@ use super::service::{Service, Setup, plan};
 use super::site::{Site, export};
 use holdfast_api::http::ConnectResponse;
 use holdfast_test_s3::{Fault, S3};
-use holdfast_tests::harness::{ClusterBuilder, LONG, wait_until};
+use holdfast_tests::harness::{ClusterBuilder, LONG, wait_slowly, wait_until};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -38,7 +38,7 @@ async fn while_the_store_is_away_reads_are_served_and_no_write_is_acknowledged()
         service.s3.set_fault(Some(fault));
         assert_only_reads_are_served(&service).await;
         if fault == Fault::Down {
-            wait_until("the failure is reported", LONG, async || {
+            wait_slowly("the failure is reported", LONG, async || {
                 let files = service.site.files(&service.key).await;
                 if files.problem.is_some() { Ok(()) } else { Err(files) }
             })
@@ -151,7 +151,7 @@ async fn an_event_in_a_stream_reaches_the_client_only_when_its_write_is_saved() 
 
     s3.set_fault(Some(Fault::Down));
     rows.write_all(b"2").await.unwrap();
-    let save_fails = wait_until("a save fails", LONG, async || site.files(&key).await.problem.ok_or(()));
+    let save_fails = wait_slowly("a save fails", LONG, async || site.files(&key).await.problem.ok_or(()));
     tokio::select! {
         event = next_event() => panic!("{event:?} was sent while the store was down"),
         _ = save_fails => {}

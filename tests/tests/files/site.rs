@@ -186,11 +186,16 @@ impl Site {
     }
 
     pub async fn wait_state(&self, key: &Key, state: FilesState) -> FilesInfo {
-        wait_until(&format!("the files of {} are {state:?}", key.name), LONG, async || {
+        let what = format!("the files of {} are {state:?}", key.name);
+        let poll = async || -> Result<FilesInfo, String> {
             let files: FilesInfo = self.get(&format!("key/files?name={}", key.name)).await.success()?;
             if files.state == state { Ok(files) } else { Err(format!("{files:?}")) }
-        })
-        .await
+        };
+        match state {
+            // These follow a drone's retries or a timeout, which take seconds.
+            FilesState::Unsaved | FilesState::Lost => wait_slowly(&what, LONG, poll).await,
+            _ => wait_until(&what, LONG, poll).await,
+        }
     }
 
     pub async fn saved(&self, key: &Key) -> Save {
@@ -237,7 +242,19 @@ impl Site {
     pub async fn failed_start(&self, key: &Key) -> String {
         wait_until("a start fails", LONG, async || {
             let id = self.connect(key).await;
-            let backend = self.outcome(&id).await;
+            let client = self.cluster.client();
+            // A drone retries a failing store for seconds.
+            let backend = wait_slowly("the start succeeds or fails", LONG, async || {
+                match client.get_backend(&id).await {
+                    Ok(Some(info))
+                        if matches!(info.status, BackendStatus::Ready | BackendStatus::Terminated) =>
+                    {
+                        Ok(info)
+                    }
+                    other => Err(format!("{other:?}")),
+                }
+            })
+            .await;
             assert_eq!(backend.status, BackendStatus::Terminated, "{backend:?}");
             assert!(self.cluster.journal.events().iter().all(|event| event.backend != id), "{backend:?}");
             if has_expired(&backend) { Err(backend) } else { Ok(backend.message.unwrap_or_default()) }

@@ -2,7 +2,7 @@
 
 use super::site::Site;
 use holdfast_api::BackendStatus;
-use holdfast_tests::harness::{Cluster, LONG, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, wait_slowly, wait_until};
 use reqwest::Method;
 use serde_json::json;
 
@@ -34,7 +34,7 @@ async fn a_keys_output_outlasts_its_backends_on_all_drones_and_not_its_deletion(
     let (last, second_drone) = print(&site, "", "tuesday").await;
     assert_ne!(first_drone, second_drone);
     print(&site, "other", "private").await;
-    wait_until("it is forgotten", LONG, async || {
+    wait_slowly("it is forgotten", LONG, async || {
         client.get_backend(&last).await.unwrap().map_or(Ok(()), Err)
     })
     .await;

@@ -3,7 +3,7 @@
 use crate::cli::holdfast_command;
 use crate::support::wait_proxy;
 use holdfast_api::BackendStatus;
-use holdfast_tests::harness::{Answer, Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, wait_until};
+use holdfast_tests::harness::{Answer, Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, wait_slowly, wait_until};
 use holdfast_tests::hosts::HostClient;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -79,7 +79,7 @@ impl Site {
 
     /// Repeats a `holdfast` command until its standard output is as expected.
     pub async fn wait_printed(&self, line: &str, is_expected: impl Fn(&str) -> bool) {
-        wait_until(line, LONG, async || {
+        wait_slowly(line, LONG, async || {
             let mut command = holdfast_command();
             command.arg("--controller").arg(self.cluster.url(0)).args(line.split_whitespace());
             let output = command.output().await.unwrap();

@@ -3,7 +3,7 @@
 use super::machines::Machines;
 use holdfast_tests::checker::kept::RESTART_MS_MAX;
 use holdfast_tests::harness::{
-    EventKind, Journal, LONG, TestBackend, boot_ms, deliveries, lacks_machines, wait_until,
+    EventKind, Journal, LONG, TestBackend, boot_ms, deliveries, lacks_machines, wait_slowly, wait_until,
 };
 use reqwest::Method;
 use serde_json::json;
@@ -58,7 +58,7 @@ async fn lose_drone_and_leader(keys: usize, drones: usize, ttl_ms: u64, leader_d
 
     // A key that the new leader has not renewed yet could still lapse.
     let recovered = machines.admin.keys().await;
-    let after = wait_until("every key is renewed", LONG, async || {
+    let after = wait_slowly("every key is renewed", LONG, async || {
         let now = machines.admin.keys().await;
         let renewed = now
             .values()
