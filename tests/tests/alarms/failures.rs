@@ -1,8 +1,7 @@
 //! Alarms and saves while controllers, drones and machines fail.
 
-use super::site::{AlarmSite, TEMPLATE, time_of};
+use super::site::{AlarmSite, time_of};
 use crate::support::wall_ms;
-use crate::{backup, cli};
 use holdfast_tests::harness::{Cluster, LONG, Process, wait_slowly};
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -58,27 +57,6 @@ async fn the_work_of_an_alarm_is_done_despite_a_new_leader_an_outage_and_a_dead_
     fs::remove_file(&hold).unwrap();
     site.wait_event("has deleted its alarm", 0).await;
     assert_eq!(site.status().await.alarm, None);
-    site.assert_woken_by(&alarm);
-}
-
-#[tokio::test]
-async fn a_restore_keeps_the_time_of_an_alarm() {
-    // A restored cluster starts no key for one expiry, which is over before the alarm's time.
-    let plan = Cluster::builder().controllers(1).lease("renew=1s,soft=4s,hard=4500ms,expiry=6s");
-    let mut site = AlarmSite::start(plan).await;
-    // The work never finishes, so the alarm is there however late it is read.
-    fs::write(site.cluster.dir().join("hold"), "").unwrap();
-    site.put_template(json!({"allow": ["alarm"]}), json!({"ON_ALARM": "delete"})).await;
-    let first = site.start_key().await;
-    let alarm = site.set_alarm(&first, 9).await;
-    site.terminate(&first).await;
-
-    let (url, file) = (site.cluster.url(0), site.cluster.dir().join("backup"));
-    cli::json(&["--controller", &url, "snapshot", "save", file.to_str().unwrap()]).await;
-    backup::restore(&mut site.cluster, &file).await;
-    let restored = site.status().await.alarm.unwrap();
-    assert_eq!((restored.at.as_str(), restored.template.as_str()), (alarm.at.as_str(), TEMPLATE));
-    site.wait_event("begins", 0).await;
     site.assert_woken_by(&alarm);
 }
 

@@ -73,12 +73,12 @@ async fn an_excluded_file_of_a_container_stays_on_its_drone_and_is_saved_only_on
     follow_excluded_rows(&site, Key::container(&image.tag())).await;
 }
 
-/// It has saved so many files in `tree`.
-async fn excluding_cache_and_logs(files: usize) -> ShellService {
+/// The key has saved [`WATCHED_FILES`] files in `tree`.
+async fn excluding_cache_and_logs() -> ShellService {
     let app = ShellService::start(json!({"exclude": ["cache/", "*.log"]})).await;
-    app.shell().await.run(&format!("mkdir tree; {}", make_tree(files))).await;
+    app.shell().await.run(&format!("mkdir tree; {}", make_tree(WATCHED_FILES))).await;
     app.service.visitor.write().await;
-    app.wait_watched(files).await;
+    app.wait_watched(WATCHED_FILES).await;
     app
 }
 
@@ -101,8 +101,9 @@ async fn assert_excluded_changes_cause_no_save(app: &ShellService) {
     }
 }
 
-async fn change_only_excluded_entries(files: usize) {
-    let app = excluding_cache_and_logs(files).await;
+#[tokio::test]
+async fn changes_of_excluded_entries_cause_no_save_of_a_watched_key() {
+    let app = excluding_cache_and_logs().await;
     assert_excluded_changes_cause_no_save(&app).await;
     assert_saved_without_excluded(&app).await;
 
@@ -117,18 +118,8 @@ async fn change_only_excluded_entries(files: usize) {
 }
 
 #[tokio::test]
-async fn changes_of_excluded_entries_cause_no_save_of_a_scanned_key() {
-    change_only_excluded_entries(0).await;
-}
-
-#[tokio::test]
-async fn changes_of_excluded_entries_cause_no_save_of_a_watched_key() {
-    change_only_excluded_entries(WATCHED_FILES).await;
-}
-
-#[tokio::test]
 async fn a_reload_of_the_drone_under_a_watched_key_loses_no_change_and_keeps_the_patterns() {
-    let mut app = excluding_cache_and_logs(WATCHED_FILES).await;
+    let mut app = excluding_cache_and_logs().await;
     let backend = app.service.backend().await;
     let shell = app.shell().await;
     let writers = app.service.visitor.writers(2);

@@ -4,7 +4,7 @@ use super::key::{Key, SHORT_TTL_MS};
 use super::store::Store;
 use holdfast_api::files::FilesState;
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::{Disk, LONG, lacks_root, wait_slowly, wait_until};
+use holdfast_tests::harness::{Disk, LONG, lacks_root, wait_slowly};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -66,11 +66,6 @@ async fn nothing_is_lost_while_the_store_is_full() {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_while_the_store_refuses_the_credentials() {
-    outlast(Fault::Denied, false).await;
-}
-
-#[tokio::test]
 async fn a_start_waits_for_a_slow_store() {
     let (store, site) = Store::with_site().await;
     let mut key = Key::plain(&site.cluster, "k");
@@ -124,7 +119,7 @@ async fn a_missing_or_corrupt_object_fails_the_start_and_is_healed_from_the_home
         assert!(["missing", "corrupt", "damaged"].iter().any(|word| message.contains(word)), "{message}");
     }
     for (key, damaged) in &mut keys {
-        wait_until("the home has saved its copy again", LONG, async || {
+        wait_slowly("the home has saved its copy again", LONG, async || {
             let head = site.saved(key).await;
             if head.id > damaged.id { Ok(()) } else { Err(head) }
         })

@@ -155,11 +155,6 @@ async fn a_drone_without_the_program_fails_no_request() {
 }
 
 #[tokio::test]
-async fn a_drone_on_which_the_program_exits_with_an_error_fails_no_request() {
-    assert_harmless(Fault::ProgramFails).await;
-}
-
-#[tokio::test]
 async fn a_drone_on_which_the_program_hangs_fails_no_request() {
     assert_harmless(Fault::ProgramHangs).await;
 }

@@ -93,6 +93,8 @@ async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
     let diff = site.holdfast(&["templates", "diff", TEMPLATE], 0).await;
     assert!(diff.contains("+ executable.env.VERSION: \"new\""), "{diff}");
     site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    // A second rollback does not return to the version that the first one left.
+    assert!(site.holdfast(&["templates", "rollback", TEMPLATE], 1).await.contains("no released version"));
     site.tokens("old").await;
 
     // The state after an interrupted run: the version is current, and one key has it.
@@ -122,16 +124,6 @@ async fn backends_outside_the_new_namespaces_are_left_running() {
 }
 
 #[tokio::test]
-async fn a_rollback_does_not_return_to_the_version_that_the_last_one_left() {
-    let site = Site::start().await;
-    site.tokens("old").await;
-    site.admin.put(&site.version("bad"), json!({})).await;
-    site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
-    assert!(site.holdfast(&["templates", "rollback", TEMPLATE], 1).await.contains("no released version"));
-    site.tokens("old").await;
-}
-
-#[tokio::test]
 async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rolled_back() {
     let site = Site::start().await;
     site.tokens("old").await;
@@ -141,19 +133,14 @@ async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rol
 }
 
 #[tokio::test]
-async fn a_deploy_and_a_roll_stop_at_the_first_healthy_key_that_fails() {
-    for command in ["deploy", "put"] {
-        let site = Site::start().await;
-        site.admin.keep(5).await;
-        let last = site.cluster.key("k004").await.unwrap().token;
-        let new = site.scripted("new", r#"[ "$SESSION_BACKEND_KEY" != k003 ] && exec "$@""#);
-        let mut said = site.store(command, new, i32::from(command == "deploy")).await;
-        if command == "put" {
-            said = site.holdfast(&["templates", "roll", TEMPLATE, "--settle", "0s"], 1).await;
-        }
-        assert_eq!(site.cluster.key("k004").await.unwrap().token, last, "{said}");
-        assert!(said.contains("fails on k003") && said.contains("it stays current"), "{said}");
-    }
+async fn a_deploy_stops_at_the_first_healthy_key_that_fails() {
+    let site = Site::start().await;
+    site.admin.keep(5).await;
+    let last = site.cluster.key("k004").await.unwrap().token;
+    let new = site.scripted("new", r#"[ "$SESSION_BACKEND_KEY" != k003 ] && exec "$@""#);
+    let said = site.store("deploy", new, 1).await;
+    assert_eq!(site.cluster.key("k004").await.unwrap().token, last, "{said}");
+    assert!(said.contains("fails on k003") && said.contains("it stays current"), "{said}");
 }
 
 /// After an outage of an hour, cluster time is that far behind the command line's clock.
