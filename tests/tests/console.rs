@@ -42,10 +42,20 @@ async fn the_console_of_a_follower_survives_a_change_of_leader() {
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }
 
+/// A browser is slow to start, so these share one. The last leaves the page with a wrong clock.
 #[tokio::test]
-async fn each_key_is_drawn_with_its_own_timeline() {
+async fn the_console_draws_timelines_and_copes_with_early_and_slow_responses() {
     let cluster = Cluster::builder().controllers(1).lease(LEASE).max_ttl_ms(3_600_000).start().await;
     let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
+    each_key_is_drawn_with_its_own_timeline(&cluster, &mut page).await;
+    races::the_output_of_a_backend_is_shown_although_its_dialog_was_opened_before_its_start(
+        &cluster, &mut page,
+    )
+    .await;
+    races::a_slow_poll_delays_the_next_one_by_at_most_ten_seconds(&mut page).await;
+}
+
+async fn each_key_is_drawn_with_its_own_timeline(cluster: &Cluster, page: &mut Page) {
     page.wait_text("The longest ttl of a key is 1h.").await;
     page.visit("keys", "No keys are held").await;
     for (name, lease, ttl) in [

@@ -2,6 +2,7 @@
 
 use super::site::{AlarmSite, KEY, TEMPLATE};
 use crate::cli::{holdfast, said};
+use futures::future::join_all;
 use holdfast_api::http::BackendInfo;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 use reqwest::Method;
@@ -81,21 +82,24 @@ async fn a_server_deletes_only_the_alarm_that_it_has_seen() {
     assert!(finished.len() == 2 && finished.iter().all(|it| it.backend == server.id), "{finished:?}");
 }
 
+async fn lose_unsaved_results(on_alarm: &str) {
+    let (mut site, first) = begin_work_with_files(on_alarm).await;
+    move_store(&site, "store", "away");
+    finish(&site);
+    site.wait_key("the alarm is not due", |key| key.alarm.as_ref().is_none_or(|it| !it.due)).await;
+    site.power_off(&first);
+    move_store(&site, "away", "store");
+
+    let again = site.wait_event("finishes", 1).await;
+    assert_ne!(again.backend, first.id);
+    wait_no_alarm(&site).await;
+    assert_eq!(results(&site), ["1", "1"], "{on_alarm}");
+}
+
 #[tokio::test]
 async fn an_alarm_rings_again_if_the_machine_dies_before_the_results_are_saved() {
-    for on_alarm in ["exit", "delete"] {
-        let (mut site, first) = begin_work_with_files(on_alarm).await;
-        move_store(&site, "store", "away");
-        finish(&site);
-        site.wait_key("the alarm is not due", |key| key.alarm.as_ref().is_none_or(|it| !it.due)).await;
-        site.power_off(&first);
-        move_store(&site, "away", "store");
-
-        let again = site.wait_event("finishes", 1).await;
-        assert_ne!(again.backend, first.id);
-        wait_no_alarm(&site).await;
-        assert_eq!(results(&site), ["1", "1"], "{on_alarm}");
-    }
+    // Each case mostly waits for its key to expire, so they overlap.
+    join_all(["exit", "delete"].map(lose_unsaved_results)).await;
 }
 
 #[tokio::test]

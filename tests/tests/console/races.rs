@@ -1,26 +1,26 @@
 //! Responses that are early, late or slow. The tests wrap the page's `fetch`, so that they decide the order of events.
 
 use super::page::Page;
-use super::{LEASE, sign_in};
+use super::sign_in;
 use holdfast_api::AccessRole;
 use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::http::SpawnConfig;
 use holdfast_tests::harness::Cluster;
 use serde_json::json;
 
-#[tokio::test]
-async fn the_output_of_a_backend_is_shown_although_its_dialog_was_opened_before_its_start() {
+pub async fn the_output_of_a_backend_is_shown_although_its_dialog_was_opened_before_its_start(
+    cluster: &Cluster,
+    page: &mut Page,
+) {
     const REFUSE_OUTPUT: &str = "window.send = fetch;
         window.fetch = async (path, options) => path.includes('/logs?')
             ? Response.json({code: 'NotFound', message: 'it has not started'}, {status: 404})
             : send(path, options); 0";
-    let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
     let script = "echo answer $((6 * 7)); exec sleep 600";
     let config = SpawnConfig::new(json!({"command": ["sh", "-c", script]}));
     let request = cluster.backend().request("room").with_spawn_config(config);
     let backend = cluster.client().connect_key(&request).await.unwrap().backend_id;
-    let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
-    page.wait_text("Members").await;
+    page.visit("overview", "Members").await;
     page.run(REFUSE_OUTPUT).await;
     page.visit(&format!("backends/{backend}"), "it has not started").await;
     page.run("window.fetch = send; 0").await;
@@ -77,17 +77,14 @@ async fn a_response_that_arrives_after_a_sign_out_changes_nothing() {
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }
 
-#[tokio::test]
-async fn a_slow_poll_delays_the_next_one_by_at_most_ten_seconds() {
+pub async fn a_slow_poll_delays_the_next_one_by_at_most_ten_seconds(page: &mut Page) {
     // By the page's clock, each poll takes a minute.
-    const SLOW_POLLS: &str = "const [send, now, later] = [fetch, performance.now.bind(performance), setTimeout];
+    const SLOW_POLLS: &str = "const [pass, now, later] = [fetch, performance.now.bind(performance), setTimeout];
         let lateMs = 0;
         performance.now = () => now() + lateMs;
-        window.fetch = (path, options) => ((lateMs += path === '/ctrl/cluster/clock' ? 60000 : 0), send(path, options));
+        window.fetch = (path, options) => ((lateMs += path === '/ctrl/cluster/clock' ? 60000 : 0), pass(path, options));
         window.setTimeout = (then, ms) => ((window.waitMs = lateMs && ms), later(then, ms)); 0";
-    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let Some(mut page) = Page::open(&cluster, &format!("{}/#/keys", cluster.url(0))).await else { return };
-    page.wait_text("No keys are held").await;
+    page.visit("overview", "Members").await;
     page.run(SLOW_POLLS).await;
     page.wait("window.waitMs === 10000").await;
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
