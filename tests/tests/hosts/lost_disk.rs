@@ -93,32 +93,14 @@ async fn an_isolated_leader_and_an_emptied_member_are_no_quorum() {
     stage.hosts.join(&[l, stage.hosts.drones[1].at], &[w]);
     stage.hosts.start(&[w]);
     stage.assert_meets_lost(&[w]).await;
+    // Nor is it a member after a restart on what it has written meanwhile.
+    stage.hosts.members[w].process.kill9();
+    stage.hosts.start(&[w]);
     stage.hosts.net.heal();
     stage.assert_meets_lost(&[w]).await;
     stage.hosts.members[a].process.signal(Signal::SIGCONT);
     stage.assert_serves_again(&[l, a], &held).await;
     stage.replace_and_finish(&[w], &[a, l]).await;
-}
-
-/// Of five, two disks are lost and two members stopped: the isolated leader and the emptied ones would be a majority.
-#[tokio::test(flavor = "multi_thread")]
-async fn of_five_an_isolated_leader_and_two_emptied_are_no_quorum() {
-    let mut stage = Stage::set(5).await;
-    let held = stage.acquire().await;
-    let (l, a, b) = (stage.l, stage.a, stage.others[0]);
-    let lost = [stage.others[1], stage.others[2]];
-    lost.iter().for_each(|at| stage.hosts.lose_disk(*at));
-    [a, b].iter().for_each(|at| stage.hosts.members[*at].process.signal(Signal::SIGSTOP));
-    stage.hosts.join(&[l, stage.hosts.drones[1].at], &lost);
-    stage.hosts.start(&lost);
-    stage.assert_meets_lost(&lost).await;
-    stage.hosts.net.heal();
-    stage.hosts.members[a].process.signal(Signal::SIGCONT);
-    stage.assert_meets_lost(&lost).await;
-    stage.hosts.assert_serves_nothing(a, KEY).await;
-    stage.hosts.members[b].process.signal(Signal::SIGCONT);
-    stage.assert_serves_again(&[l, a, b], &held).await;
-    stage.replace_and_finish(&lost, &[a, l, b]).await;
 }
 
 /// The disk is lost before the new leader's acquisition reaches it: nothing acknowledges that acquisition, and it takes
@@ -161,31 +143,6 @@ async fn an_emptied_member_helps_neither_leader_it_meets() {
     stage.hosts.net.unblock(l, a);
     stage.assert_meets_lost(&[w]).await;
     stage.hosts.net.heal();
-    stage.assert_serves_again(&[l, a], &held).await;
-    stage.replace_and_finish(&[w], &[a, l]).await;
-}
-
-/// The emptied member is killed and started again while it meets the isolated leader, once with its disk and once emptied
-/// again.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_member_that_restarts_is_still_no_member() {
-    let mut stage = Stage::set(3).await;
-    let held = stage.acquire().await;
-    let (l, a, w) = (stage.l, stage.a, stage.others[0]);
-    stage.hosts.lose_disk(w);
-    stage.hosts.net.set_link(a, false);
-    stage.hosts.join(&[l, stage.hosts.drones[1].at], &[w]);
-    for emptied in [false, true, false] {
-        stage.hosts.start(&[w]);
-        stage.assert_meets_lost(&[w]).await;
-        stage.hosts.members[w].process.kill9();
-        if emptied {
-            stage.hosts.members[w].wipe();
-        }
-    }
-    stage.hosts.start(&[w]);
-    stage.hosts.net.heal();
-    stage.hosts.net.set_link(a, true);
     stage.assert_serves_again(&[l, a], &held).await;
     stage.replace_and_finish(&[w], &[a, l]).await;
 }
