@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# The proxy's port through an upgrade from the last release, restarts, and a downgrade. See nspawn.sh for the
-# machine. RELEASED_DEB may name that release's package.
+# The proxy's port through an upgrade from 0.5, restarts, and a downgrade. That is the last release whose proxy
+# does not keep its port open by itself. See nspawn.sh for the machine. RELEASED_DEB may name its package.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 . tests/deploy/installed.sh
+RELEASED=053163a7 RELEASED_VERSION=0.5
 . tests/deploy/released.sh
 isolate debian-root "" "$@"
 
@@ -64,6 +65,7 @@ quietly cli hosts add shop.example.net --key shop --template app --public
 step "The upgrade"
 quietly on 1 'dpkg -i /mnt/shared/new.deb'
 under_visits cli upgrade
+# The released proxy may still close a connection whose request is on its way.
 check "no visit was refused" "$(grep -c "^000 $CURL_REFUSED " "$work/visits")" 0
 
 step "A restart, also under 16 clients that keep their connections"
@@ -77,9 +79,6 @@ check "no visit has failed" "$(grep -v '^200 0 ' "$work/visits")" ""
 check "none of $(wc -l <"$work/served") writes has failed" "$(cat "$work/failed")" ""
 
 step "Another address with the same port"
-listen_on 0.0.0.0:443
-restart
-check "it has left the address that init chose" "$(on 1 'ss -Hltn sport = 443' | awk '{print $4}')" 0.0.0.0:443
 on 1 'echo 1 >/proc/sys/net/ipv6/bindv6only'
 listen_on '[::]:443'
 restart

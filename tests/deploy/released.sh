@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# The package of the last release. To be sourced after nspawn.sh.
+# The package of a release, by default the last one. To be sourced after nspawn.sh.
 # shellcheck disable=SC2154 # nspawn.sh sets $work
 
-readonly RELEASED=b5cf8d44 RELEASED_VERSION=0.6
+readonly RELEASED=${RELEASED:-b5cf8d44} RELEASED_VERSION=${RELEASED_VERSION:-0.6}
 [ -e "${RELEASED_DEB:-target/released/$RELEASED}" ] ||
     fail "the programs of $RELEASED_VERSION are missing. Run: tests/build-released.sh $RELEASED"
 
@@ -15,7 +15,8 @@ package_released() {
     install -D -t "$to/usr/share/holdfast" "$from/demo-backend.pl"
     install -D -m 0644 -t "$to/usr/lib/systemd/system" "$from"/systemd/*.{service,timer}
     install -D -m 0644 "$from/systemd/holdfast.sysusers.conf" "$to/usr/lib/sysusers.d/holdfast.conf"
-    install -D -m 0644 "$from/systemd/holdfast.sysctl.conf" "$to/usr/lib/sysctl.d/60-holdfast.conf"
+    [ ! -e "$from/systemd/holdfast.sysctl.conf" ] ||
+        install -D -m 0644 "$from/systemd/holdfast.sysctl.conf" "$to/usr/lib/sysctl.d/60-holdfast.conf"
     install -D -t "$to/DEBIAN" "$from"/debian/{postinst,prerm,postrm}
     printf '%s\n' "Package: holdfast" "Version: $RELEASED_VERSION.0-1" \
         "Architecture: $(dpkg --print-architecture)" "Maintainer: The Holdfast authors" \
