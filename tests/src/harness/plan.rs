@@ -285,14 +285,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets all clocks of a controller run at another rate (`1.05`).
-    #[must_use]
-    pub fn controller_rate(mut self, index: usize, rate: &str) -> Self {
-        self.clocks.push((Who::Controller(index), Clock::Rate(rate.to_owned())));
-        self
-    }
-
-    /// Lets all clocks of a drone, and of its guards, run at another rate.
+    /// Lets all clocks of a drone, and of its guards, run at another rate (`1.05`).
     #[must_use]
     pub fn drone_rate(mut self, index: usize, rate: &str) -> Self {
         self.clocks.push((Who::Drone(index), Clock::Rate(rate.to_owned())));

@@ -242,11 +242,4 @@ impl Network {
             set.unwrap_or_else(|problem| panic!("{problem}"));
         }
     }
-
-    /// Takes a host's link down, or up again.
-    pub fn set_link(&self, at: usize, up: bool) {
-        let state = if up { "up" } else { "down" };
-        let set = ip(&["-n", &self.namespaces.0[at].name, "link", "set", DEVICE, state]);
-        set.unwrap_or_else(|problem| panic!("{problem}"));
-    }
 }

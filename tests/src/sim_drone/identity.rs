@@ -90,12 +90,6 @@ impl Identity {
         }
     }
 
-    /// A drone of that name with an empty data directory.
-    pub fn on_another_disk(&self, incarnation: &str) -> Self {
-        let disk = Disk::new(format!("another disk of {}", self.name));
-        Self { disk, ..self.restarted(incarnation) }
-    }
-
     /// A drone as Plane's, which has no incarnation.
     pub fn of_plane(cluster: &str, name: &str) -> Self {
         Self { incarnation: None, own_leases: false, ..Self::new(cluster, name, "") }
