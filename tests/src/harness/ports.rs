@@ -29,7 +29,8 @@ pub struct PortBlock {
 impl PortBlock {
     /// Takes a block that no one uses.
     pub fn take() -> Self {
-        let dir = std::env::temp_dir().join("holdfast-test-ports");
+        // An ordinary user could not write to the files that a run as root has left.
+        let dir = std::env::temp_dir().join(format!("holdfast-test-ports-{}", nix::unistd::geteuid()));
         std::fs::create_dir_all(&dir).expect("the directory of port locks");
         for _ in 0..TRIES_MAX {
             let block = rand::rng().random_range(0..BLOCKS);
