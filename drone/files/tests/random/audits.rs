@@ -22,7 +22,7 @@ async fn with_missed_change(disk: &Disk) -> Checked {
     // SAFETY: the kernel replaces the number of a block in the file with its number on the disk.
     assert_eq!(unsafe { libc::ioctl(file.as_raw_fd(), FIBMAP.into(), &raw mut block) }, 0);
     assert_ne!(block, 0, "the file is not on the disk");
-    kernel::open(&disk.image).write_all_at(b"missed", u64::from(block) * 4096).unwrap();
+    kernel::open(disk.image.as_ref().unwrap()).write_all_at(b"missed", u64::from(block) * 4096).unwrap();
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).unwrap();
     let mut start = [0; 6];
     file.read_exact_at(&mut start, 0).unwrap();

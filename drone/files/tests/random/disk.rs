@@ -37,7 +37,8 @@ impl FileSystem {
 }
 
 pub struct Disk {
-    pub image: PathBuf,
+    /// The file that is mounted, if any.
+    pub image: Option<PathBuf>,
     mount_point: PathBuf,
     _dir: TempDir,
 }
@@ -55,7 +56,19 @@ impl Disk {
         fs::create_dir(&mount_point).unwrap();
         run(file_system.mkfs().arg(&image))?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mount_point))?;
-        Some(Self { image, mount_point, _dir: dir })
+        Some(Self { image: Some(image), mount_point, _dir: dir })
+    }
+
+    /// Any ext4. Without root, that is a directory on the file system of the build, if it has that type.
+    pub fn any_ext4() -> Option<Self> {
+        const EXT4_MAGIC: rustix::fs::FsWord = 0xEF53;
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        if rustix::process::geteuid().is_root()
+            || rustix::fs::statfs(dir.path()).unwrap().f_type != EXT4_MAGIC
+        {
+            return Self::new(FileSystem::Ext4);
+        }
+        Some(Self { image: None, mount_point: dir.path().to_owned(), _dir: dir })
     }
 
     pub fn new_dir(&self) -> PathBuf {
@@ -68,7 +81,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.mount_point).output();
+        if self.image.is_some() {
+            let _ = Command::new("umount").arg("--lazy").arg(&self.mount_point).output();
+        }
     }
 }
 

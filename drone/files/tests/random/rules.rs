@@ -1,4 +1,4 @@
-//! For each rule of finding changes, a change that only this rule finds. `tests/planted/run.sh` breaks the
+//! For each rule of finding changes, a change that only this rule finds. `make test-planted` breaks the
 //! rules one by one.
 
 use super::checked::{BALLAST, Checked, Moment, add_ballast, add_empty_files, large_pool};
@@ -31,7 +31,7 @@ fn enlarge(path: &Path) {
 
 #[tokio::test]
 async fn a_write_through_a_new_mapping_is_found_by_its_open() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, path) = watched(&disk, large_pool()).await;
     checked.settle().await;
     let mapping = Mapping::writable(&kernel::open(&path));
@@ -41,7 +41,7 @@ async fn a_write_through_a_new_mapping_is_found_by_its_open() {
 
 #[tokio::test]
 async fn a_file_stays_a_candidate_while_it_is_open_for_writing() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, path) = watched(&disk, large_pool()).await;
     let mapping = Mapping::read_only(&kernel::open(&path));
     checked.settle().await;
@@ -51,7 +51,7 @@ async fn a_file_stays_a_candidate_while_it_is_open_for_writing() {
 
 #[tokio::test]
 async fn a_second_write_to_a_mapped_page_is_saved() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, path) = watched(&disk, large_pool()).await;
     enlarge(&path);
     let mapping = Mapping::writable(&kernel::open(&path));
@@ -83,7 +83,7 @@ async fn a_second_write_within_one_tick_is_saved() {
 
 #[tokio::test]
 async fn a_write_whose_modification_time_is_set_back_is_saved() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, path) = watched(&disk, large_pool()).await;
     checked.settle().await;
     let file = kernel::open(&path);
@@ -96,7 +96,7 @@ async fn a_write_whose_modification_time_is_set_back_is_saved() {
 
 #[tokio::test]
 async fn changes_whose_events_a_full_queue_has_dropped_are_saved() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let count = kernel::queued_events_max();
     if count > 1 << 16 {
         return skip(format!("it would take too many files to fill a queue of {count} events"));
@@ -121,7 +121,7 @@ async fn changes_whose_events_a_full_queue_has_dropped_are_saved() {
 
 #[tokio::test]
 async fn a_write_to_a_file_for_which_no_watch_is_left_is_saved() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, _) = watched(&disk, WatchPool::new(2, 250)).await;
     // The files are written by their names outside, which no watch on a directory sees.
     let names: Vec<_> = (0..60).map(|number| checked.outside.join(number.to_string())).collect();
@@ -137,7 +137,7 @@ async fn a_write_to_a_file_for_which_no_watch_is_left_is_saved() {
 
 #[tokio::test]
 async fn changes_just_before_the_stop_are_in_its_save() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, path) = watched(&disk, large_pool()).await;
     checked.settle().await;
     fs::write(checked.dir.join("early"), "the reason for the save").unwrap();
@@ -152,7 +152,7 @@ async fn changes_just_before_the_stop_are_in_its_save() {
 
 #[tokio::test]
 async fn anchored_patterns_apply_anew_below_a_renamed_directory() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, _) = watched(&disk, large_pool()).await;
     let dir = checked.dir.clone();
     // `a/b` and `c/*/d` are excluded.

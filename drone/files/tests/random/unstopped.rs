@@ -52,7 +52,7 @@ fn stops(checked: &Checked) -> usize {
 
 #[tokio::test]
 async fn a_backend_that_writes_only_between_saves_is_never_stopped() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let mut checked = two_files(&disk).await;
     let mut log = File::create(checked.dir.join("log")).unwrap();
     for number in 0..20 {
@@ -70,7 +70,7 @@ async fn a_backend_that_writes_only_between_saves_is_never_stopped() {
 
 #[tokio::test]
 async fn one_conflict_causes_another_attempt_and_only_repeated_ones_a_stop() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let mut checked = two_files(&disk).await;
     for (conflicts, expected_stops) in [(1, 0), (usize::MAX, 1)] {
         fs::write(checked.dir.join("second"), "the reason for the save").unwrap();
@@ -82,7 +82,7 @@ async fn one_conflict_causes_another_attempt_and_only_repeated_ones_a_stop() {
 
 #[tokio::test]
 async fn a_change_to_a_file_that_the_capture_does_not_read_is_a_conflict() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let (mut checked, _) = watched(&disk, large_pool()).await;
     checked.settle().await;
     checked.backend.shows_mappings.store(true, Relaxed);
@@ -95,7 +95,7 @@ async fn a_change_to_a_file_that_the_capture_does_not_read_is_a_conflict() {
 
 #[tokio::test]
 async fn a_changed_file_that_is_mapped_needs_a_stop() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let mut checked = two_files(&disk).await;
     let mapping = Mapping::writable(&kernel::open(&checked.dir.join("first")));
     mapping.flip(0);
@@ -105,7 +105,7 @@ async fn a_changed_file_that_is_mapped_needs_a_stop() {
 
 #[tokio::test]
 async fn a_write_through_a_mapping_that_was_not_listed_is_saved() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
+    let Some(disk) = Disk::any_ext4() else { return };
     let mut checked = two_files(&disk).await;
     checked.backend.misses_mappings.store(true, Relaxed);
     let mapping = Mapping::writable(&kernel::open(&checked.dir.join("first")));
