@@ -30,13 +30,13 @@ check: ## format, type-check and lint
 	$(CARGO) fmt --all
 	@$(MAKE) --no-print-directory lint tidy
 
-test: $(if $(FILTER),,lint) ## lint, and run all tests but the long ones; with FILTER=failover:: only those cluster tests
-	@tests/suites.sh $(if $(FILTER),cluster,default)
+test: ## the crates' tests, a short simulation, and the main job on real clusters; FILTER=failover:: selects any cluster tests
+	@tests/suites.sh $(if $(FILTER),filter,default)
 
-test-%: ## a long suite, such as test-upgrade or test-deploy; `make test-help` lists them
+test-%: ## another suite, such as test-integration or test-upgrade; `make test-help` lists them
 	@tests/suites.sh $*
 
-test-all: ## every long suite that takes under an hour; continues where it was interrupted
+test-all: ## the suites that CI does not run; continues where it was interrupted
 	@tests/run-suites.sh
 
 torture: ## break a cluster for MINUTES=60 and judge what its clients saw; needs root
@@ -98,7 +98,7 @@ build-bench: build
 # For a release. The test writes the files and reads them again. Those of an earlier release are never replaced.
 fixtures:
 	@test -n "$(NAME)" -a ! -e "tests/fixtures/$(NAME)" || { echo "Give NAME=, a new folder in tests/fixtures." >&2; exit 2; }
-	@FILTER=upgrade::fixtures::what_this_version_writes_is_read tests/suites.sh cluster
+	@FILTER=upgrade::fixtures::what_this_version_writes_is_read tests/suites.sh filter
 	@install -D -m 0644 -t tests/fixtures/$(NAME) target/tmp/fixtures/*
 
 console-images:

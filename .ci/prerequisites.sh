@@ -3,7 +3,8 @@
 # without output if nothing is.
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
-#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, two browsers,
+#   .ci/prerequisites.sh quick    also what `make test` needs: Python, Node, wrong clocks, and a few small tools
+#   .ci/prerequisites.sh test     also what the other tests need: networks, Prometheus, two browsers,
 #                                 nginx, HAProxy, PostgreSQL, Redis, Podman, Pebble, and the tools of ext4, XFS and Btrfs
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
@@ -43,9 +44,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover | isolation) ;;
+    build | quick | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover | isolation) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover|isolation]" >&2
+        echo "usage: .ci/prerequisites.sh [build|quick|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover|isolation]" >&2
         exit 2
         ;;
 esac
@@ -56,12 +57,15 @@ command -v g++ >/dev/null || missing+=(g++)
 command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
 has_libclang || missing+=(libclang-dev)
-if [ "$mode" = test ]; then
+if [ "$mode" = quick ] || [ "$mode" = test ]; then
     command -v script >/dev/null || missing+=(bsdutils)
     command -v faketime >/dev/null || missing+=(faketime)
     command -v xz >/dev/null || missing+=(xz-utils)
     command -v strace >/dev/null || missing+=(strace)
     command -v openssl >/dev/null || missing+=(openssl)
+    command -v node >/dev/null || missing+=(nodejs)
+fi
+if [ "$mode" = test ]; then
     command -v pebble >/dev/null || missing+=(pebble)
     command -v runsc >/dev/null || missing+=(runsc)
     command -v podman >/dev/null \
@@ -70,7 +74,6 @@ if [ "$mode" = test ]; then
     has_admin_program mkfs.ext4 || missing+=(e2fsprogs)
     has_admin_program mkfs.xfs || missing+=(xfsprogs)
     has_admin_program mkfs.btrfs || missing+=(btrfs-progs)
-    command -v node >/dev/null || missing+=(nodejs)
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     has_admin_program haproxy || { missing+=(haproxy) && services+=(haproxy.service); }
     command -v redis-server >/dev/null || { missing+=(redis-server) && services+=(redis-server.service); }
@@ -78,7 +81,7 @@ if [ "$mode" = test ]; then
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
     command -v firefox-esr >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(firefox-esr)
 fi
-if [ "$mode" = test ] || [ "$mode" = demo ]; then
+if [[ $mode =~ ^(quick|test|demo)$ ]]; then
     [ -x /usr/bin/python3 ] || missing+=(python3)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)

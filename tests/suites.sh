@@ -5,45 +5,57 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . tests/tasks.sh
 
-readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7)
+readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7 b5cf8d44)
 readonly SOAK=(--profile soak --features jemalloc)
 readonly PLANTED=--features=holdfast-simulation/planted
 
 # Builds what the tests on real processes start. Arguments go to cargo.
 build_programs() {
-    .ci/prerequisites.sh test
-    cargo build --bin=holdfast{,-controller,-drone,-guard,-proxy} --bin=test-{backend,locker,s3} --bin=torture --examples "$@"
+    cargo build --bin=holdfast{,-controller,-drone,-guard,-proxy} --bin=test-{backend,locker,s3} --bin=torture \
+        --example={,released-}{connect,documents,election,fencing,lock} "$@"
 }
 
-# Arguments go to nextest, or to `cargo test` where that is not installed.
+# Arguments go to nextest.
 run_tests() {
-    if cargo nextest --version &>/dev/null; then
-        tests/report-skips.sh "${CARGO:-cargo}" nextest run "$@"
-    else
-        tests/report-skips.sh "${CARGO:-cargo}" test --no-fail-fast "$@"
-    fi
+    install_nextest
+    tests/report-skips.sh "${CARGO:-cargo}" nextest run "$@"
 }
 
 task_default() {
-    .ci/prerequisites.sh test
-    cargo build --workspace --exclude holdfast-bench --all-targets
-    # Only the client has doctests, which `make tidy` checks.
-    cargo test --package holdfast-client --doc
-    run_tests --workspace --exclude holdfast-bench --tests
+    .ci/prerequisites.sh quick
+    .cargo/rocksdb.sh debug >/dev/null
+    # Cargo also builds the programs of each crate that it tests.
+    run_tests --workspace --exclude=holdfast-{bench,fuzz,model} --tests -E "$(tier quick)"
 }
 
-task_cluster() {
+task_filter() {
+    .ci/prerequisites.sh quick
     build_programs
     run_tests --package holdfast-tests --test integration -- $FILTER
 }
 
 # Everything that it makes ends with it. SEED repeats the faults of an earlier run.
 task_torture() {
+    .ci/prerequisites.sh test
     build_programs
     target/debug/torture --minutes "${MINUTES:-60}" ${SEED:+--seed $SEED} ${TORTURE_FLAGS-}
 }
 
-task_crates() { ## each program and the client type-check alone, and rustdoc has no warning; CI runs it too
+task_integration() { ## what CI runs after `make test`; installs servers and browsers, and needs root and Docker
+    .ci/prerequisites.sh test
+    build_programs
+    # Only the client has doctests, which `make tidy` checks.
+    cargo test --package holdfast-client --doc
+    run_tests --workspace --exclude=holdfast-{bench,model} --tests -E "$(tier integration)"
+}
+
+task_long() { ## the tests in tests/tiers/long.txt; needs root and Docker
+    .ci/prerequisites.sh test
+    build_programs
+    run_tests --workspace --exclude=holdfast-{bench,fuzz} --tests -E "$(tier long)"
+}
+
+task_crates() { ## each program and the client type-check alone, and rustdoc has no warning
     .ci/prerequisites.sh
     tests/features/unify.py --check
     RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --document-private-items --keep-going
@@ -52,15 +64,11 @@ task_crates() { ## each program and the client type-check alone, and rustdoc has
     done
 }
 
-task_long() { ## the tests that .config/nextest.toml leaves out of `make test`; needs cargo-nextest
-    build_programs
-    run_tests --workspace --exclude holdfast-bench --ignore-default-filter -E 'not default()'
-}
-
 task_upgrade() { ## mix the released programs with today's under load, go back and forward, raise the level
+    .ci/prerequisites.sh test
     build_programs
     tests/build-released.sh "${RELEASED[@]}"
-    cargo test --package holdfast-tests --test integration -- --include-ignored --test-threads=2 upgrade::
+    run_tests --package holdfast-tests --test integration --run-ignored all --test-threads 3 upgrade::
 }
 
 task_install() { ## install each program of the last commit by `cargo install --git`, and run a key
@@ -69,10 +77,11 @@ task_install() { ## install each program of the last commit by `cargo install --
 }
 
 task_deploy() { ## the commands of the manual, on the package, the image and the manifests; needs root and Docker
+    .ci/prerequisites.sh test
     .ci/prerequisites.sh deploy
     build_programs
     make deb image
-    tests/build-released.sh "${RELEASED[-1]}"
+    tests/build-released.sh 053163a7 "${RELEASED[-1]}"
     # It runs alone, since it measures an outage. Each of the others has its own machines and network, and mostly waits.
     tests/deploy/survival.sh
     # shellcheck disable=SC2016 # the inner shell expands it
@@ -105,11 +114,14 @@ task_openapi() { ## compare a cluster with its OpenAPI document, by schemathesis
     tests/openapi/run.sh --max-examples "${EXAMPLES:-50}" ${SEED:+--seed $SEED}
 }
 
-task_stores() { ## saved files on Garage, SeaweedFS and MinIO; STORES="garage minio", FILTER=; needs cargo-nextest and micromamba
-    .ci/prerequisites.sh stores
+task_stores() { ## saved files on Garage, SeaweedFS and MinIO; STORES="garage minio", FILTER=; needs root and micromamba
+    .ci/prerequisites.sh test
+    install_nextest
     build_programs
+    # The other tests of files either use no S3 server, or send it no request that these do not.
+    local on_clusters='backlog|ordinary_stores|outages|owners|under_load|wakes|built_in::(backups|code|moves)'
     tests/stores/run.sh tests/report-skips.sh "${CARGO:-cargo}" nextest run --package=holdfast-{files,tests} \
-        -E 'package(holdfast-files) | test(/^files::/)' ${FILTER-}
+        -E "package(holdfast-files) - test(/^random::/) | test(/^files::($on_clusters)::/)" ${FILTER-}
 }
 
 task_bench() { ## the unit tests of the benchmarks
@@ -139,15 +151,14 @@ task_model() { ## explore the models within large bounds; a quarter of an hour o
     cargo run "${SOAK[@]}" --bin holdfast-model -- ${MODEL_FLAGS-}
 }
 
-task_planted() { ## plant bugs one after the other, and see which test finds each; needs root
-    .ci/prerequisites.sh
-    local tests=("${CARGO:-cargo}" test "$PLANTED" --lib --test={store,state_machine,integration})
-    build_programs "$PLANTED"
-    "${tests[@]}" --no-run
-    tests/planted/run.sh "${tests[@]}"
+task_planted() { ## plant bugs one after the other, and see that `make test` or CI finds each; needs root
+    .ci/prerequisites.sh test
+    install_nextest
+    tests/planted/run.sh --workspace --exclude=holdfast-{bench,fuzz,model} --tests "$PLANTED"
 }
 
 task_planted_torture() { ## the same for the torture
+    .ci/prerequisites.sh test
     build_programs "$PLANTED"
     tests/planted/torture.sh target/debug/torture
 }
@@ -168,6 +179,8 @@ task_simulation() { ## SEEDS=10000 clusters on all cores, for at most MINUTES=18
 
 task_soak() { ## the simulation, a million keys, thousands of power losses, abuse and fuzzing, for hours; not in test-all
     task_simulation
+    .ci/prerequisites.sh test
+    install_nextest
     build_programs "${SOAK[@]}"
     tests/build-released.sh "${RELEASED[@]}"
     cargo nextest run --cargo-profile soak --features jemalloc --profile soak --run-ignored only

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What suites.sh and bench/run.sh share. A task is a function `task_NAME`, with its description after `##`.
+# What the scripts that run tests share. A task is a function `task_NAME`, with its description after `##`.
 
 cargo() { command "${CARGO:-cargo}" "$@"; }
 make() { command make --no-print-directory "$@"; }
@@ -28,4 +28,24 @@ conda_program() {
         micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$1" >&2 || return
     fi
     echo "$prefix/bin/$1"
+}
+
+# Puts cargo-nextest into PATH unless cargo finds it. Compiling it takes some minutes, so conda-forge comes first.
+install_nextest() {
+    local prefix=$PWD/target/tools/cargo-nextest
+    PATH=$PATH:$prefix/bin
+    cargo nextest --version &>/dev/null && return
+    echo "Installing cargo-nextest into $prefix."
+    { command -v micromamba && conda_program cargo-nextest; } >/dev/null ||
+        cargo install --debug --locked --root "$prefix" --no-default-features --features default-no-update \
+            cargo-nextest@0.9.143
+}
+
+# tier quick|integration|long: prints the filterset of those tests.
+tier() {
+    case $1 in
+        quick) echo "($(grep -v '^ *#' tests/tiers/quick.txt)) - $(tier long)" ;;
+        integration) echo "not ($(tier quick)) - $(tier long)" ;;
+        long) echo "($(grep -v '^ *#' tests/tiers/long.txt))" ;;
+    esac | tr '\n' ' '
 }

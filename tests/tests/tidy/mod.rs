@@ -394,3 +394,18 @@ fn the_tests_that_invariants_md_names_exist() {
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
+
+/// A renamed test would otherwise leave its tier without a word. Regular expressions, which select modules, are not checked.
+#[test]
+fn the_tests_that_the_tiers_name_exist() {
+    let files = files();
+    let sources = files.iter().filter(|(path, _)| has_extension(path, &["rs"]));
+    let names: BTreeSet<&str> =
+        sources.flat_map(|(_, text)| text.lines().filter_map(function_name)).collect();
+    for path in ["tests/tiers/quick.txt", "tests/tiers/long.txt"] {
+        let patterns = files[path].split("test(").skip(1).filter(|rest| !rest.starts_with('/'));
+        for part in patterns.filter_map(|rest| rest.split(')').next()?.rsplit("::").next()) {
+            assert!(names.iter().any(|name| name.contains(part)), "{path}: no test has {part} in its name");
+        }
+    }
+}
