@@ -11,7 +11,6 @@
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   .ci/prerequisites.sh apps     also those, for the applications of the guides, a browser, curl, jq and pgrep,
 #                                 PostgreSQL, and WordPress with MariaDB
-#   .ci/prerequisites.sh stores   also curl and Python, with which S3 servers are set up
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL, MariaDB, nginx and perf, for benchmarks
 #   .ci/prerequisites.sh isolation also nftables, nginx and wrk, to measure isolated backends
@@ -44,9 +43,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | quick | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover | isolation) ;;
+    build | quick | test | demo | lint | deb | deploy | openapi | apps | images | kubernetes | bench | failover | isolation) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|quick|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover|isolation]" >&2
+        echo "usage: .ci/prerequisites.sh [build|quick|test|demo|lint|deb|deploy|openapi|apps|images|kubernetes|bench|failover|isolation]" >&2
         exit 2
         ;;
 esac
@@ -116,10 +115,6 @@ if [ "$mode" = apps ]; then
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
     command -v pgrep >/dev/null || missing+=(procps)
-fi
-if [ "$mode" = stores ]; then
-    command -v curl >/dev/null || missing+=(curl)
-    command -v python3 >/dev/null || missing+=(python3)
 fi
 if [ "$mode" = images ]; then
     command -v chromium >/dev/null || missing+=(chromium)

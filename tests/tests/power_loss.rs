@@ -36,7 +36,7 @@ const CLIENTS: usize = 8;
 /// Keys acquired in each part of the run.
 const KEYS_PER_PART: usize = 120;
 
-/// How much is done: little under `make test`, much under `make test-soak`.
+/// How much is done: little in CI, much under `make test-soak`.
 struct Size {
     parts: usize,
     cuts: usize,

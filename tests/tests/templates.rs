@@ -1,6 +1,6 @@
 //! Keys that start themselves, on real controllers, drones and proxies.
 //!
-//! `make test` runs each scenario small and without time limits. The ignored tests run them at full size, print the figures and
+//! CI runs each scenario small and without time limits. The ignored tests run them at full size, print the figures and
 //! check them: `make bench NAME=templates`.
 
 mod admin;

@@ -1,4 +1,4 @@
-//! Seeds for every run of `make test`, and tests of the simulation itself.
+//! Seeds for every run of CI, and tests of the simulation itself.
 
 use clap::ValueEnum;
 use holdfast_simulation::{Breakage, Fault, Lasting, Options, Outcome, run, scripted};

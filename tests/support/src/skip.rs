@@ -1,7 +1,7 @@
 //! Tests that cannot run on this machine.
 //!
 //! Rust's test runners cannot skip a test once it has started, so a test that returns early counts as passed. Such a test calls
-//! [`skip`], and `make test` takes it out of that count (`tests/report-skips.sh`).
+//! [`skip`], and `tests/report-skips.sh` takes it out of that count.
 
 use std::fmt::Display;
 use std::io::Write;

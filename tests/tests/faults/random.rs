@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Faults of the run in `make test`.
+/// Faults of the run in CI.
 const SHORT_RUN: Duration = Duration::from_secs(20);
 /// Faults of the run in `make test-soak`.
 const LONG_RUN: Duration = Duration::from_secs(600);

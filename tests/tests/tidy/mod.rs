@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// `make test` runs the doctests of this folder alone.
+/// CI runs the doctests of this folder alone.
 const WITH_DOCTESTS: &str = "controller/client/src/";
 
 /// Which of our crates each crate may use. An arrow points down: nothing in `raft-store/` knows what is above it, and the

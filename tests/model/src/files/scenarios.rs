@@ -103,7 +103,7 @@ fn holds((name, limits): (&'static str, Limits)) -> Scenario<Files> {
     Scenario { name, model: Files { limits, variant: None, watched: None }, violates: None }
 }
 
-/// The runs of `make test`.
+/// The runs of `make test-long`.
 pub fn quick() -> Vec<Scenario<Files>> {
     let runs = [
         ("files: messages", Limits::new(3, 2, MESSAGES)),

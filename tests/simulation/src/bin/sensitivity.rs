@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bugs that the simulation does not reach. The scripts in `tests/planted` name what finds each.
+/// Bugs that the simulation does not reach. `tests/planted/bugs.txt` names what finds each.
 const FOUND_ELSEWHERE: [Bug; 16] = [
     Bug::UnknownOutageIsShort,
     Bug::PlaneSpawnResentUnrecorded,
