@@ -506,7 +506,8 @@ fn wrong_use_exits_with_2_and_names_the_flag() {
         let path = dir.path().to_str().unwrap().to_owned();
         flags.push(&path);
         if flag == "--mount-base" {
-            flags.extend(["--runtime", "docker"]);
+            // Without the second flag, an ordinary user is refused for another reason.
+            flags.extend(["--runtime", "docker", "--engine-kills", "true"]);
         }
         match flags.iter().position(|f| *f == extra[0]) {
             Some(at) => flags[at + 1] = extra[1],

@@ -2,6 +2,7 @@
 
 use crate::common::*;
 use holdfast_proxy::Limits;
+use holdfast_test_support::skip;
 use socket2::{SockFilter, SockRef};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,10 +44,12 @@ impl Rig {
     }
 }
 
-/// Discards all that arrives from now on, as a machine does that has lost power.
-fn play_dead(stream: &TcpStream) {
+/// Discards all that arrives from now on, as a machine does that has lost power. Some kernels allow that
+/// only to root, in which case the test is skipped.
+fn play_dead(stream: &TcpStream) -> bool {
     const RETURN: u16 = 0x06;
-    SockRef::from(stream).attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)]).unwrap();
+    let attached = SockRef::from(stream).attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)]);
+    attached.map_err(|error| skip(format!("a socket cannot be given a filter: {error}"))).is_ok()
 }
 
 /// Sends a large body to a reader that begins late.
@@ -79,7 +82,9 @@ async fn a_peer_that_reads_nothing_for_a_while_is_not_dead() {
 async fn a_dead_client_frees_its_request() {
     let mut rig = Rig::start(Limits { client_silence: SILENCE, ..limits() }).await;
     let (client, mut backend) = rig.request("").await;
-    play_dead(&client);
+    if !play_dead(&client) {
+        return;
+    }
     backend.write_all(STREAMING).await.unwrap();
     assert_eq!(read_some(&mut backend).await, "");
 }
@@ -88,7 +93,9 @@ async fn a_dead_client_frees_its_request() {
 async fn a_dead_backend_fails_its_request() {
     let mut rig = Rig::start(Limits { client_silence: 3 * SILENCE, ..limits() }).await;
     let (mut client, backend) = rig.request("content-length: 1\r\n").await;
-    play_dead(&backend);
+    if !play_dead(&backend) {
+        return;
+    }
     client.write_all(b"x").await.unwrap();
     assert_eq!(read_answer(&mut client).await.status, 502);
 }
