@@ -24,8 +24,8 @@ run_tests() {
 task_default() {
     .ci/prerequisites.sh quick
     .cargo/rocksdb.sh debug >/dev/null
-    # Cargo also builds the programs of each crate that it tests.
-    run_tests --workspace --exclude=holdfast-{bench,fuzz,model} --tests -E "$(tier quick)"
+    # Cargo also builds the programs of each crate that it tests. Most of these tests wait, so more can run at once.
+    run_tests --workspace --exclude=holdfast-{bench,fuzz,model} --tests --test-threads 8 -E "$(tier quick)"
 }
 
 task_filter() {
