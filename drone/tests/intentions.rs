@@ -111,6 +111,10 @@ fn journal(data_dir: &Path, backend: &str) -> std::path::PathBuf {
 
 #[tokio::test]
 async fn a_spawn_is_acknowledged_or_reported_only_once_it_is_durable() {
+    // Without a PID namespace, the next drone cannot prove the end of a backend whose guard never started.
+    if lacks_root() {
+        return;
+    }
     for round in 0..10 {
         let (mut fake, dir, mut drone, mut conn) = connected(long()).await;
         let now = conn.heartbeat().await;
