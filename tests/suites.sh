@@ -118,7 +118,7 @@ task_stores() { ## saved files on Garage, SeaweedFS and MinIO; STORES="garage mi
     .ci/prerequisites.sh test
     install_nextest
     build_programs
-    # The other tests of files either use no S3 server, or send it no request that these do not.
+    # The other tests of files use no S3 server, or need one only as a place to save.
     local on_clusters='backlog|ordinary_stores|outages|owners|under_load|wakes|built_in::(backups|code|moves)'
     tests/stores/run.sh tests/report-skips.sh "${CARGO:-cargo}" nextest run --package=holdfast-{files,tests} \
         -E "package(holdfast-files) - test(/^random::/) | test(/^files::($on_clusters)::/)" ${FILTER-}
@@ -151,7 +151,7 @@ task_model() { ## explore the models within large bounds; a quarter of an hour o
     cargo run "${SOAK[@]}" --bin holdfast-model -- ${MODEL_FLAGS-}
 }
 
-task_planted() { ## plant bugs one after the other, and see that `make test` or CI finds each; needs root
+task_planted() { ## plant bugs one after the other, and see that `make test` finds each; needs root
     .ci/prerequisites.sh test
     install_nextest
     tests/planted/run.sh --workspace --exclude=holdfast-{bench,fuzz,model} --tests "$PLANTED"
