@@ -395,12 +395,14 @@ impl ReplicaDirectory {
         if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
             return Ok(Err(self.refuse(needed_room)));
         }
+        // A read that finds the new file takes it off the list, maybe before its name is synced.
+        let was_damaged = self.state.lock().damaged.contains(object);
         self.note_write(shared.map_or_else(|| self.disk.receive(bytes), Ok).and_then(|incoming| {
             self.note_change(&path, self.disk.place(incoming, &path)?, Some(content));
             self.disk.sync_name(&path)
         }))?;
         let mut state = self.state.lock();
-        state.repaired_objects += u64::from(state.damaged.remove(object));
+        state.repaired_objects += u64::from(state.damaged.remove(object) || was_damaged);
         Ok(Ok(()))
     }
 
