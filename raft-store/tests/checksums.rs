@@ -162,7 +162,17 @@ impl Cluster {
         self.settle().await;
         self.stop(id).await;
         {
-            let disk = inspect::open(&self.config(id).data_dir).unwrap();
+            // A task of the stopped store may hold its database a little longer, and this is the same process.
+            let deadline = tokio::time::Instant::now() + DEADLINE;
+            let disk = loop {
+                match inspect::open(&self.config(id).data_dir) {
+                    Err(error) if error.to_string().contains("lock hold by current process") => {
+                        assert!(tokio::time::Instant::now() < deadline, "{error}");
+                        tokio::time::sleep(Duration::from_millis(20)).await;
+                    }
+                    opened => break opened.unwrap(),
+                }
+            };
             let mut record = disk.view().key("", "held").unwrap().unwrap();
             record.tag = tag.to_owned();
             disk.overwrite(Table::Keys, &keys::pair("", "held"), encode(&record)).unwrap();
