@@ -7,6 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
 
@@ -153,6 +154,23 @@ async fn a_single_controller_fails_a_drill_and_so_does_a_key_that_expires() {
     }
     drill.signal(Signal::SIGTERM);
     assert_checks(&drill.finish().await, &["leases"], "failed");
+}
+
+#[tokio::test]
+async fn a_drill_fails_if_a_pause_is_too_long_for_a_held_key() {
+    let cluster = controllers().controllers(1).start().await;
+    // Nothing renews it, so its ttl must outlast the start of the drill.
+    let lock = json!({"name": "leader", "holder": "test", "ttl_ms": 12_000});
+    cluster.http.post(&format!("{}/ctrl/key/acquire", cluster.url(0)), &lock).await.ok::<Value>();
+    let drill = ClusterCommand::drill_until(&cluster, &["--watch", "1m"], "measuring").await;
+    cluster.controllers[0].signal(Signal::SIGSTOP);
+    // The drill measures real time, and this key is sure to survive 4 s.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    cluster.controllers[0].signal(Signal::SIGCONT);
+    drill.signal(Signal::SIGTERM);
+    let said = drill.finish().await;
+    assert_checks(&said, &["leases"], "failed");
+    assert!(said.out.contains("key leader with a ttl of 12s was held through a pause"), "{said:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,6 +3,7 @@
 //! Observations arrive in the order in which they happened, and are checked at once, so memory does not grow
 //! with the length of a drill. All times are milliseconds since its start.
 
+use super::held_keys::{HeldKeys, KeyTenure};
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::reach::Reach;
 use serde::Serialize;
@@ -68,6 +69,7 @@ pub(super) struct Evidence {
     /// Acquisitions whose token could be compared with an earlier one.
     pub(super) compared_tokens: u64,
     pub(super) longest_pause_ms: u64,
+    pub(super) held_keys: HeldKeys,
     /// Whether writes had not resumed at the end, so that the length of the last pause is unknown.
     pub(super) ended_in_pause: bool,
     /// Which controllers the drones and proxies reach; `None` if the cluster has not told.
@@ -115,6 +117,11 @@ impl Evidence {
         }
     }
 
+    /// Records that a key that is not the drill's was released or has expired.
+    pub(super) fn freed(&mut self, at_ms: u64, tenure: &KeyTenure) {
+        self.held_keys.freed(self.last_write_ms, at_ms, tenure);
+    }
+
     /// Whether the drill's own locks or handovers have gone wrong, so that it must disturb nothing further.
     pub(super) fn has_own_violation(&self) -> bool {
         self.violations.keys().any(|kind| *kind != Violation::ForeignExpiry)
@@ -137,6 +144,7 @@ impl Evidence {
 
     fn end_pause(&mut self, at_ms: u64) {
         let pause_ms = at_ms.saturating_sub(self.last_write_ms);
+        self.held_keys.paused(self.last_write_ms, at_ms);
         self.last_write_ms = at_ms;
         self.longest_pause_ms = self.longest_pause_ms.max(pause_ms);
         if pause_ms >= NOTABLE_PAUSE_MS {

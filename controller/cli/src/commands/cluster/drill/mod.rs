@@ -6,10 +6,11 @@
 //!   steps: moves the leader, or waits for the operator ──────┘
 //! ```
 //!
-//! `evidence` and `verdict` do no IO. Everything runs in one task, so all holders share one clock, and the
-//! order in which they record is the real order.
+//! `evidence`, `held_keys` and `verdict` do no IO. Everything runs in one task, so all holders share one
+//! clock, and the order in which they record is the real order.
 
 mod evidence;
+mod held_keys;
 mod lost_machines;
 mod steps;
 #[cfg(test)]
@@ -23,9 +24,11 @@ use crate::commands::run::{self, signals::catch_forwarded};
 use crate::common::format::{clean, or_dash, time_left};
 use crate::common::{CliError, Out};
 use evidence::Evidence;
+use held_keys::{HeldKeys, TRACKED_KEYS_MAX};
+use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::lock::HeldLock;
 use holdfast_api::watch::KeyPosition;
-use holdfast_api::{ApiErrorKind, ControllerUrl};
+use holdfast_api::{ApiErrorKind, ControllerUrl, LeaseConfig};
 use holdfast_client::{Client, ClientError, KeyFilter, Lease};
 use steps::Steps;
 use tokio::sync::watch;
@@ -72,20 +75,22 @@ async fn drill(
     interrupted: watch::Receiver<bool>,
     out: &Out,
 ) -> Result<(), CliError> {
-    let watch_from = client.list_keys_page(&own_keys(), None).await?.index.map(KeyPosition::end_of);
     let baseline = client.get_cluster().await?;
     let timeline = baseline.lease.unwrap_or_default();
+    let (held_keys, watch_from) = list_held_keys(client, timeline).await?;
     let criteria = Criteria {
         baseline,
         pause_ms_max: args
             .max_pause_ms
             .unwrap_or(timeline.soft_terminate_ms.saturating_sub(timeline.renew_ms)),
+        has_chosen_pause: args.max_pause_ms.is_some(),
         is_watch: args.watch_ms.is_some(),
     };
     let holder = run::holder(nix::unistd::getpid());
     let lease = exclude_other_drills(client, &holder).await?;
 
     let recorder = Recorder::start(*out);
+    recorder.record(|seen, _| seen.held_keys = held_keys);
     recorder.record(|seen, now_ms| seen.saw_cluster(now_ms, &criteria.baseline));
     let steps = Steps { client, urls, recorder: &recorder, interrupted };
     let ended = tokio::select! {
@@ -100,6 +105,30 @@ async fn drill(
         Err(error) => recorder.note(format!("the drill's locks are left to expire: {error}")),
     }
     report(&recorder.evidence(), &criteria, out)
+}
+
+/// Lists the keys of other programs, up to a bound. A watch from the returned position misses no change.
+async fn list_held_keys(
+    client: &Client,
+    formed: LeaseConfig,
+) -> Result<(HeldKeys, Option<KeyPosition>), ClientError> {
+    let filter = KeyFilter { page_rows: Some(LIST_LIMIT_MAX), ..KeyFilter::default() };
+    let mut held_keys = HeldKeys::new(formed);
+    let mut first_index = None;
+    let mut cursor = None;
+    for _ in 0..TRACKED_KEYS_MAX / LIST_LIMIT_MAX {
+        let page = client.list_keys_page(&filter, cursor).await?;
+        first_index = first_index.or(page.index);
+        for key in page.keys.into_iter().filter(|key| key.namespace != NAMESPACE) {
+            held_keys.listed(key);
+        }
+        cursor = page.next_cursor;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    held_keys.is_partial = cursor.is_some();
+    Ok((held_keys, first_index.map(KeyPosition::end_of)))
 }
 
 fn own_keys() -> KeyFilter {

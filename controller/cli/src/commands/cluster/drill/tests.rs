@@ -1,9 +1,10 @@
 //! From observations to the verdict.
 
 use super::evidence::{Evidence, Violation};
+use super::held_keys::{HeldKeys, KeyTenure, TRACKED_KEYS_MAX};
 use super::verdict::Grade::{self, Failed, Inconclusive, Passed};
 use super::verdict::{Criteria, judge};
-use holdfast_api::http::ClusterInfo;
+use holdfast_api::http::{ClusterInfo, KeyInfo};
 use holdfast_api::reach::Reach;
 use serde_json::{from_value, json};
 
@@ -25,7 +26,7 @@ fn reach(verdicts: &[&str], unasked: &[u64]) -> Option<Reach> {
 }
 
 fn watching() -> Criteria {
-    Criteria { baseline: view(1, 3, 3), pause_ms_max: 1_000, is_watch: true }
+    Criteria { baseline: view(1, 3, 3), pause_ms_max: 1_000, has_chosen_pause: false, is_watch: true }
 }
 
 /// Nothing fails. After the last write, at 50, token 8 holds `k` until 500.
@@ -156,4 +157,113 @@ fn a_full_timeline_hides_no_violation() {
 fn a_key_may_expire_only_with_its_machine() {
     assert_passes(&after(|seen| seen.expired(60, "k", Some("one".to_owned()))));
     assert_verdict(&after(|seen| seen.expired(60, "k", None)), Failed, "leases");
+}
+
+fn held(name: &str, token: u64, ttl_ms: u64) -> KeyInfo {
+    let key = json!({"name": name, "namespace": "", "tag": "", "token": token, "allow_renew": true,
+        "acquired_at": 0, "expires_at": ttl_ms, "expires_in_ms": ttl_ms, "ttl_ms": ttl_ms});
+    from_value(key).unwrap()
+}
+
+fn tenure(name: &str, token: u64) -> KeyTenure {
+    KeyTenure { token, namespace: String::new(), name: name.to_owned() }
+}
+
+/// The limit of `writes` is out of the way.
+fn lenient() -> Criteria {
+    Criteria { pause_ms_max: u64::MAX, ..watching() }
+}
+
+/// A drill that passes, followed by `more` and by the end of a pause that began at 50.
+fn paused(pause_ms: u64, more: impl FnOnce(&mut Evidence)) -> Evidence {
+    let mut seen = after(more);
+    seen.wrote(50 + pause_ms);
+    seen
+}
+
+fn grade_of_pause(pause_ms: u64, more: impl FnOnce(&mut Evidence)) -> Grade {
+    judge(&paused(pause_ms, more), &lenient()).verdict
+}
+
+#[test]
+fn a_pause_fails_if_a_held_key_may_not_survive_it() {
+    for (ttl_ms, safe_ms) in [(200, 100), (6_000, 2_000), (60_000, 28_000)] {
+        let list = |seen: &mut Evidence| seen.held_keys.listed(held("k", 1, ttl_ms));
+        assert_eq!(grade_of_pause(safe_ms, list), Passed, "{ttl_ms}");
+        assert_eq!(grade_of_pause(safe_ms + 1, list), Failed, "{ttl_ms}");
+    }
+}
+
+#[test]
+fn a_key_without_its_own_ttl_has_the_timeline_of_the_cluster() {
+    let list = |seen: &mut Evidence| {
+        seen.held_keys = HeldKeys::new("renew=34s,soft=40s,hard=50s,expiry=60s".parse().unwrap());
+        seen.held_keys.listed(held("k", 1, 60_000));
+    };
+    assert_eq!([grade_of_pause(4_000, list), grade_of_pause(4_001, list)], [Passed, Failed]);
+}
+
+#[test]
+fn the_key_with_the_shortest_ttl_is_named_although_its_holder_has_released_it() {
+    let seen = paused(6_100, |seen| {
+        seen.held_keys.listed(held("cron", 1, 9_000));
+        seen.held_keys.listed(held("leader", 2, 6_000));
+        seen.freed(6_050, &tenure("leader", 2));
+    });
+    for is_watch in [true, false] {
+        let report = judge(&seen, &Criteria { is_watch, has_chosen_pause: true, ..lenient() });
+        assert_eq!((report.verdict, report.worst_checks().as_str()), (Failed, "leases"));
+        let json = serde_json::to_string(&report).unwrap();
+        assert!(json.contains("key leader with a ttl of 6s was held through a pause of 6000ms"), "{json}");
+        assert!(json.contains("raise its ttl to at least 18s"), "{json}");
+    }
+}
+
+#[test]
+fn a_key_counts_only_while_it_is_held_and_may_be_renewed() {
+    let released_before = |seen: &mut Evidence| {
+        seen.held_keys.listed(held("k", 1, 6_000));
+        seen.freed(60, &tenure("k", 1));
+    };
+    assert_eq!(grade_of_pause(5_000, released_before), Passed);
+    let prevented = KeyInfo { allow_renew: false, ..held("k", 1, 6_000) };
+    assert_eq!(grade_of_pause(5_000, |seen| seen.held_keys.listed(prevented)), Passed);
+    for (acquired_ms, grade) in [(50, Failed), (5_000, Passed)] {
+        let acquire = |seen: &mut Evidence| {
+            seen.held_keys.acquired(acquired_ms, tenure("k", 1));
+            seen.held_keys.read(held("k", 1, 6_000));
+        };
+        assert_eq!(grade_of_pause(5_000, acquire), grade);
+    }
+}
+
+#[test]
+fn a_key_of_unknown_ttl_makes_a_long_pause_inconclusive_unless_the_operator_allows_it() {
+    let changed_hands = |seen: &mut Evidence| {
+        seen.held_keys.acquired(50, tenure("k", 1));
+        seen.held_keys.read(held("k", 2, 60_000));
+    };
+    assert_eq!(grade_of_pause(2_000, changed_hands), Passed);
+    let seen = paused(2_001, changed_hands);
+    assert_eq!(judge(&seen, &lenient()).verdict, Inconclusive);
+    assert_eq!(judge(&seen, &Criteria { has_chosen_pause: true, ..lenient() }).verdict, Passed);
+
+    let released_unread = |seen: &mut Evidence| {
+        seen.held_keys.acquired(50, tenure("k", 1));
+        seen.freed(3_000, &tenure("k", 1));
+    };
+    assert_eq!(grade_of_pause(3_000, released_unread), Inconclusive);
+}
+
+#[test]
+fn keys_beyond_the_bound_count_as_of_unknown_ttl() {
+    let overflow = |seen: &mut Evidence| {
+        let key = held("k", 0, 60_000);
+        for token in 1..=TRACKED_KEYS_MAX as u64 {
+            seen.held_keys.listed(KeyInfo { token, ..key.clone() });
+        }
+        seen.held_keys.acquired(50, tenure("more", 1));
+        assert_eq!(seen.held_keys.unread_after(0), None);
+    };
+    assert_eq!([grade_of_pause(2_000, overflow), grade_of_pause(2_001, overflow)], [Passed, Inconclusive]);
 }

@@ -1,7 +1,8 @@
 //! Judges the evidence. A check passes only if the drill has seen something that could have failed it.
 
 use super::evidence::{Counts, Evidence, TimelineEvent, Violation, responds};
-use crate::common::format::{count, duration, word};
+use super::held_keys::KeyAtRisk;
+use crate::common::format::{count, duration, key, word};
 use crate::common::{Cell, table};
 use Grade::{Failed, Inconclusive, Passed};
 use holdfast_api::http::ClusterInfo;
@@ -24,6 +25,8 @@ pub(super) struct Criteria {
     /// The cluster before the drill.
     pub(super) baseline: ClusterInfo,
     pub(super) pause_ms_max: u64,
+    /// Whether the operator gave that limit, which then stands for the keys of unknown ttl.
+    pub(super) has_chosen_pause: bool,
     /// Whether the operator causes the failure.
     pub(super) is_watch: bool,
 }
@@ -102,6 +105,10 @@ fn and_more(more: u64) -> String {
     if more == 0 { String::new() } else { format!(" (and {more} more)") }
 }
 
+fn exact_duration(ms: u64) -> String {
+    if ms.is_multiple_of(1_000) { duration(ms) } else { format!("{ms}ms") }
+}
+
 fn failover(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
     if let Some(failed) = violation(evidence, Violation::Handover) {
         return failed;
@@ -131,10 +138,7 @@ fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
         0 | 1 => Inconclusive,
         _ => Passed,
     };
-    let limit = match criteria.pause_ms_max {
-        ms if ms % 1_000 == 0 => duration(ms),
-        ms => format!("{ms}ms"),
-    };
+    let limit = exact_duration(criteria.pause_ms_max);
     let writes = count(evidence.counts.writes, "write");
     (
         grade,
@@ -143,6 +147,40 @@ fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
 }
 
 fn leases(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
+    let held_keys = &evidence.held_keys;
+    if let Some(risk) = &held_keys.at_risk {
+        return (Failed, describe_risk(risk));
+    }
+    let (grade, detail) = observed_losses(evidence, criteria);
+    if grade != Passed {
+        return (grade, detail);
+    }
+    let pause_ms = held_keys.unchecked_pause_ms;
+    if pause_ms > held_keys.assumed_safe_pause_ms() && !criteria.has_chosen_pause {
+        let detail = format!(
+            "keys whose ttl the drill has not read were held through a pause of {pause_ms}ms; \
+             run it again with --max-pause set to a third of your shortest ttl"
+        );
+        return (Inconclusive, detail);
+    }
+    let caveat = if held_keys.is_partial { "; too many keys are held to read every ttl" } else { "" };
+    (Passed, detail + caveat)
+}
+
+fn describe_risk(risk: &KeyAtRisk) -> String {
+    format!(
+        "key {} with a ttl of {} was held through a pause of {}ms, but is only sure to survive {}; \
+         check its holder, and raise its ttl to at least {}s or shorten the outage",
+        key(&risk.tenure.namespace, &risk.tenure.name),
+        exact_duration(risk.ttl_ms),
+        risk.pause_ms,
+        exact_duration(risk.safe_pause_ms),
+        // A ttl of its own survives at least a third of itself.
+        (risk.pause_ms * 3).max(risk.ttl_ms + 1).div_ceil(1_000),
+    )
+}
+
+fn observed_losses(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
     if let Some(failed) = violation(evidence, Violation::Lapse) {
         return failed;
     }

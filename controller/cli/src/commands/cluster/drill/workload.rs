@@ -1,6 +1,7 @@
 //! The requests that run throughout a drill, and record what they see.
 
 use super::evidence::{Evidence, Violation};
+use super::held_keys::KeyTenure;
 use super::lost_machines::LostMachines;
 use crate::common::Out;
 use crate::common::format::{clean, key};
@@ -9,7 +10,7 @@ use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock};
-use holdfast_api::watch::{KeyEventKind, KeyPosition};
+use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_client::{Client, ClientError, KeyWatch, Lease, RequestOptions};
 use std::cell::{Ref, RefCell};
 use std::time::Duration;
@@ -99,7 +100,8 @@ impl<'a> Workload<'a> {
             self.hold(&lease),
             join_all(contenders),
             self.poll_members(),
-            self.watch_keys(watch_from)
+            self.watch_keys(watch_from),
+            self.read_ttls()
         );
     }
 
@@ -167,6 +169,9 @@ impl<'a> Workload<'a> {
         let mut events = std::pin::pin!(self.client.watch_keys(KeyWatch { from, ..KeyWatch::default() }));
         let mut lost_machines = LostMachines::default();
         while let Some(event) = events.next().await {
+            if let Ok(event) = &event {
+                self.track_holder(event);
+            }
             match event {
                 Ok(event) if event.kind == KeyEventKind::Expired && event.namespace != NAMESPACE => {
                     let machine = lost_machines.of_key(&self.client, &event).await;
@@ -182,6 +187,34 @@ impl<'a> Workload<'a> {
                         return;
                     }
                 }
+            }
+        }
+    }
+
+    fn track_holder(&self, event: &KeyEvent) {
+        if event.namespace == NAMESPACE {
+            return;
+        }
+        let tenure =
+            KeyTenure { token: event.token, namespace: event.namespace.clone(), name: event.name.clone() };
+        self.recorder.record(|seen, now_ms| match event.kind {
+            KeyEventKind::Acquired => seen.held_keys.acquired(now_ms, tenure),
+            KeyEventKind::Released | KeyEventKind::Expired => seen.freed(now_ms, &tenure),
+            KeyEventKind::Renewed => {}
+        });
+    }
+
+    /// Reads the ttls of keys that are acquired during the drill, at a pace that a busy cluster cannot raise.
+    async fn read_ttls(&self) {
+        let mut last_token = 0;
+        loop {
+            sleep(STEP).await;
+            let next = self.recorder.evidence().held_keys.unread_after(last_token);
+            let Some(tenure) = next else { continue };
+            last_token = tenure.token;
+            // After an error the key is free already, or counts as one of unknown ttl.
+            if let Ok(info) = self.client.get_key(&tenure.name, &tenure.namespace).await {
+                self.recorder.record(|seen, _| seen.held_keys.read(info));
             }
         }
     }
