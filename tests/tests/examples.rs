@@ -33,7 +33,6 @@ with_both_examples!(
     the_connect_example_prints_the_address_of_a_ready_backend,
     two_programs_of_the_lock_example_hold_the_key_one_after_the_other,
     the_storage_of_the_fencing_example_refuses_old_tokens,
-    another_worker_of_the_election_example_leads_when_the_leader_dies,
     each_server_of_the_documents_example_leads_to_the_open_document
 );
 
@@ -78,10 +77,12 @@ async fn leads(mut output: BufReader<ChildStdout>) -> u64 {
     token.unwrap_or_else(|| panic!("{line:?}")).unwrap()
 }
 
-async fn another_worker_of_the_election_example_leads_when_the_leader_dies(examples: &str) {
+/// Today's election examples run in `lock_scenarios::elections`.
+#[tokio::test]
+async fn another_worker_of_the_released_election_example_leads_when_the_leader_dies() {
     let cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
     let start = |name: &str| {
-        let mut worker = for_cluster(&cluster, &binary(&format!("{examples}election")));
+        let mut worker = for_cluster(&cluster, &binary("examples/released-election"));
         let mut child = worker.arg(name).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         (KillOnDrop(child), output)

@@ -1,8 +1,14 @@
 //! One list of scenarios for all clients: Rust, `holdfast run`, `holdfast lock`, Python with threads and with asyncio, and
 //! JavaScript. In each scenario they run at the same time against one real cluster, each with its own key.
 
+mod checks;
+mod elections;
+mod healthy_holders;
+mod holders;
 mod load_balancers;
 mod locker;
+mod losses;
+mod other_clusters;
 mod rounds;
 
 use crate::support::lock_request;
@@ -210,11 +216,8 @@ async fn a_cut_off_controller_costs_seconds_and_never_calls_a_free_key_held() {
     let mut hosts = Hosts::calm(3, 1, 0).await;
     let leader = hosts.leader_of(&[0, 1, 2]).await;
     let (cut_off, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let route = |members: &[usize]| Route {
-        urls: members.iter().map(|at| hosts.members[*at].url()).collect(),
-        namespace: Some(hosts.net.namespace(3)),
-    };
-    let route = route(&[cut_off, other, leader]);
+    let urls = [cut_off, other, leader].map(|at| hosts.members[at].url()).into();
+    let route = Route::to(urls).inside(hosts.net.namespace(3));
     let mut held = Vec::new();
     for name in ["queued", "now"].into_iter().flat_map(|group| KINDS.map(|kind| key_of(group, kind))) {
         let acquired = hosts.members[cut_off].post("/ctrl/key/acquire", json!(lock_request(&name))).await;
@@ -270,8 +273,7 @@ async fn a_lock_of_six_seconds_survives_a_leader_that_is_frozen_or_cut_off() {
     hosts.members[0].cli(&["cluster", "init", "--members", &members, "--lease", &lease]).await.ok();
     hosts.wait_ready(&ALL).await;
     let urls = ALL.map(|at| hosts.members[at].url()).into();
-    let mut lockers =
-        Route { urls, namespace: Some(hosts.net.namespace(3)) }.hold_all("key", Wait::Seconds(0));
+    let mut lockers = Route::to(urls).inside(hosts.net.namespace(3)).hold_all("key", Wait::Seconds(0));
     // `holdfast lock acquire` does not renew.
     lockers.retain(|locker| locker.kind != Kind::Lock);
     let tokens = tokens(&mut lockers).await;
@@ -296,7 +298,7 @@ async fn a_lock_is_acquired_with_a_slow_name_server_and_survives_the_leader_with
     let names = NameServer::start(&mut hosts);
     hosts.form(3).await;
     names.slow_down(Duration::from_secs(4));
-    let route = Route { urls: ALL.map(NameServer::url).into(), namespace: Some(hosts.net.namespace(3)) };
+    let route = Route::to(ALL.map(NameServer::url).into()).inside(hosts.net.namespace(3));
     let mut lockers = route.hold_all("key", Wait::Seconds(0));
     let mut tokens = join_all(lockers.iter_mut().map(|locker| locker.token(Instant::now() + LONG))).await;
     // `holdfast lock acquire` does not renew.
