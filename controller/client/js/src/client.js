@@ -5,16 +5,17 @@ import { hostname } from "node:os";
 
 import { Acquisition } from "./acquisition.js";
 import { Controllers } from "./controllers.js";
-import { defaultCa, defaultToken, defaultUrls } from "./environment.js";
-import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
+import { chooseToken, defaultCa, defaultUrls } from "./environment.js";
+import { BackendEnded, BadAnswer } from "./errors.js";
 import { Execution, communicate } from "./exec.js";
-import { Lease } from "./lease.js";
+import { Holders } from "./holders.js";
+import { Lease, runUnder } from "./lease.js";
 import { Management } from "./management.js";
+import { CLIENT_OPTIONS, METHODS, checkOptions, checkOptionsOf } from "./options.js";
 import { Releases } from "./releases.js";
 import { Renewals } from "./renewals.js";
-import { backoffMs } from "./retries.js";
-import { Parser } from "./sse.js";
-import { Transport, parse, pause } from "./transport.js";
+import { Streams } from "./streams.js";
+import { Transport, parse } from "./transport.js";
 import { SLICE_MS, WAIT_MS_MAX, Wait, bootMs } from "./wait.js";
 
 /** How long a request is repeated by default. */
@@ -27,19 +28,32 @@ export class Client extends Management {
   #deadlineMs;
   #renewals;
   #releases;
+  #streams;
+  #holders;
 
-  constructor(urls, { token = defaultToken(), ca, deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
+  constructor(urls, options = {}) {
+    checkOptions("new Client", options, CLIENT_OPTIONS);
+    const { ca, deadlineMs = DEADLINE_MS_DEFAULT } = options;
+    const { token, file } = chooseToken(options);
     const given = urls ?? defaultUrls();
     const list = typeof given === "string" ? given.split(",") : given;
-    const transport = new Transport(new Controllers(list, token), ca === undefined ? defaultCa(list) : ca);
+    const controllers = new Controllers(list, token);
+    const transport = new Transport(controllers, ca === undefined ? defaultCa(list) : ca, file);
     super(transport, deadlineMs);
     this.#transport = transport;
     this.#deadlineMs = deadlineMs;
     this.#renewals = new Renewals(transport);
     this.#releases = new Releases(transport);
+    this.#streams = new Streams(transport, deadlineMs);
+    this.#holders = new Holders(transport, this.#streams, deadlineMs);
   }
 
-  async connect(key, spawnConfig, options = {}) {
+  connect(key, spawnConfig, options = {}) {
+    return this.#connect(key, spawnConfig, options);
+  }
+
+  /** Does not check the options, so that `connectReady` warns only once. */
+  async #connect(key, spawnConfig, options) {
     const { namespace = "", tag = "", user, auth = {}, waitMs = 40_000, requestId, signal } = options;
     const { tokenTtlMs, template, keyUrlTtlMs } = options;
     const wait = new Wait(Math.min(waitMs, WAIT_MS_MAX));
@@ -95,12 +109,12 @@ export class Client extends Management {
 
   async connectReady(key, spawnConfig, options = {}) {
     for (;;) {
-      const connection = await this.connect(key, spawnConfig, options);
+      const connection = await this.#connect(key, spawnConfig, options);
       if (connection.address) return connection;
       // A key that was made for this request is from now on asked for by its name.
       key = connection.key.name;
       options = { ...options, namespace: connection.key.namespace, tag: connection.key.tag };
-      for await (const status of this.followStatus(connection.backend_id, options)) {
+      for await (const status of this.followStatus(connection.backend_id, { signal: options.signal })) {
         if (status.status === "ready") break;
         if (status.status === "terminated") {
           const why = status.message ?? status.termination_reason ?? `exit code ${status.exit_code}`;
@@ -116,11 +130,8 @@ export class Client extends Management {
   }
 
   async *followStatus(backendId, { signal } = {}) {
-    const path = ["pub", "b", backendId, "status-stream"];
-    const resume = (lastId) => ({ path, headers: lastId === undefined ? {} : { "last-event-id": lastId } });
     let seen = -1;
-    for await (const event of this.#events(resume, undefined, signal)) {
-      const status = parse(event.data, { status: "string" }, "the stream");
+    for await (const status of this.#streams.statuses(backendId, signal)) {
       const rank = STATUSES.indexOf(status.status);
       if (rank > seen) {
         seen = rank;
@@ -152,46 +163,44 @@ export class Client extends Management {
   }
 
   watchKeys({ namespace, prefix = "", start, signal } = {}) {
-    const position = start === undefined ? this.#currentIndex(signal) : Promise.resolve(start);
-    const started = position.then(() => {});
+    const cursor = start === undefined ? this.#currentIndex(signal) : Promise.resolve({ position: start });
+    const started = cursor.then(() => {});
     // A caller that does not await it gets the error from its first read.
     started.catch(() => {});
     const filters = { prefix, ...(namespace !== undefined && { namespace }) };
-    return Object.assign(this.#keyEvents(filters, position, signal), { started });
+    return Object.assign(this.#keyEvents(filters, cursor, signal), { started });
   }
 
   async #currentIndex(signal) {
-    const call = { method: "GET", path: ["ctrl", "keys"], query: { limit: 1 } };
-    const text = await this.#transport.runAsBarrier(call, this.#deadlineMs, signal);
-    return parse(text, { index: "number" }, "a controller").index;
+    const call = { method: "GET", path: ["ctrl", "keys"], query: { limit: 1 }, withCluster: true };
+    const { text, cluster } = await this.#transport.runAsBarrier(call, this.#deadlineMs, signal);
+    return { position: parse(text, { index: "number" }, "a controller").index, cluster };
   }
 
-  async *#keyEvents(filters, position, signal) {
-    const start = await position;
-    const resume = (from) => ({ path: ["ctrl", "keys", "watch"], query: { ...filters, from } });
-    try {
-      for await (const event of this.#events(resume, start, signal)) {
-        yield { ...parse(event.data, { kind: "string", name: "string" }, "the watch"), position: event.id };
-      }
-    } catch (error) {
-      throw error instanceof Refused && error.status === 410 ? new HistoryGone(error.message) : error;
-    }
+  async *#keyEvents(filters, cursor, signal) {
+    yield* this.#streams.keyEvents(filters, await cursor, signal);
   }
 
   async hold(name, work, { namespace = "", tag = "", holder, ttlMs, waitMs = 0, signal } = {}) {
     const request = { name, namespace, tag, holder: holder ?? `${hostname()} ${process.pid}`, ttl_ms: ttlMs };
     const options = { waitMs, deadlineMs: this.#deadlineMs, signal };
     const lock = await new Acquisition(this.#transport, this.#releases, request, options).run();
+    // Nothing may fail between the start of the renewals and the block that ends them.
+    const lease = new Lease(lock, this.#releases, signal);
     this.#renewals.add(lock, ttlMs);
-    const lease = new Lease(lock, this.#releases);
-    try {
-      signal?.throwIfAborted();
-      const result = await work(lease);
-      if (!lease.held) throw lease.signal.reason;
-      return result;
-    } finally {
-      await lease.close();
-    }
+    return runUnder(lease, work);
+  }
+
+  async holder(name, { namespace = "", signal } = {}) {
+    return (await this.#holders.find({ name, namespace }, signal)).holder;
+  }
+
+  watchHolder(name, { namespace = "", signal } = {}) {
+    return this.#holders.watch({ name, namespace }, signal);
+  }
+
+  stopKey(name, { namespace = "", waitMs = Infinity, signal } = {}) {
+    return this.#holders.stop({ name, namespace }, waitMs, signal);
   }
 
   /** @type {import("./index.js").Client["exec"]} */
@@ -211,32 +220,6 @@ export class Client extends Management {
     // A controller that fails while a request waits there leaves the whole time to ask others.
     return this.#transport.run(call, waitMs + this.#deadlineMs, signal);
   }
-
-  /** Yields the events of a stream that have data, and continues after the last one when the connection breaks. */
-  async *#events(resume, lastId, signal) {
-    for (let quietRounds = 0; ; quietRounds += 1) {
-      if (quietRounds > 0) await pause(backoffMs(quietRounds, Math.random()), signal);
-      const { url, response } = await this.#run({ method: "GET", isStream: true, ...resume(lastId) }, signal);
-      if (response.statusCode === 204) return void response.resume();
-      const parser = new Parser();
-      const chunks = response[Symbol.asyncIterator]();
-      try {
-        for (;;) {
-          const unwatch = this.#transport.health.watch(url, () => response.destroy());
-          // A broken connection ends the stream like a closed one, and the next one continues it.
-          const { value: chunk } = await chunks.next().catch(() => ({}));
-          unwatch();
-          signal?.throwIfAborted();
-          if (chunk === undefined) break;
-          for (const event of parser.push(chunk)) {
-            quietRounds = 0;
-            lastId = event.id ?? lastId;
-            if (event.data !== undefined) yield event;
-          }
-        }
-      } finally {
-        response.destroy();
-      }
-    }
-  }
 }
+
+checkOptionsOf(Client, METHODS.Client);

@@ -1,5 +1,7 @@
 /** Which controllers are asked, in which order, and with which access token. No IO in here. */
 
+import { Cluster } from "./cluster.js";
+
 /** Most controllers that a client can be given or remembers. */
 const URLS_MAX = 64;
 /** Most URLs whose token is remembered, those of former members included. */
@@ -26,7 +28,7 @@ export function splitUrl(text) {
 }
 
 /** An access token without what gets copied along with it: white space, a byte-order mark, quotes and `Bearer `. */
-function bareToken(text) {
+export function bareToken(text) {
   const unquoted = (part) => (/^(".*"|'.*'|`.*`|“.*”|‘.*’)$/s.test(part) ? part.slice(1, -1).trim() : part);
   return unquoted(unquoted(text.trim()).replace(/^bearer\s+/i, ""));
 }
@@ -38,8 +40,12 @@ function bareToken(text) {
  * false answer steals nothing. `https` never leads to `http`. A URL that must get no token, while others need one, is not used.
  */
 export class Controllers {
+  /** The cluster that the client is with now. */
+  cluster = new Cluster(0);
   #given = [];
+  /** Each URL's `{ token }`. Those without their own share `#shared`, so that it can be replaced. */
   #tokens = new Map();
+  #shared;
   #leader;
   #members = [];
   #membersVersion = -1;
@@ -52,9 +58,10 @@ export class Controllers {
     if (/[^ -~]/.test(token)) {
       throw new TypeError("the access token must be one line of printable ASCII; check the encoding of its file");
     }
-    for (const { url, token: ownToken = token } of urls.map(splitUrl)) {
+    this.#shared = { token };
+    for (const { url, token: ownToken } of urls.map(splitUrl)) {
       if (!this.#given.includes(url)) this.#given.push(url);
-      if (ownToken) this.#tokens.set(url, ownToken);
+      if (ownToken || token) this.#tokens.set(url, ownToken ? { token: ownToken } : this.#shared);
     }
     if (this.#given.length < 1 || this.#given.length > URLS_MAX) {
       throw new RangeError(`1 to ${URLS_MAX} controllers must be given, got ${this.#given.length}`);
@@ -63,7 +70,26 @@ export class Controllers {
 
   /** The access token for a controller. */
   token(url) {
-    return this.#tokens.get(url);
+    return this.#tokens.get(url)?.token;
+  }
+
+  /** Replaces the token of the URLs that were given without one, and of those that they have named. */
+  replaceToken(token) {
+    this.#shared.token = token;
+  }
+
+  /** Records that `url` has not responded for `cluster`, and moves to its cluster if it is time. */
+  foreign(url, cluster, origin, nowMs) {
+    const urls = { given: this.#given, known: this.order(nowMs) };
+    if (cluster !== this.cluster || !cluster.recordForeign(url, origin, urls, nowMs)) return;
+    this.cluster = new Cluster(cluster.moves + 1, origin.id);
+    this.#leader = undefined;
+    // A restore may be known by this URL alone.
+    this.#members = [url];
+    this.#membersVersion = -1;
+    this.#membersNotBeforeMs = 0;
+    this.#responded.clear();
+    this.#avoidedUntilMs.clear();
   }
 
   /** All controllers in the order in which to ask them: the leader first, those that could not be reached last. */

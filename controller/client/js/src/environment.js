@@ -3,15 +3,26 @@
 import { readFileSync } from "node:fs";
 
 import { splitUrl } from "./controllers.js";
+import { TokenFile } from "./token-file.js";
 
 /** @returns {string} */
 export function defaultUrls() {
   return process.env.HOLDFAST_CONTROLLER || "http://127.0.0.1:7101";
 }
 
-/** @returns {string | undefined} */
-export function defaultToken() {
-  return process.env.HOLDFAST_TOKEN;
+/**
+ * An option wins over both variables, and `HOLDFAST_TOKEN_FILE` over `HOLDFAST_TOKEN`.
+ *
+ * @param {{ token?: string, tokenFile?: string }} options
+ * @returns {{ token?: string, file?: TokenFile }}
+ */
+export function chooseToken({ token, tokenFile }) {
+  if (token != null && tokenFile != null) throw new TypeError("give either token or tokenFile, not both");
+  if (token !== undefined && tokenFile == null) return { token };
+  const path = tokenFile ?? (process.env.HOLDFAST_TOKEN_FILE || undefined);
+  if (path === undefined) return { token: process.env.HOLDFAST_TOKEN };
+  const file = new TokenFile(path);
+  return { token: file.read(), file };
 }
 
 /**

@@ -1,6 +1,8 @@
 /** Commands that run in a key's backend. Input has offsets and output has sequence numbers, so all but the start can be repeated. */
 
 import { BadAnswer, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
+import { METHODS, checkOptionsOf } from "./options.js";
+import { startTimeout } from "./timers.js";
 import { parse, pause } from "./transport.js";
 
 /** How long an attempt may be silent. A controller waits up to 9 s for the drone. */
@@ -94,9 +96,9 @@ export class Execution {
   /** @type {Declared["close"]} */
   async close() {
     const ending = new AbortController();
-    const timer = setTimeout(() => ending.abort(), CLOSE_MS_MAX);
+    const cancel = startTimeout(CLOSE_MS_MAX, () => ending.abort());
     await this.#transport.run({ method: "DELETE", path: this.#path }, CLOSE_MS_MAX, ending.signal).catch(() => {});
-    clearTimeout(timer);
+    cancel();
   }
 
   /** @param {object} fields @param {Signal} signal */
@@ -139,6 +141,8 @@ export class Execution {
     }
   }
 }
+
+checkOptionsOf(Execution, METHODS.Execution);
 
 /**
  * Returns the JSON, and the payload if one follows.

@@ -3,6 +3,8 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { startTimeout } from "./timers.js";
+
 /** How long a request or stream may be silent before its controller is probed, and how long that may take to name a leader. */
 const PROBE_MS = 500;
 /** Pause between later probes. */
@@ -39,9 +41,9 @@ export class Health {
    * @returns {() => void} Ends the watch.
    */
   watch(url, leave) {
-    const timer = setTimeout(() => this.#join(url, leave), PROBE_MS);
+    const cancel = startTimeout(PROBE_MS, () => this.#join(url, leave));
     return () => {
-      clearTimeout(timer);
+      cancel();
       const probing = this.#probings.get(url);
       if (!probing?.leavers.delete(leave) || probing.leavers.size > 0) return;
       this.#probings.delete(url);
@@ -96,7 +98,7 @@ export class Health {
     const round = new AbortController();
     setMaxListeners(0, round.signal);
     const end = () => round.abort();
-    const timer = setTimeout(end, PROBE_MS);
+    const cancel = startTimeout(PROBE_MS, end);
     signal.addEventListener("abort", end);
     const polls = urls.map(async (url) => {
       while (!(await this.#namesLeader(url, round.signal))) await sleep(POLL_MS, undefined, { signal: round.signal });
@@ -104,7 +106,7 @@ export class Health {
     });
     const healthy = await Promise.any(polls).catch(() => undefined);
     end();
-    clearTimeout(timer);
+    cancel();
     signal.removeEventListener("abort", end);
     return healthy;
   }

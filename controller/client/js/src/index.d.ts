@@ -9,6 +9,11 @@ export interface ClientOptions {
   /** Access token, by default `HOLDFAST_TOKEN`. One in a URL (`https://TOKEN@10.0.0.1:7101`) takes precedence. */
   token?: string;
   /**
+   * A file with the access token, in place of `token`; by default `HOLDFAST_TOKEN_FILE`, which wins over
+   * `HOLDFAST_TOKEN`. It is read at once, and again whenever a controller refuses the token.
+   */
+  tokenFile?: string;
+  /**
    * PEM certificates of the CAs that the controllers' certificates are checked against. By default those in
    * the file that `HOLDFAST_CA` names, or else those that Node trusts.
    */
@@ -62,9 +67,11 @@ export interface KeyWatch extends AsyncGenerator<KeyEvent, void> {
 }
 
 export interface HoldOptions extends Cancellable {
+  /** Ends the wait, or aborts the lease's signal. The key stays held until the work has ended. */
+  signal?: AbortSignal;
   namespace?: string;
   tag?: string;
-  /** What this program calls itself. It is shown to people. */
+  /** What this program calls itself. It is shown to people, and `Client.holder` returns it. */
   holder?: string;
   /** After how long without a renewal others get the key; by default the expiry of the cluster, and at most its ceiling. */
   ttlMs?: number;
@@ -75,6 +82,9 @@ export interface HoldOptions extends Cancellable {
 /**
  * A client of a Holdfast cluster. It asks the leader, which it finds by any controller, and continues with another one when that
  * fails or freezes. A request that does not succeed throws `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
+ *
+ * It stays with the cluster that responds first. It moves only to a restore of that cluster, or when all its
+ * `urls` have responded for one other for 2 s. An unknown option gets a warning, by `process.emitWarning`.
  */
 export class Client {
   /** `urls` are those of any controllers; by default those of the variable `HOLDFAST_CONTROLLER`, separated by commas. */
@@ -110,6 +120,8 @@ export class Client {
   /**
    * Holds a key for this program itself while `work` runs, and releases it then. Returns what `work` returns. Throws `LeaseLost` if
    * the key was lost by then, and `Refused` with the code `KeyHeld` if it was not free within `waitMs`.
+   * An error of `work` is passed on, except that an `AbortError` is replaced by its cause: the loss, or else
+   * the reason of `signal`.
    *
    * If `signal` is aborted or the outcome is unknown before `work` begins, a key that may have been acquired is freed before the
    * promise rejects. That is tried for 2 s at most; if it fails, the key may stay held until it expires.
@@ -118,6 +130,22 @@ export class Client {
    * A lost key is released in the background once `work` has ended and `leftMs` has run out.
    */
   hold<T>(name: string, work: (lease: Lease) => T | Promise<T>, options?: HoldOptions): Promise<T>;
+
+  /** Returns who holds a key, or `null` if it is free. */
+  holder(name: string, options?: InNamespace): Promise<Holder | null>;
+
+  /**
+   * Yields who holds a key now, and again at each change. It outlasts any outage, and after a gap in the
+   * history it goes on with the present holder. It throws only for a refusal that lasts, such as a 403.
+   */
+  watchHolder(name: string, options?: InNamespace): AsyncGenerator<Holder | null, void>;
+
+  /**
+   * Asks the present holder of a key to end, and returns it once it no longer holds the key; `null` if the
+   * key was free. A backend is terminated softly, and a program loses its lease. After `waitMs` (`Infinity`)
+   * it throws `Refused` with the code `KeyHeld`, and the stop stays in force. A lock needs format level 6.
+   */
+  stopKey(name: string, options?: InNamespace & { waitMs?: number }): Promise<Holder | null>;
 
   /** Stores a template, or its next version. Running backends keep theirs. */
   putTemplate(name: string, spawnConfig: TemplateConfig, options?: Cancellable): Promise<Template>;
@@ -279,12 +307,33 @@ export type ListOptions = Cancellable & { pageRows?: number };
 export interface Lease {
   /** Fencing token: larger than that of every earlier holder. */
   readonly token: number;
-  /** Aborted when the key is lost, and before it is released. Pass it to everything that relies on the key. */
+  /**
+   * Aborted when the key is lost, before it is released, and with the `signal` of `hold`. Pass it to
+   * everything that relies on the key.
+   */
   readonly signal: AbortSignal;
   /** Whether the key is still held. It looks at the clock, so it is right even after the event loop was blocked. */
   readonly held: boolean;
   /** Milliseconds until no work that relies on the key may run. It grows with each renewal. */
   readonly leftMs: number;
+  /** Why the key is no longer `held`. Unlike `signal`, it also tells of a loss after `hold` was aborted. */
+  readonly loss: LeaseLost | undefined;
+  /**
+   * Frees the key now, even if it is lost and `leftMs` has not run out. Call it only when all work has
+   * stopped. It throws nothing: a failed release gets a warning, and is retried in the background.
+   */
+  release(): Promise<void>;
+}
+
+/** Who holds a key. */
+export interface Holder {
+  /** Its fencing token. */
+  token: number;
+  /** What the program calls itself, such as its address; `null` for a backend. */
+  holder: string | null;
+  /** The backend's id; `null` for a program. */
+  backend: string | null;
+  tag: string;
 }
 
 export interface ExecOptions {
@@ -393,6 +442,10 @@ export interface HeldKey extends Key {
   holder?: string;
   token: number;
   allow_renew: boolean;
+  /** Set if `hold` or `holdfast run` has acquired it. */
+  managed?: boolean;
+  /** Set if its holder has been asked to stop. */
+  stopping?: boolean;
   acquired_at: number;
   expires_at: number;
   /** The template that its backend was started from. */
@@ -689,8 +742,25 @@ export class BadAnswer extends HoldfastError {}
 /** The backend ended before it was ready. The message says why, as far as it is known. */
 export class BackendEnded extends HoldfastError {}
 
-/** The events after that position are no longer kept. List the keys, and watch from the index of the list. */
-export class HistoryGone extends HoldfastError {}
+/**
+ * The events after that position are no longer kept, or the client has moved to another cluster. List the
+ * keys, and watch from the index of the list.
+ */
+export class HistoryGone extends HoldfastError {
+  readonly status: 410;
+  readonly code: "Gone";
+}
 
 /** The key is no longer held, or will not be for much longer. All work that relies on it must end. */
-export class LeaseLost extends HoldfastError {}
+export class LeaseLost extends HoldfastError {
+  /** The first cause of the loss. */
+  readonly reason: LossReason;
+}
+
+/**
+ * - `deadline`: it was not renewed in time. The error's message says why the last renewal failed.
+ * - `not_holder`: the controllers say that this token does not hold the key, as after a forced release.
+ * - `stopped`: `stopKey` or `holdfast keys stop` has asked this holder to end.
+ * - `released`: the program itself has ended the lease.
+ */
+export type LossReason = "deadline" | "not_holder" | "stopped" | "released";

@@ -1,5 +1,7 @@
 /** A key that this program holds itself, without a drone. */
 
+import { setMaxListeners } from "node:events";
+
 import { deadlinesOf } from "./lock.js";
 import { parse } from "./transport.js";
 import { bootMs } from "./wait.js";
@@ -16,12 +18,22 @@ export class Lease {
   #lock;
   #releases;
   #isClosed = false;
+  #released;
+  #unlink;
 
-  constructor(lock, releases) {
+  /** The lease's signal is not the lock's, since the caller's `signal` ends the work and not the renewals. */
+  constructor(lock, releases, signal) {
     this.#lock = lock;
     this.#releases = releases;
+    const ended = new AbortController();
+    setMaxListeners(0, ended.signal);
     this.token = lock.token;
-    this.signal = lock.signal;
+    this.signal = ended.signal;
+    const sources = signal ? [lock.signal, signal] : [lock.signal];
+    const end = () => ended.abort(sources.find((source) => source.aborted).reason);
+    for (const source of sources) source.addEventListener("abort", end);
+    this.#unlink = () => signal?.removeEventListener("abort", end);
+    if (sources.some((source) => source.aborted)) end();
   }
 
   get held() {
@@ -29,17 +41,53 @@ export class Lease {
   }
 
   get leftMs() {
-    return this.#isClosed ? 0 : Math.max(0, this.#lock.hardAtMs - bootMs());
+    const nowMs = bootMs();
+    this.#lock.check(nowMs);
+    return this.#isClosed ? 0 : Math.max(0, this.#lock.hardAtMs - nowMs);
+  }
+
+  get loss() {
+    return this.held ? undefined : this.#lock.signal.reason;
+  }
+
+  async release() {
+    this.#end();
+    this.#released ??= this.#releases.now(this.#lock);
+    await this.#released;
   }
 
   /** Frees the key, in the background if it is lost or if that takes more than some seconds. */
   async close() {
-    if (this.#isClosed) return;
-    const wasHeld = this.held;
+    const wasClosed = this.#isClosed;
+    this.#end();
+    if (this.#released || this.#lock.lossReason === "released") await this.release();
+    else if (!wasClosed) this.#releases.afterHardDeadline(this.#lock);
+  }
+
+  #end() {
+    this.#lock.check(bootMs());
     this.#isClosed = true;
     // Work may still be in flight, as when one part of a `Promise.all` has failed.
-    this.#lock.lose("it was released");
-    if (wasHeld) await this.#releases.now(this.#lock);
-    else if (!this.#lock.isRevoked) this.#releases.afterHardDeadline(this.#lock);
+    this.#lock.lose("released");
+    this.#unlink();
+  }
+}
+
+/** Runs `work`, and closes the lease. See `Client.hold` in `index.d.ts` for what it returns and throws. */
+export async function runUnder(lease, work) {
+  try {
+    lease.signal.throwIfAborted();
+    const result = await work(lease);
+    const { loss } = lease;
+    if (loss && loss.reason !== "released") throw loss;
+    return result;
+  } catch (error) {
+    const { loss, signal } = lease;
+    // Node's own functions throw an `AbortError` in place of the signal's reason.
+    const isAbort = signal.aborted && (error === signal.reason || error?.name === "AbortError");
+    if (!isAbort) throw error;
+    throw loss && loss.reason !== "released" ? loss : signal.reason;
+  } finally {
+    await lease.close();
   }
 }

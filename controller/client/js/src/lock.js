@@ -5,6 +5,15 @@ import { LeaseLost } from "./errors.js";
 /** Step of `bootMs`. Deadlines are taken to be earlier by that. */
 export const CLOCK_STEP_MS = process.platform === "linux" ? 10 : 1_000;
 
+const LOSS_MESSAGES = {
+  deadline: "it could not be renewed in time for its deadline",
+  not_holder: "the controllers say that this program is not its holder, so another may be",
+  stopped: "its holder was stopped, as by `holdfast keys stop`",
+  released: "it was released",
+};
+
+/** @typedef {import("./index.js").LossReason} LossReason */
+/** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {{ renew_in_ms: number, soft_in_ms: number, hard_in_ms: number }} Durations */
 /** @typedef {{ renewAtMs: number, softAtMs: number, hardAtMs: number }} Deadlines */
 
@@ -20,17 +29,25 @@ export function deadlinesOf(sentAtMs, lease) {
 
 export class Lock {
   #lost = new AbortController();
-  /** Mirrors `signal.aborted`, which is too slow to read for thousands of locks at each tick. */
-  #isLost = false;
+  /** @type {LossReason | undefined} The first cause of its loss. It is faster to read than `signal`. */
+  lossReason;
+  /** @type {string | undefined} Why its last renewal failed, unless one has succeeded since. */
+  renewalFailure;
   signal = this.#lost.signal;
   /** Whether a renewal outside its round is queued or in flight. */
   isRenewing = false;
   isPrevented = false;
   /** Whether the controllers have said that its token no longer holds the key. */
   isRevoked = false;
+  /** Whether its release has begun. */
+  isGivenBack = false;
 
-  /** @param {{ name: string, namespace: string }} key @param {number} token @param {Deadlines} deadlines */
-  constructor({ name, namespace }, token, deadlines) {
+  /**
+   * @param {{ name: string, namespace: string, cluster?: Cluster }} key
+   * @param {number} token @param {Deadlines} deadlines
+   */
+  constructor({ name, namespace, cluster }, token, deadlines) {
+    this.cluster = cluster;
     this.name = name;
     this.namespace = namespace;
     this.token = token;
@@ -41,8 +58,8 @@ export class Lock {
 
   /** @param {number} nowMs @returns {boolean} Whether it is held. If it has lapsed, that is signalled. */
   check(nowMs) {
-    if (nowMs >= this.softAtMs) this.lose("it could not be renewed in time");
-    return !this.#isLost;
+    if (nowMs >= this.softAtMs) this.lose("deadline");
+    return this.lossReason === undefined;
   }
 
   /** @param {Deadlines} deadlines @param {number} nowMs */
@@ -50,6 +67,7 @@ export class Lock {
     // A response that arrives too late changes nothing: the work may know already that the key is lost.
     if (!this.check(nowMs)) return;
     this.isPrevented = false;
+    this.renewalFailure = undefined;
     this.dueAtMs = deadlines.renewAtMs;
     this.softAtMs = Math.max(this.softAtMs, deadlines.softAtMs);
     this.hardAtMs = Math.max(this.hardAtMs, deadlines.hardAtMs);
@@ -58,25 +76,41 @@ export class Lock {
   /** @param {number} retryAtMs When to find out whether its renewal has been allowed again. */
   prevent(retryAtMs) {
     this.isPrevented = true;
+    this.renewalFailure = "its renewal is prevented";
     this.dueAtMs = retryAtMs;
   }
 
   revoke() {
     this.isRevoked = true;
     this.hardAtMs = 0;
-    this.lose("the controllers say that another may hold it");
+    this.lose("not_holder");
   }
 
-  /** @param {string} why */
-  lose(why) {
-    if (this.#isLost) return;
-    this.#isLost = true;
-    this.#lost.abort(new LeaseLost(`the key ${this.name} is lost: ${why}`));
+  /**
+   * The work gets as long to end as it would after the soft deadline.
+   *
+   * @param {number} nowMs
+   */
+  stop(nowMs) {
+    if (!this.check(nowMs)) return;
+    this.hardAtMs = Math.min(this.hardAtMs, nowMs + (this.hardAtMs - this.softAtMs));
+    this.softAtMs = nowMs;
+    this.lose("stopped");
+  }
+
+  /** @param {LossReason} reason */
+  lose(reason) {
+    if (this.lossReason !== undefined) return;
+    this.lossReason = reason;
+    const detail = reason === "deadline" && this.renewalFailure ? `: ${this.renewalFailure}` : "";
+    const error = new LeaseLost(`the key ${this.name} is lost: ${LOSS_MESSAGES[reason]}${detail}`);
+    this.#lost.abort(Object.assign(error, { reason }));
   }
 
   /** @param {"renew" | "release"} verb */
   call(verb) {
-    const { name, namespace, token } = this;
-    return { method: "POST", path: ["ctrl", "key", verb], body: { name, namespace, token } };
+    const { name, namespace, token, cluster } = this;
+    const body = { name, namespace, token, ...(this.lossReason === "deadline" && { lost: true }) };
+    return { method: "POST", path: ["ctrl", "key", verb], body, cluster };
   }
 }

@@ -181,7 +181,11 @@ export class Management {
   }
 
   /** @type {Client["keyUrl"]} */
-  async keyUrl(name, template, { ttlMs, namespace, tag, user, auth, signal }) {
+  async keyUrl(name, template, options) {
+    if (options?.ttlMs == null) {
+      throw new Refused(400, "InvalidRequest", "keyUrl needs the option ttlMs: how long the URL is valid");
+    }
+    const { ttlMs, namespace, tag, user, auth, signal } = options;
     const body = given({ name, namespace, tag, template, ttl_ms: ttlMs, user, auth });
     return this.#json({ method: "POST", path: ["ctrl", "key", "url"], body }, { key_url: "string", expires_at: "number" }, signal);
   }

@@ -30,8 +30,9 @@ export class Releases {
     this.#transport = transport;
   }
 
-  /** @param {Lock} lock A lock that was still held when its work ended. */
+  /** @param {Lock} lock A lock whose work has ended for certain. */
   async now(lock) {
+    if (!beginRelease(lock)) return;
     try {
       await this.#transport.run({ ...lock.call("release"), isQueued: true }, FOREGROUND_MS);
     } catch (error) {
@@ -44,7 +45,9 @@ export class Releases {
   /** @param {Lock} lock A lost lock whose work has ended. What that started may run until the deadline. */
   afterHardDeadline(lock) {
     const leftMs = Math.max(0, lock.hardAtMs + CLOCK_STEP_MS - bootMs());
-    sleep(leftMs, undefined, { ref: false }).then(() => this.inBackground(lock.call("release")));
+    sleep(leftMs, undefined, { ref: false }).then(() => {
+      if (beginRelease(lock)) this.inBackground(lock.call("release"));
+    });
   }
 
   /** @param {object} call */
@@ -75,6 +78,17 @@ export class Releases {
     }
     this.#isDraining = false;
   }
+}
+
+/**
+ * Whether the caller is the one to release the lock.
+ *
+ * @param {Lock} lock
+ */
+function beginRelease(lock) {
+  if (lock.isRevoked || lock.isGivenBack) return false;
+  lock.isGivenBack = true;
+  return true;
 }
 
 /** @param {unknown} error */

@@ -3,10 +3,12 @@
 import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 
+import { Unreachable } from "./errors.js";
 import { readLease } from "./lease.js";
 import { isFinalStatus, renewalOverdueMs, renewalPauseMs } from "./retries.js";
 import { Round, timeLeftMs } from "./round.js";
 import { Slots } from "./slots.js";
+import { startTimeout } from "./timers.js";
 import { parse, pause } from "./transport.js";
 import { bootMs } from "./wait.js";
 
@@ -26,6 +28,8 @@ const UNPROVEN_DIVISOR = 8;
  * an overloaded client would serve only locks that lapse in flight, and lose all in place of the excess.
  */
 const REQUEUE_RATIO = 5;
+/** Turns of the event loop before an attempt is overdue: the fewest in which its response can be read. */
+const OVERDUE_TURNS = 2;
 
 /** @typedef {import("./lock.js").Lock} Lock */
 
@@ -38,7 +42,7 @@ class TtlGroup {
 
 export class Renewals {
   #transport;
-  /** @type {Map<number | undefined, TtlGroup>} */
+  /** @type {Map<string, TtlGroup>} Each cluster has its own, so a former one cannot take up the slots. */
   #byTtl = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
@@ -55,8 +59,9 @@ export class Renewals {
    * @param {Lock} lock @param {number | undefined} ttlMs
    */
   add(lock, ttlMs) {
-    const group = this.#byTtl.get(ttlMs) ?? new TtlGroup();
-    this.#byTtl.set(ttlMs, group);
+    const groupKey = `${lock.cluster?.moves} ${ttlMs}`;
+    const group = this.#byTtl.get(groupKey) ?? new TtlGroup();
+    this.#byTtl.set(groupKey, group);
     const round =
       [...group.rounds].find((other) => other.accepts(lock)) ?? new Round(randomUUID(), lock.namespace);
     group.rounds.add(round);
@@ -64,7 +69,7 @@ export class Renewals {
     lock.signal.addEventListener("abort", () => {
       round.delete(lock);
       if (round.locks.size === 0) group.rounds.delete(round);
-      if (group.rounds.size === 0) this.#byTtl.delete(ttlMs);
+      if (group.rounds.size === 0) this.#byTtl.delete(groupKey);
       if (this.#byTtl.size > 0) return;
       clearTimeout(this.#timer);
       this.#tickAtMs = Infinity;
@@ -156,29 +161,57 @@ export class Renewals {
         const url = this.#transport.nextInTurn(asked);
         // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
         const attemptMs = inFlight.size === 0 ? Math.ceil(leftMs) : undefined;
+        const isOutdated = () => locks.some((lock) => lock.lossReason !== undefined);
         /** @param {object} call @returns {Promise<any>} */
-        const send = (call) => this.#transport.once({ ...call, attemptMs }, url, over.signal);
+        const send = (call) => this.#transport.once({ ...call, attemptMs, isOutdated }, url, over.signal);
         const sent = locks.length === 1 ? renewOne(locks[0], send) : renewRound(round, locks, send);
         /** @type {Promise<"done" | "failed">} */
         const attempt = sent.then(
           () => "done",
-          () => {
+          (error) => {
             inFlight.delete(attempt);
+            if (!over.signal.aborted) for (const lock of locks) lock.renewalFailure = describe(error, url);
             return "failed";
           },
         );
         inFlight.add(attempt);
         const overdueMs = renewalOverdueMs(leftMs) / (this.#transport.isProven(url) ? 1 : UNPROVEN_DIVISOR);
-        const ended = await Promise.race([...inFlight, pause(overdueMs, over.signal)]);
+        const ended = await raceOverdue(inFlight, overdueMs);
+        over.signal.throwIfAborted();
         if (ended === "done") return;
-        if (ended === "failed") await pause(renewalPauseMs(leftMs), over.signal);
-        else this.#transport.avoid(url);
+        if (ended === "failed") {
+          await pause(renewalPauseMs(leftMs), over.signal);
+        } else {
+          this.#transport.avoid(url);
+          for (const lock of locks) lock.renewalFailure ??= "no controller has responded";
+        }
       }
     } finally {
       end();
       signal.removeEventListener("abort", end);
     }
   }
+}
+
+/** @param {Set<Promise<"done" | "failed">>} attempts @param {number} overdueMs */
+function raceOverdue(attempts, overdueMs) {
+  let cancel = () => {};
+  /** @type {Promise<"overdue">} */
+  const overdue = new Promise((resolve) => {
+    cancel = startTimeout(overdueMs, () => resolve("overdue"), { turns: OVERDUE_TURNS });
+  });
+  return Promise.race([...attempts, overdue]).finally(cancel);
+}
+
+/**
+ * Why a renewal has failed, for the message of a loss.
+ *
+ * @param {any} error @param {string} url
+ */
+function describe(error, url) {
+  if (error.status === 401 || error.status === 403) return `the access token was refused: ${error.message}`;
+  if (error instanceof Unreachable) return `no controller could be reached: ${url}: ${error.message}`;
+  return `${url}: ${error.message}`;
 }
 
 /**
@@ -192,8 +225,9 @@ async function renewOne(lock, send) {
     const { deadlines } = readLease(sentAtMs, await send(lock.call("renew")));
     lock.extend(deadlines, bootMs());
   } catch (error) {
-    const { code } = /** @type {{ code?: string }} */ (error);
+    const { code, status } = /** @type {{ code?: string, status?: number }} */ (error);
     if (code === "NotHolder") lock.revoke();
+    else if (code === "RenewalPrevented" && status === 410) lock.stop(bootMs());
     else if (code === "RenewalPrevented") lock.prevent(bootMs() + renewalOverdueMs(lock.softAtMs - bootMs()));
     else throw error;
   }
@@ -210,7 +244,9 @@ async function renewRound(round, locks, send) {
     const response = parse(await send(round.call(locks)), {}, "a controller");
     round.apply(locks, response, sentAtMs, bootMs());
   } catch (error) {
-    if (!isFinalStatus(/** @type {{ status?: number }} */ (error).status)) throw error;
+    const { status } = /** @type {{ status?: number }} */ (error);
+    // Single renewals would fare no better with a wrong access token, or in another cluster.
+    if (!isFinalStatus(status) || status === 401 || status === 421) throw error;
     round.fallBack(bootMs());
   }
 }

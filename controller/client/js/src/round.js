@@ -16,7 +16,7 @@ const LEFT_MS_MIN = 1_000;
 /** @typedef {import("./lock.js").Lock} Lock */
 /** @typedef {import("./lock.js").Durations & { tokens: number[] }} SharedLease */
 
-/** Locks of one namespace and one ttl. */
+/** Locks of one cluster, one namespace and one ttl. */
 export class Round {
   /** @type {Set<Lock>} */
   locks = new Set();
@@ -55,7 +55,7 @@ export class Round {
   /** @param {Lock[]} locks */
   call(locks) {
     const body = { round: this.id, namespace: this.namespace, keys: locks.map(named) };
-    return { method: "POST", path: ["ctrl", "key", "renew-round"], body };
+    return { method: "POST", path: ["ctrl", "key", "renew-round"], body, cluster: locks[0].cluster };
   }
 
   /** @param {number} nowMs */
@@ -67,12 +67,12 @@ export class Round {
    * Applies the response to the attempt that named `locks` and was sent at `sentAtMs`.
    *
    * @param {Lock[]} locks
-   * @param {{ renewed?: SharedLease[], prevented?: number[], lost?: number[] }} response
+   * @param {{ renewed?: SharedLease[], prevented?: number[], stopped?: number[], lost?: number[] }} response
    * @param {number} sentAtMs
    * @param {number} nowMs
    */
-  apply(locks, { renewed = [], prevented = [], lost = [] }, sentAtMs, nowMs) {
-    if (![renewed, prevented, lost].every(Array.isArray) || !renewed.every(isSharedLease)) {
+  apply(locks, { renewed = [], prevented = [], stopped = [], lost = [] }, sentAtMs, nowMs) {
+    if (![renewed, prevented, stopped, lost].every(Array.isArray) || !renewed.every(isSharedLease)) {
       throw new BadAnswer("the response to a round of renewals is not that of a Holdfast controller");
     }
     const byToken = new Map(locks.map((lock) => [lock.token, lock]));
@@ -86,6 +86,7 @@ export class Round {
       for (const token of lease.tokens) byToken.get(token)?.extend(deadlines, nowMs);
     }
     for (const token of prevented) byToken.get(token)?.prevent(nextRoundAtMs);
+    for (const token of stopped) byToken.get(token)?.stop(nowMs);
     for (const token of lost) byToken.get(token)?.revoke();
     this.notBeforeMs = sentAtMs + (retryAtMs - nowMs) / 2;
   }

@@ -10,10 +10,13 @@ import { Health } from "./health.js";
 import { lookAhead, lookup } from "./names.js";
 import { Outcome, Retries, Verdict, isFinalStatus } from "./retries.js";
 import { Slots } from "./slots.js";
+import { recentBlockMs, startTimeout, watchSilence } from "./timers.js";
 import { WAIT_MS_MAX, bootMs } from "./wait.js";
 
 /** Time-out of a connect, TLS included. */
 const CONNECT_TIMEOUT_MS = 2_000;
+/** How long Node tries one address of a name before the next, beyond what a blocked event loop costs. */
+const ADDRESS_TIMEOUT_MS = 250;
 /** How long one attempt may be silent. A controller answers within 5 s, if only that it knows no leader. */
 const ATTEMPT_MS = 6_000;
 /** Timeout of an attempt beyond its wait: a controller may need 5 s for a read and another 5 s for an entry in the log. */
@@ -24,6 +27,9 @@ const SILENCE_MS = 30_000;
 const MEMBERS_POLL_MS = 2_000;
 /** Most queued calls in flight. Thousands of TLS handshakes at once would all time out. */
 const QUEUED_IN_FLIGHT_MAX = 32;
+/** With these statuses a gateway says that it has lost the controller. */
+const GATEWAY_STATUSES = [429, 502, 503, 504];
+const ERROR_FIELDS = { id: "string", message: "string" };
 const HEALTH = { method: "GET", path: ["pub", "health"] };
 const MEMBERS = { method: "GET", path: ["ctrl", "cluster"], query: { consistency: "local" } };
 /** Longest answer that is read: a full page of the longest keys is about 5 MiB. */
@@ -60,6 +66,10 @@ export function parse(text, fields, source) {
 class Failure {
   /** Whether a kept connection broke, which may only mean that the other side had closed it as idle. */
   isStale = false;
+  /** Whether the client has moved to another cluster, in which the request continues. */
+  hasMoved = false;
+  /** Whether the access token was refused, and its file has another. */
+  hasNewToken = false;
 
   constructor(outcome, error, retryAfterMs = 0) {
     Object.assign(this, { outcome, error, retryAfterMs });
@@ -75,24 +85,34 @@ class Failure {
  * A call with `isQueued` waits for a slot, and one with `isBackground` does not keep the process alive.
  *
  * A `body` that is a `Buffer` is sent as it is. With `isBinary`, the response is returned as one.
+ *
+ * A call with a `cluster` stays in that one if the client moves. With `withCluster`, the result is
+ * `{ text, cluster }`. Once `isOutdated()` is true, `once` does not send the call again.
  */
 export class Transport {
   #controllers;
   #ca;
+  #tokenFile;
   #slots = new Slots(QUEUED_IN_FLIGHT_MAX);
   #queueFailedAtMs = -Infinity;
   #barriers = new Set();
   #membersCheckedAtMs = 0;
 
-  constructor(controllers, ca) {
+  constructor(controllers, ca, tokenFile) {
     this.#controllers = controllers;
     this.#ca = ca;
+    this.#tokenFile = tokenFile;
     this.health = new Health(controllers, (url, signal) => this.#namesLeader(url, signal));
+  }
+
+  /** The cluster that the client is with now. */
+  get cluster() {
+    return this.#controllers.cluster;
   }
 
   /**
    * Sends a request until its outcome is definite, but begins no attempt later than `deadlineMs` from now. Returns the text of
-   * the answer, or `{ url, response }` if it is a stream.
+   * the answer, or `{ url, response, cluster }` if it is a stream.
    */
   async run(call, deadlineMs, signal) {
     const giveUpAtMs = performance.now() + deadlineMs;
@@ -111,11 +131,12 @@ export class Transport {
 
   async #awaitBarriers(deadlineMs, signal) {
     signal?.throwIfAborted();
-    const over = new AbortController();
-    const end = () => over.abort();
+    let end;
+    const over = new Promise((resolve) => (end = resolve));
+    const cancel = startTimeout(Math.min(deadlineMs, WAIT_MS_MAX), end);
     signal?.addEventListener("abort", end);
-    Promise.allSettled(this.#barriers).then(end);
-    await pause(Math.min(deadlineMs, WAIT_MS_MAX), over.signal).catch(() => {});
+    await Promise.race([over, Promise.allSettled(this.#barriers)]);
+    cancel();
     signal?.removeEventListener("abort", end);
   }
 
@@ -140,13 +161,11 @@ export class Transport {
     const causes = new Map();
     for (;;) {
       signal?.throwIfAborted();
-      let answer = await this.#attempt(call, url, signal);
-      if (answer.isStale) {
+      const answer = await this.#attemptAfresh(call, url, signal, () => {
         // The controller may as well have read the request before the connection broke.
         retries.recordUnknown();
         if (call.wait) call.wait.anyUnknown = true;
-        answer = await this.#attempt(call, url, signal);
-      }
+      });
       if (!(answer instanceof Failure)) return answer;
       if (call.wait && answer.outcome === Outcome.UNKNOWN) call.wait.anyUnknown = true;
       signal?.throwIfAborted();
@@ -167,11 +186,10 @@ export class Transport {
 
   /** Sends a repeatable request to `url` only. An error does not say whether the request has taken effect. */
   async once(call, url, signal) {
-    let answer = await this.#attempt(call, url, signal);
-    if (answer.isStale) answer = await this.#attempt(call, url, signal);
+    const answer = await this.#attemptAfresh(call, url, signal);
     if (!(answer instanceof Failure)) return answer;
     signal?.throwIfAborted();
-    this.#record(url, answer.outcome);
+    if (!answer.isStale) this.#record(url, answer.outcome);
     throw answer.error;
   }
 
@@ -201,36 +219,67 @@ export class Transport {
     return retries.decide(url, outcome, this.#controllers, performance.now(), Math.random(), retryAfterMs);
   }
 
-  async #attempt(call, url, signal) {
-    if (call.wait) call.wait.lastSentAtMs = bootMs();
-    const { request, head } = this.#send(call, url, signal);
-    this.#controllers.order(performance.now()).forEach(lookAhead);
-    if (call.isBackground) return this.#read(call, url, await head);
-    const unwatch = this.health.watch(url, () => request.destroy(new Error("it is not responding, or has no leader")));
-    try {
-      return await this.#read(call, url, await head);
-    } finally {
-      unwatch();
+  /** Repeats an attempt at once if only its connection, its cluster or its token was out of date. */
+  async #attemptAfresh(call, url, signal, onStale) {
+    const causes = new Set(["isStale", "hasMoved", "hasNewToken"]);
+    for (;;) {
+      const answer = await this.#attempt(call, url, signal);
+      const cause = answer instanceof Failure && [...causes].find((name) => answer[name]);
+      if (!cause || call.isOutdated?.()) return answer;
+      // A token that changes again is worth another attempt. The others could go on for ever.
+      if (cause !== "hasNewToken") causes.delete(cause);
+      if (cause === "isStale") onStale?.();
     }
   }
 
-  async #read(call, url, response) {
+  async #attempt(call, url, signal) {
+    if (call.wait) call.wait.lastSentAtMs = bootMs();
+    const cluster = call.cluster ?? this.cluster;
+    const token = this.#controllers.token(url);
+    const { request, head } = this.#send(call, url, cluster, signal);
+    this.#controllers.order(performance.now()).forEach(lookAhead);
+    const leave = () => request.destroy(new Error("it is not responding, or has no leader"));
+    const unwatch = call.isBackground ? undefined : this.health.watch(url, leave);
+    try {
+      const answer = await this.#read(call, url, cluster, await head);
+      if (!(answer instanceof Failure)) return answer;
+      const { status } = answer.error;
+      if (status === 401 || status === 403) answer.hasNewToken = this.#rereadToken(url) !== token;
+      const isFault = answer.outcome === Outcome.UNKNOWN || answer.outcome === Outcome.NOT_CONNECTED;
+      const hasResponded = answer.error instanceof Refused;
+      if (isFault && !hasResponded && !answer.isStale && !signal?.aborted) cluster.recordFailure(url);
+      return answer;
+    } finally {
+      unwatch?.();
+    }
+  }
+
+  #rereadToken(url) {
+    const token = this.#tokenFile?.readAgain();
+    if (token) this.#controllers.replaceToken(token);
+    return this.#controllers.token(url);
+  }
+
+  async #read(call, url, cluster, response) {
     if (response instanceof Failure) return response;
-    this.#controllers.answered(url, response.headers["x-holdfast-leader"]);
-    this.#learnMembers(url, response);
+    if (cluster === this.cluster) {
+      this.#controllers.answered(url, response.headers["x-holdfast-leader"]);
+      if (!call.isMemberList) this.#learnMembers(url, response);
+    }
     const isSuccess = response.statusCode >= 200 && response.statusCode < 300;
     if (isSuccess && call.isStream) {
       const polling = setInterval(() => this.#pollMembers(url), MEMBERS_POLL_MS / 2).unref();
       response.req.once("close", () => clearInterval(polling));
-      return { url, response };
+      return { url, response, cluster };
     }
     try {
-      const bytes = await readBytes(response);
+      const bytes = await readBody(response, cluster);
       // Bulk output has a zero byte after its JSON, and states its own length.
       if (isSuccess && call.isBinary && bytes.includes(0)) return bytes;
       const text = bytes.toString();
       if (isCutShort(response, text)) throw new Unreachable("the response was cut short");
       if (!isSuccess) return refusal(response, text, url);
+      if (call.withCluster) return { text, cluster, headers: response.headers };
       return call.isBinary ? bytes : text;
     } catch (error) {
       error.status = response.statusCode;
@@ -238,13 +287,36 @@ export class Transport {
     }
   }
 
+  /** Returns a `Failure` if the response is not from `cluster`. */
+  #checkOrigin(call, url, cluster, { statusCode: status, headers }) {
+    const id = headers["x-holdfast-cluster"];
+    const restoredFrom = (headers["x-holdfast-restored-from"] ?? "").split(",").map((text) => text.trim());
+    const origin = { status, id, restoredFrom };
+    if (cluster.accepts(origin)) {
+      // Whether the others are the cluster's shows only in their body.
+      if (id || !GATEWAY_STATUSES.includes(status)) cluster.recordOwn();
+      return undefined;
+    }
+    this.#controllers.foreign(url, cluster, origin, performance.now());
+    const message = `it belongs to another cluster (${id}, not ${cluster.id})`;
+    if (cluster === this.cluster) return new Failure(Outcome.NOT_CONNECTED, new Unreachable(message));
+    if (call.cluster) {
+      return new Failure(Outcome.FINAL, new Refused(421, "OtherCluster", `the client has moved: ${message}`));
+    }
+    return Object.assign(new Failure(Outcome.NOT_CONNECTED, new Unreachable(message)), { hasMoved: true });
+  }
+
   async #namesLeader(url, signal) {
-    const response = await this.#send(HEALTH, url, signal).head;
-    if (response instanceof Failure) return false;
-    this.#learnMembers(url, response);
+    const { cluster } = this;
+    const response = await this.#send(HEALTH, url, cluster, signal).head;
+    if (response instanceof Failure) {
+      if (!response.isStale && !signal.aborted) cluster.recordFailure(url);
+      return false;
+    }
+    if (cluster === this.cluster) this.#learnMembers(url, response);
     // Only a response that was read leaves its connection open.
-    await readAll(response).catch(() => {});
-    return "x-holdfast-leader" in response.headers;
+    await readBody(response, cluster).catch(() => {});
+    return cluster === this.cluster && "x-holdfast-leader" in response.headers;
   }
 
   /** Requests the list of members if the response names a newer one. If that fails, a later one does. */
@@ -254,11 +326,12 @@ export class Transport {
     this.#membersCheckedAtMs = performance.now();
     if (!this.#controllers.wantsMembers(version, performance.now())) return;
     const learn = async () => {
-      const response = await this.#send({ ...MEMBERS, isBackground: true }, url).head;
-      if (response instanceof Failure) return;
-      const { members } = parse(await readAll(response), { members: "object" }, url);
+      const call = { ...MEMBERS, isMemberList: true, isBackground: true, withCluster: true };
+      const answer = await this.#attemptAfresh(call, url);
+      if (answer instanceof Failure || answer.cluster !== this.cluster) return;
+      const { members } = parse(answer.text, { members: "object" }, url);
       // Behind a load balancer, the list may come from a member that lags.
-      const listed = Number(response.headers["x-holdfast-members"]) || 0;
+      const listed = Number(answer.headers["x-holdfast-members"]) || 0;
       this.#controllers.setMembers(url, listed, members.map((member) => member.url));
       this.#controllers.order(performance.now()).forEach(lookAhead);
     };
@@ -272,7 +345,7 @@ export class Transport {
   }
 
   /** Returns the request, and as `head` a promise of the response as soon as its head is there. */
-  #send(call, url, signal) {
+  #send(call, url, cluster, signal) {
     const target = new URL(url + call.path.map((segment) => `/${encodeURIComponent(segment)}`).join(""));
     target.search = new URLSearchParams(call.query).toString();
     const isEncrypted = target.protocol === "https:";
@@ -282,12 +355,14 @@ export class Transport {
       ...(call.wait && { "x-holdfast-waited-ms": call.wait.waitedMs }),
       ...(body && { "content-type": "application/json", "content-length": Buffer.byteLength(body) }),
       ...call.headers,
+      ...(cluster.id && { "x-holdfast-cluster": cluster.id }),
       ...(token && { authorization: `Bearer ${token}` }),
     };
     const attemptMs = call.wait ? Math.min(call.wait.leftMs, WAIT_MS_MAX) + AFTER_WAIT_MS : (call.attemptMs ?? ATTEMPT_MS);
     // A stale connection would leave the outcome of a request unknown, unless it can be sent again.
     const agent = call.isRepeatable === false ? false : agents[target.protocol];
     const options = { method: call.method, headers, ca: this.#ca, agent, lookup, autoSelectFamily: true };
+    options.autoSelectFamilyAttemptTimeout = ADDRESS_TIMEOUT_MS + 2 * recentBlockMs();
     const request = (isEncrypted ? https : http).request(target, options);
     // As an option, the signal would in some versions of Node also be tied to the kept connection.
     const abort = () => request.destroy(new Error("the request was aborted"));
@@ -295,14 +370,17 @@ export class Transport {
     request.once("close", () => signal?.removeEventListener("abort", abort));
     const head = new Promise((resolve) => {
       let failed = Outcome.NOT_CONNECTED;
-      const connecting = setTimeout(() => request.destroy(new Error("connecting took too long")), CONNECT_TIMEOUT_MS);
-      if (call.isBackground) connecting.unref();
-      const connected = () => {
-        clearTimeout(connecting);
+      const giveUp = () => request.destroy(new Error("connecting took too long"));
+      const stopConnecting = startTimeout(CONNECT_TIMEOUT_MS, giveUp, { ref: !call.isBackground });
+      const connected = (socket) => {
+        stopConnecting();
         failed = Outcome.UNKNOWN;
+        socket.setTimeout(attemptMs);
+        const unwatch = watchSilence(socket, () => request.destroy(new Error("the controller is silent")));
+        request.once("close", unwatch);
       };
       const fail = (message, isStale) => {
-        clearTimeout(connecting);
+        stopConnecting();
         if (isStale) closeIdle(url);
         resolve(Object.assign(new Failure(failed, new Unreachable(message)), { isStale }));
       };
@@ -310,10 +388,9 @@ export class Transport {
         recordUse(socket, url);
         if (call.isBackground) socket.unref();
         socket.setKeepAlive(true, KEEPALIVE_MS);
-        if (request.reusedSocket) connected();
-        else socket.once(isEncrypted ? "secureConnect" : "connect", connected);
+        if (request.reusedSocket) connected(socket);
+        else socket.once(isEncrypted ? "secureConnect" : "connect", () => connected(socket));
       });
-      request.setTimeout(attemptMs, () => request.destroy(new Error("the controller is silent")));
       request.on("response", (response) => {
         // Some load balancers send this before they close an idle connection.
         if (request.reusedSocket && response.statusCode === 408) {
@@ -321,8 +398,10 @@ export class Transport {
           request.destroy();
           return;
         }
-        if (call.isStream) request.setTimeout(SILENCE_MS);
-        resolve(response);
+        const foreign = this.#checkOrigin(call, url, cluster, response);
+        resolve(foreign ?? response);
+        if (foreign) request.destroy();
+        else if (call.isStream) response.socket.setTimeout(SILENCE_MS);
       });
       request.on("error", ({ message, code }) => {
         fail(message || code, request.reusedSocket && ["ECONNRESET", "EPIPE"].includes(code));
@@ -334,8 +413,18 @@ export class Transport {
   }
 }
 
-async function readAll(response) {
-  return (await readBytes(response)).toString();
+/** Reads a response. Holdfast's own error shows that `cluster` is there, which a gateway's page does not. */
+async function readBody(response, cluster) {
+  const bytes = await readBytes(response);
+  if (GATEWAY_STATUSES.includes(response.statusCode)) {
+    try {
+      parse(bytes.toString(), ERROR_FIELDS, "a controller");
+      cluster.recordOwn();
+    } catch {
+      // It is a gateway's.
+    }
+  }
+  return bytes;
 }
 
 async function readBytes(response) {
@@ -365,11 +454,10 @@ function refusal({ statusCode, headers }, text, url) {
   let error;
   try {
     // A 401 has no `kind`, and the errors of Plane have no `code`.
-    error = parse(text, { id: "string", message: "string" }, url);
+    error = parse(text, ERROR_FIELDS, url);
   } catch (garbled) {
     garbled.status = statusCode;
-    // With these codes a proxy in between has lost the controller.
-    return new Failure([429, 502, 503, 504].includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);
+    return new Failure(GATEWAY_STATUSES.includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);
   }
   const code = error.code ?? error.kind;
   const outcome = { NoLeader: Outcome.NO_LEADER, OutcomeUnknown: Outcome.UNKNOWN }[code] ?? Outcome.FINAL;

@@ -72,13 +72,18 @@ test("errors tell what happened", async (t) => {
     const { url } = await fakeController(t, () => reply);
     await assert.rejects(new Client(url, { deadlineMs: 100 }).connect("k", undefined, { waitMs: 0 }), kind);
   }
-  // Nothing listens on this port.
-  await assert.rejects(new Client("http://127.0.0.1:1", { deadlineMs: 100 }).status("b"), Unreachable);
+  const stopped = await fakeController(t, assert.fail);
+  stopped.stop();
+  await assert.rejects(new Client(stopped.url, { deadlineMs: 100 }).status("b"), Unreachable);
 });
 
-test("every controller that cannot be reached is named", async () => {
-  const client = new Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], { deadlineMs: 3000 });
-  await assert.rejects(client.status("b"), ({ message }) => message.includes(":1: ") && message.includes(":2: "));
+test("every controller that cannot be reached is named", async (t) => {
+  const stopped = [await fakeController(t, assert.fail), await fakeController(t, assert.fail)];
+  for (const { stop } of stopped) stop();
+  const urls = stopped.map(({ url }) => url);
+  const client = new Client(urls, { deadlineMs: 3000 });
+  const namesAll = ({ message }) => urls.every((url) => message.includes(`${url}: `));
+  await assert.rejects(client.status("b"), namesAll);
 });
 
 test("an aborted request ends with the signal's reason", async (t) => {
@@ -125,23 +130,6 @@ test("a watch continues where it broke off, and ends when the history is gone", 
   ]);
 });
 
-test("a key is renewed and released", async (t) => {
-  let renewals = 0;
-  const work = new AbortController();
-  const { url, requests } = await fakeController(t, ({ path }) => {
-    if (path.endsWith("release")) return [200, { updated: true }];
-    if (path.endsWith("renew") && ++renewals === 2) work.abort();
-    return lease(9, 2_000);
-  });
-  const result = await new Client(url).hold("k", async ({ token }) => {
-    await once(work.signal, "abort");
-    return token;
-  });
-  assert.equal(result, 9);
-  const last = requests.find(({ path }) => path.endsWith("release"));
-  assert.deepEqual([last.path, last.body.token], ["/ctrl/key/release", 9]);
-});
-
 test("the loss is signalled in time while a renewal hangs", async (t) => {
   const { url } = await fakeController(t, ({ path }) => (path.endsWith("renew") ? undefined : lease(9, 2_000)));
   const work = async ({ signal, leftMs }) => {
@@ -153,36 +141,11 @@ test("the loss is signalled in time while a renewal hangs", async (t) => {
   });
 });
 
-test("a key that another may hold is lost at once", async (t) => {
-  const { url, requests } = await fakeController(t, ({ path }) =>
-    path.endsWith("renew") ? refused(409, "NotHolder") : lease(9, 2_000),
-  );
-  const work = async (held) => {
-    await once(held.signal, "abort");
-    assert.deepEqual([held.held, held.leftMs], [false, 0]);
-    throw held.signal.reason;
-  };
-  await assert.rejects(new Client(url).hold("k", work), LeaseLost);
-  assert.ok(requests.every(({ path }) => !path.endsWith("release")));
-});
-
 test("an answer that took longer than the lease is checked by a renewal", async (t) => {
   const { url } = await fakeController(t, ({ path }) => (path.endsWith("acquire") ? lease(9, 0) : refused(409, "NotHolder")));
   await assert.rejects(
     new Client(url).hold("k", () => assert.fail("it is not held")),
     Refused,
-  );
-});
-
-test("a wait is continued until its end", async (t) => {
-  const replies = [refused(409, "KeyHeld"), lease(9, 60_000), [200, { updated: true }]];
-  const { url, requests } = await fakeController(t, () => replies.shift());
-  await new Client(url).hold("k", () => {}, { waitMs: Infinity });
-  assert.equal(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
-  const busy = await fakeController(t, () => refused(409, "KeyHeld"));
-  await assert.rejects(
-    new Client(busy.url).hold("k", () => {}),
-    { code: "KeyHeld" },
   );
 });
 

@@ -73,15 +73,6 @@ test("an unknown outcome is withdrawn, and a plain refusal is not", async (t) =>
   }
 });
 
-test("a controller that is frozen or has no leader is left for a healthy one", async (t) => {
-  const cases = ["frozen", "leaderless"].map(async (health) => {
-    const [bad, good] = [await fakeController(t, silence, health), await fakeController(t, () => LEASE)];
-    const signal = AbortSignal.timeout(SOON_MS);
-    assert.equal(await new Client([bad.url, good.url]).hold("k", tokenOf, { waitMs: 60_000, signal }), 9);
-  });
-  await Promise.all(cases);
-});
-
 test("a slow controller is kept if it is healthy or no other is, and its requests share probes", async (t) => {
   const cases = [
     ["healthy", "healthy"],

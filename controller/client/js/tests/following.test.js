@@ -135,6 +135,28 @@ test("HOLDFAST_TOKEN is the default token", async (t) => {
   }
 });
 
+test("a token file wins over HOLDFAST_TOKEN, and an option over both", async (t) => {
+  const { url, requests } = await fakeController(t, () => OK);
+  const directory = mkdtempSync(`${tmpdir()}/holdfast-`);
+  t.after(() => rmSync(directory, { recursive: true }));
+  const tokenFile = `${directory}/given`;
+  writeFileSync(tokenFile, '\ufeff"Bearer given"\r\n');
+  writeFileSync(`${directory}/default`, "of-file\n");
+  Object.assign(process.env, { HOLDFAST_TOKEN: "of-env", HOLDFAST_TOKEN_FILE: `${directory}/default` });
+  t.after(() => delete process.env.HOLDFAST_TOKEN && delete process.env.HOLDFAST_TOKEN_FILE);
+  for (const [options, token] of [[{}, "of-file"], [{ tokenFile }, "given"], [{ token: "own" }, "own"]]) {
+    await new Client(url, options).keys();
+    assert.equal(requests.at(-1).headers.authorization, `Bearer ${token}`);
+  }
+  assert.throws(() => new Client(url, { token: "own", tokenFile }), /not both/);
+  assert.throws(() => new Client(url, { tokenFile: `${directory}/missing` }), /token file.*ENOENT/);
+  for (const text of ["", "secret\nsecret", "secret".repeat(20_000)]) {
+    writeFileSync(tokenFile, text);
+    const isDiscreet = ({ message }) => message.includes(tokenFile) && !message.includes("secret");
+    assert.throws(() => new Client(url, { tokenFile }), isDiscreet);
+  }
+});
+
 test("HOLDFAST_CA names the file of the default CA", async (t) => {
   const directory = mkdtempSync(`${tmpdir()}/holdfast-`);
   t.after(() => rmSync(directory, { recursive: true }));

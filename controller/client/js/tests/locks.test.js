@@ -1,6 +1,7 @@
 /** Rounds of renewals, and giving lost locks back. The clock of leases moves only when a test says so. */
 
 import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -135,7 +136,7 @@ test("a lock that has nearly lapsed in the queue yields to one that can still be
     const deadlines = deadlinesOf(bootMs(), { ...LEASE, soft_in_ms: token === 8 ? 100_000 : 400_000 });
     return new Lock({ name: "k", namespace: `n${token}` }, token, deadlines);
   });
-  t.after(() => locks.forEach((lock) => lock.lose("the test has ended")));
+  t.after(() => locks.forEach((lock) => lock.lose("released")));
   for (const lock of locks) renewals.add(lock, undefined);
   clock.seconds = 1;
   await until(() => attempts.size === 8);
@@ -244,6 +245,68 @@ test("a program exits while it is giving a lock back", async (t) => {
     await client.hold("1", () => (clock.seconds = 500)).catch((error) => console.log(error.name));
     await client.keys();`);
   assert.equal(output, "LeaseLost");
+});
+
+test("the signal of hold ends the work, and the key is renewed until that has ended", async (t) => {
+  const { hold, sent, renewAt } = await setUp(t);
+  const abort = new AbortController();
+  const lock = await hold(1, { signal: abort.signal });
+  abort.abort("enough");
+  assert.deepEqual([lock.lease.signal.reason, lock.lease.held], ["enough", true]);
+  await renewAt(10, [lock]);
+  assert.deepEqual(sent("release"), []);
+  await lock.end();
+  assert.deepEqual(sent("release"), [{ name: "1", namespace: "", token: 1 }]);
+  assert.equal(getEventListeners(abort.signal, "abort").length, 0);
+});
+
+test("hold throws the cause of an AbortError, and any other error as it is", async (t) => {
+  const { clock, fake } = await setUp(t);
+  const outcome = (act) => {
+    const abort = new AbortController();
+    const work = (lease) => sleep(60_000, act(abort, lease), { signal: lease.signal });
+    return new Client(fake.url).hold("1", work, { signal: abort.signal }).catch((error) => error);
+  };
+  const lapse = () => (clock.seconds += 400);
+  assert.equal(await outcome((abort) => abort.abort("enough")), "enough");
+  assert.equal((await outcome(lapse)).reason, "deadline");
+  assert.equal((await outcome((abort) => [abort.abort(), lapse()])).reason, "deadline");
+  assert.equal((await outcome((_, lease) => lease.release())).reason, "released");
+  assert.equal((await outcome(() => [lapse(), assert.fail("own")])).message, "own");
+});
+
+test("an explicit release gives a lost lock back at once, and only once", async (t) => {
+  const { clock, hold, sent } = await setUp(t);
+  const { lease, end } = await hold(1);
+  clock.seconds = 400;
+  await Promise.all([lease.release(), lease.release()]);
+  assert.equal((await end()).reason, "deadline");
+  await lease.release();
+  assert.deepEqual(sent("release"), [{ name: "1", namespace: "", token: 1, lost: true }]);
+});
+
+test("a round that is sent again leaves out a lock whose work has ended", async (t) => {
+  const { routes, usual, hold, sent, renewAt } = await setUp(t);
+  const locks = [await hold(1), await hold(2), await hold(3)];
+  routes["renew-round"] = async (_, response) => {
+    routes["renew-round"] = usual["renew-round"];
+    await locks[0].end();
+    response.destroy();
+  };
+  await renewAt(10, locks.slice(1));
+  assert.deepEqual(sent("renew-round").slice(0, 2).map(tokensOf), [[1, 2, 3], [2, 3]]);
+});
+
+test("a stop leaves the work its grace period, and the first cause of a loss is kept", () => {
+  const locks = [newLock(1), newLock(2)];
+  new Round("r", "").apply(locks, { prevented: [1, 2], stopped: [1] }, 9_000, 9_000);
+  assert.deepEqual([locks[0].hardAtMs, locks[1].check(9_000)], [109_000, true]);
+  for (const lock of locks) {
+    lock.check(400_000);
+    lock.revoke();
+  }
+  assert.deepEqual(locks.map(({ signal }) => signal.reason.reason), ["stopped", "deadline"]);
+  assert.match(locks[1].signal.reason.message, /prevented/);
 });
 
 test("a round is bounded in locks and in bytes of JSON", () => {
