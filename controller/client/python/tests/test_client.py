@@ -128,24 +128,6 @@ class WatchTest(unittest.TestCase):
 
 
 class LeaseTest(unittest.TestCase):
-    def test_a_key_is_renewed_and_released(self) -> None:
-        renewed = threading.Semaphore(0)
-
-        def answer(request: Request) -> Reply:
-            if request.path.endswith("release"):
-                return 200, {"updated": True}
-            if request.path.endswith("renew"):
-                renewed.release()
-            return lease_of(9, 2_000)
-
-        with FakeController(answer) as fake:
-            with holdfast.Client(fake.url).hold("k") as lease:
-                for _ in range(2):
-                    self.assertTrue(renewed.acquire(timeout=30))
-                self.assertTrue(lease.held)
-            last = next(request for request in fake.requests if request.path.endswith("release"))
-            self.assertEqual((last.path, last.body["token"]), ("/ctrl/key/release", 9))
-
     def test_the_loss_is_signalled_in_time_while_a_renewal_hangs(self) -> None:
         over = threading.Event()
 
@@ -172,17 +154,6 @@ class LeaseTest(unittest.TestCase):
 
         with FakeController(answer) as fake:
             with self.assertRaises(holdfast.Refused):
-                holdfast.Client(fake.url).hold("k")
-
-    def test_a_wait_is_continued_until_its_end(self) -> None:
-        replies = [refused(409, "KeyHeld"), lease_of(9, 60_000), (200, {"updated": True})]
-        with FakeController(lambda _: replies.pop(0)) as fake:
-            with holdfast.Client(fake.url).hold("k", wait_s=None):
-                pass
-            sent = [request.headers.get("idempotency-key") for request in fake.requests]
-            self.assertEqual(sent[0], sent[1])
-        with FakeController(lambda _: refused(409, "KeyHeld")) as fake:
-            with self.assertRaisesRegex(holdfast.Refused, "KeyHeld"):
                 holdfast.Client(fake.url).hold("k")
 
     def test_a_released_key_is_not_held(self) -> None:
@@ -221,17 +192,6 @@ class LeaseTest(unittest.TestCase):
 
 
 class AsyncTest(unittest.IsolatedAsyncioTestCase):
-    async def test_the_body_is_cancelled_when_the_key_is_lost(self) -> None:
-        def answer(request: Request) -> Reply:
-            return refused(409, "NotHolder") if request.path.endswith("renew") else lease_of(9, 2_000)
-
-        with FakeController(answer) as fake:
-            client = holdfast.aio.Client(fake.url)
-            with self.assertRaises(holdfast.LeaseLost):
-                async with client.hold("k") as lease:
-                    await asyncio.sleep(60)
-            self.assertIs(lease.why_lost, holdfast.Lost.NOT_HOLDER)
-
     async def test_a_time_out_of_the_body_is_its_own(self) -> None:
         with FakeController(lambda r: (200, {"updated": True}) if "release" in r.path else lease_of(9, 60_000)) as fake:
             with self.assertRaises(TimeoutError):

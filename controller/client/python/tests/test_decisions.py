@@ -95,8 +95,22 @@ class HoldingTest(unittest.TestCase):
 
     def test_no_time_is_left_once_another_may_hold_the_key(self) -> None:
         holding = Holding(Deadlines.of(0, self.ANSWER))
-        holding.refused()
+        holding.refused(1)
         self.assertEqual((holding.lost(1), holding.left_s(1)), (Lost.NOT_HOLDER, 0))
+
+    def test_a_stop_leaves_as_long_as_a_deadline_does(self) -> None:
+        holding = Holding(Deadlines.of(0, self.ANSWER))
+        holding.stop(Lost.STOPPED, 5)
+        holding.renewed(Deadlines.of(5, self.ANSWER), 6)
+        self.assertEqual((holding.lost(6), holding.left_s(6)), (Lost.STOPPED, 9))
+
+    def test_the_first_cause_is_kept(self) -> None:
+        holding = Holding(Deadlines.of(0, self.ANSWER))
+        holding.not_renewed("first", 39)
+        holding.not_renewed("second", 41)
+        holding.stop(Lost.STOPPED, 41)
+        holding.refused(42)
+        self.assertEqual((holding.lost(42), holding.left_s(42), holding.failure), (Lost.DEADLINE, 0, "first"))
 
 
 class ParserTest(unittest.TestCase):

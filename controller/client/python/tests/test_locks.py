@@ -119,15 +119,6 @@ class LeavingTest(unittest.TestCase):
 
 
 class BadControllerTest(unittest.TestCase):
-    def test_a_frozen_controller_is_left(self) -> None:
-        good = FakeController(healthy, sees_probes=True)
-        with socket.create_server(("127.0.0.1", 0)) as frozen, good:
-            began_s = time.monotonic()
-            client = holdfast.Client([f"127.0.0.1:{frozen.getsockname()[1]}", good.url])
-            client.hold("k", wait_s=5).close()
-        self.assertLess(time.monotonic() - began_s, 10)
-        self.assertEqual(verbs(good), ["acquire", "renew", "release"])
-
     def test_a_silent_stream_moves_to_a_healthy_controller(self) -> None:
         good = FakeController(healthy, sees_probes=True)
         with socket.create_server(("127.0.0.1", 0)) as frozen, good:

@@ -19,7 +19,8 @@ from unittest import mock
 from fake import FakeController, Reply, Request, refused, until
 
 import holdfast
-from holdfast._deadlines import Deadlines, Holding
+from holdfast._clusters import Cluster
+from holdfast._deadlines import Deadlines, Holding, Lost
 from holdfast._rounds import HeldLock, Renewed, Rounds
 
 #: So long that only a test's moves of the clock matter.
@@ -32,7 +33,7 @@ class DecisionsTest(unittest.TestCase):
 
     def add(self, name: str = "k", namespace: str = "", at_s: float = 0, renew_s: float = 10) -> HeldLock:
         holding = Holding(Deadlines(at_s + renew_s, at_s + 4 * renew_s, at_s + 5 * renew_s))
-        lock = HeldLock(name, namespace, len(self.rounds), holding, lambda: None)
+        lock = HeldLock(name, namespace, len(self.rounds), holding, list)
         self.rounds.add(lock)
         return lock
 
@@ -45,6 +46,17 @@ class DecisionsTest(unittest.TestCase):
         short = self.add(renew_s=5)
         self.assertEqual(self.rounds.scan(0), ([], 5))
         self.assertEqual(self.due(11), [[short], together, [other]])
+
+    def test_locks_of_two_clusters_share_no_round(self) -> None:
+        for cluster in (Cluster("a"), Cluster("b")):
+            self.rounds.add(HeldLock("k", "", 1, Holding(Deadlines(10, 40, 50)), list, cluster))
+        self.assertEqual(list(map(len, self.due(10))), [1, 1])
+
+    def test_a_stopped_lock_is_lost_and_one_that_is_only_prevented_is_not(self) -> None:
+        prevented, stopped = locks = [self.add(), self.add()]
+        Renewed.of_round(10, {"prevented": [0, 1], "stopped": [1]}).apply(locks, 11)
+        self.assertEqual((self.rounds.take_lost(11), stopped.holding.lost(11)), ([stopped], Lost.STOPPED))
+        self.assertIn("prevented", prevented.holding.describe(Lost.DEADLINE))
 
     def test_a_round_is_bounded_in_locks_and_a_free_place_is_used_again(self) -> None:
         locks = [self.add() for _ in range(3001)]

@@ -36,7 +36,18 @@ from .records import (
     TemplateHistory,
     TemplateVersion,
 )
-from .types import Connection, FilesConfig, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
+from .types import (
+    Connection,
+    ConnectOptions,
+    FilesConfig,
+    HeldKey,
+    Holder,
+    Key,
+    KeyEvent,
+    KeyList,
+    SpawnConfig,
+    Status,
+)
 
 __all__ = [
     "Alarm",
@@ -46,6 +57,7 @@ __all__ = [
     "Cancelled",
     "Certificate",
     "Client",
+    "ConnectOptions",
     "Connection",
     "ExecOutput",
     "Execution",
@@ -55,6 +67,7 @@ __all__ = [
     "FilesStore",
     "HeldKey",
     "HistoryGone",
+    "Holder",
     "HoldfastError",
     "KeptKey",
     "Key",

@@ -6,6 +6,7 @@ import uuid
 from functools import partial
 from typing import Any
 
+from ._clusters import Cluster
 from ._deadlines import Deadlines, Wait, boot_s
 from ._keeper import Keeper
 from ._lease import Lease
@@ -32,11 +33,13 @@ def acquire(
     key = {"name": body["name"], "namespace": body["namespace"]}
     while True:
         claim, attempts, token = uuid.uuid4().hex, Attempts(), None
+        cluster = None
         # Released controllers, and format level 1, know only the Idempotency-Key.
-        headers = {"x-holdfast-claim": claim, "idempotency-key": claim}
+        headers = {"x-holdfast-claim": claim, "idempotency-key": claim, "x-holdfast-managed": "true"}
         call = Call("POST", ("ctrl", "key", "acquire"), body=body, headers=headers)
         try:
             answer = run_waiting(transport, call, cancel, deadline_s, wait, attempts)
+            cluster = answer.cluster
             token = answer.read(lambda lease: int(lease["token"]))
             deadlines = answer.read(partial(Deadlines.of, attempts.last_sent_s))
             for renewals in range(CONFIRMATIONS_MAX):
@@ -45,31 +48,38 @@ def acquire(
                 if not may_be_replay and boot_s() < deadlines.renew_at_s:
                     break
                 renewed = partial(Deadlines.of, boot_s())
-                renew = Call("POST", ("ctrl", "key", "renew"), body={**key, "token": token})
+                renew = Call("POST", ("ctrl", "key", "renew"), body={**key, "token": token}, cluster=cluster)
                 deadlines = transport.run(renew, cancel, deadline_s).read(renewed)
             if boot_s() >= deadlines.soft_at_s:
                 raise LeaseLost(f"the key {key['name']!r} was acquired, but the responses took longer than its lease")
-            return Lease(transport, key, token, deadlines, keeper)
+            return Lease(transport, key, token, deadlines, keeper, cluster)
         except BaseException as error:
-            is_lost = isinstance(error, Refused) and error.code == "NotHolder"
+            is_lost = isinstance(error, Refused) and (error.code == "NotHolder" or error.status == 421)
+            is_stopped = isinstance(error, Refused) and error.status == 410 and token is not None
             had_no_effect = isinstance(error, Refused | Unreachable) and token is None and not attempts.any_unknown
             if not is_lost and not had_no_effect:
-                _withdraw(transport, keeper, key, claim, token)
-            if wait.left_s() == 0 or not (is_lost or isinstance(error, LeaseLost) or is_transient(error)):
+                _withdraw(transport, keeper, key, claim, token, cluster)
+            may_pass = is_lost or is_stopped or isinstance(error, LeaseLost) or is_transient(error)
+            if wait.left_s() == 0 or not may_pass:
                 raise
         cancel.sleep(min(ROUND_S_MIN, wait.left_s()))
 
 
 def _withdraw(
-    transport: Transport, keeper: Keeper, key: dict[str, str], claim: str, token: int | None
+    transport: Transport,
+    keeper: Keeper,
+    key: dict[str, str],
+    claim: str,
+    token: int | None,
+    cluster: Cluster | None,
 ) -> None:
     """Frees the key by its token if that is known, which released controllers can do too."""
     if token is None:
         call = Call("POST", ("ctrl", "key", "withdraw"), body={**key, "claim": claim})
     else:
-        call = release_call({**key, "token": token})
+        call = release_call({**key, "token": token}, cluster)
     try:
         transport.run_within(call, WITHDRAW_S)
     except HoldfastError:
         if token is not None:
-            keeper.releases.add({**key, "token": token})
+            keeper.releases.add({**key, "token": token}, cluster)

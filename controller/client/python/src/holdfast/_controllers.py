@@ -6,6 +6,8 @@ import re
 from collections.abc import Collection, Sequence
 from urllib.parse import urlsplit
 
+from ._clusters import Absence, Cluster
+
 #: Most controllers that a client can be given or remembers.
 URLS_MAX = 64
 #: Most URLs whose access token is remembered.
@@ -61,16 +63,24 @@ class Controllers:
 
     def __init__(self, urls: Sequence[str], token: str | None = None) -> None:
         self._given: list[str] = []
-        self._tokens: dict[str, str] = {}
-        token = bare_token(token or "")
+        #: None stands for `shared_token`.
+        self._tokens: dict[str, str | None] = {}
+        #: The access token of the URLs that have none of their own, and of those learned from them.
+        self.shared_token = bare_token(token or "")
         for text in urls:
             url, own_token = split_url(text)
             if url not in self._given:
                 self._given.append(url)
-            if own_token or token:
-                self._tokens[url] = own_token or token
+            if own_token or self.shared_token:
+                self._tokens[url] = own_token
         if not 1 <= len(self._given) <= URLS_MAX:
             raise ValueError(f"1 to {URLS_MAX} controllers must be given, got {len(self._given)}")
+        self._move_to(Cluster())
+
+    def _move_to(self, cluster: Cluster) -> None:
+        #: The cluster that everything below is about.
+        self.cluster = cluster
+        self._absence = Absence()
         self._leader: str | None = None
         self._avoided_until_s: dict[str, float] = {}
         self._responsive: set[str] = set()
@@ -83,7 +93,30 @@ class Controllers:
 
     def token(self, url: str) -> str | None:
         """The access token for a controller."""
-        return self._tokens.get(url)
+        return (self._tokens[url] or self.shared_token) if url in self._tokens else None
+
+    def own_response(self, asked: Cluster) -> None:
+        """Records that the cluster which a request has named has responded."""
+        if asked is self.cluster:
+            self._absence = Absence()
+
+    def no_response(self, url: str, asked: Cluster) -> None:
+        """Records that a request for the cluster `asked` has reached no controller at `url`."""
+        if asked is self.cluster:
+            self._absence.failed(url)
+
+    def foreign_response(
+        self, url: str, asked: Cluster, named: str, restored_from: Collection[str], now_s: float
+    ) -> None:
+        """Records that the cluster `named` has responded in place of `asked`, and may move to it."""
+        if asked is not self.cluster:
+            return
+        self._absence.foreign(url, named, now_s)
+        is_restore = asked.id in restored_from
+        if is_restore or self._absence.is_replaced_by(named, self._given, self._known(), now_s):
+            self._move_to(Cluster(named))
+        else:
+            self.failed(url, now_s)
 
     def order(self, now_s: float) -> list[str]:
         """All controllers in the order in which to ask them: the leader first, those that could not be reached last."""
@@ -174,8 +207,7 @@ class Controllers:
         if named in self._tokens:
             return True
         is_downgrade = asked.startswith("https://") and not named.startswith("https://")
-        token = self._tokens.get(asked)
-        if token and not is_downgrade and len(self._tokens) < TOKENS_MAX:
-            self._tokens[named] = token
+        if asked in self._tokens and not is_downgrade and len(self._tokens) < TOKENS_MAX:
+            self._tokens[named] = self._tokens[asked]
             return True
         return named in self._given or (not self._tokens and not is_downgrade)

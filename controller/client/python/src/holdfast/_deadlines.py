@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import sys
 import time
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
@@ -23,6 +24,10 @@ class Lost(Enum):
     DEADLINE = "it could not be renewed in time"
     #: The controllers say that the token does not hold the key any more. The work must end at once.
     NOT_HOLDER = "the controllers say that another may hold it"
+    #: Someone has asked this holder to end. The work has as long for that as after a deadline.
+    STOPPED = "its holder was asked to stop"
+    #: The program has closed the client, with the same time for the work to end.
+    CLOSED = "its client was closed"
 
 
 def boot_s() -> float:
@@ -68,12 +73,22 @@ class Deadlines:
 
 
 class Holding:
-    """What is known about a key that this program holds. Once lost, it stays lost."""
+    """What is known about a key that this program holds. Once lost, it stays lost, for the first cause."""
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
         self.is_released = False
+        #: Set first of all, and without a mutex, when the work ends: what follows may fail or be interrupted.
+        self.is_ended = False
+        #: Whether the work can never continue, as on a closed event loop.
+        self.is_orphaned: Callable[[], bool] = lambda: False
+        #: Why the last renewal has failed, unless one has succeeded since.
+        self.failure: str | None = None
         self._lost: Lost | None = None
+
+    def is_wanted(self) -> bool:
+        """Whether there is still work for which to renew the key."""
+        return not (self.is_ended or self.is_orphaned())
 
     def lost(self, now_s: float) -> Lost | None:
         """Why the key is lost; none while it is held."""
@@ -85,11 +100,29 @@ class Holding:
         """Records a renewal. One that arrives too late changes nothing: the program may know already that the key is lost."""
         if self.lost(now_s) is None and deadlines.soft_at_s > self.deadlines.soft_at_s:
             self.deadlines = deadlines
+            self.failure = None
 
-    def refused(self) -> None:
-        """Records that another may hold the key."""
+    def not_renewed(self, failure: str, now_s: float) -> None:
+        """Records why a renewal has failed."""
+        if self.lost(now_s) is None:
+            self.failure = failure
+
+    def refused(self, now_s: float) -> None:
+        """Records that another may hold the key. No time is left then, even if it was lost before."""
         if not self.is_released:
-            self._lost = Lost.NOT_HOLDER
+            self._lost = self.lost(now_s) or Lost.NOT_HOLDER
+            self.deadlines = replace(self.deadlines, hard_at_s=min(self.deadlines.hard_at_s, now_s))
+
+    def stop(self, why: Lost, now_s: float) -> None:
+        """Brings the soft deadline forward to now, and the hard one by as much."""
+        if self.lost(now_s) is None and not self.is_released:
+            self._lost = why
+            grace_s = self.deadlines.hard_at_s - self.deadlines.soft_at_s
+            self.deadlines = replace(self.deadlines, soft_at_s=now_s, hard_at_s=now_s + grace_s)
+
+    def describe(self, why: Lost) -> str:
+        """Returns the cause of its loss for people."""
+        return f"{why.value}: {self.failure}" if why is Lost.DEADLINE and self.failure else why.value
 
     def released(self, now_s: float) -> None:
         """Records that the program gives the key up. If it was not lost until now, it never is."""
@@ -98,4 +131,4 @@ class Holding:
 
     def left_s(self, now_s: float) -> float:
         """How long until no work that relies on the key may run."""
-        return 0.0 if self.is_released or self._lost is Lost.NOT_HOLDER else max(0.0, self.deadlines.hard_at_s - now_s)
+        return 0.0 if self.is_released else max(0.0, self.deadlines.hard_at_s - now_s)

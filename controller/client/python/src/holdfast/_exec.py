@@ -118,7 +118,7 @@ class Execution:
 
     def _cancelled_by(self, cancel: Cancellation) -> Self:
         clone = copy.copy(self)
-        clone._cancel = cancel
+        clone._cancel = self._cancel.adopt(cancel)
         return clone
 
     def _send(self, **fields: object) -> _InputTaken:

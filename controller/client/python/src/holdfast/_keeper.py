@@ -14,14 +14,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from ._deadlines import SLEEP_S_MAX, Deadlines, boot_s
+from ._deadlines import SLEEP_S_MAX, Deadlines, Lost, boot_s
 from ._process import reset_after_fork, start_optional, start_or_run
 from ._releases import Releases
 from ._retries import renewal_overdue_s, renewal_pause_s
 from ._rounds import FALLBACK_S, HeldLock, Renewal, Renewed, Rounds
 from ._transport import Call, Cancellation, Transport
 from ._waiting import is_rejected
-from .errors import Cancelled, HoldfastError, Refused
+from .errors import Cancelled, HoldfastError, Refused, Unreachable
 
 #: Most attempts in flight. Each has a thread and a connection.
 ATTEMPTS_MAX = 5
@@ -54,6 +54,7 @@ class Keeper:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
+        self._is_closed = False
         self._reset()
         reset_after_fork(self)
 
@@ -78,6 +79,8 @@ class Keeper:
     def add(self, lock: HeldLock) -> None:
         """Renews a lock until it is lost or removed."""
         with self.changed:
+            if self._is_closed:
+                raise Cancelled("the client is closed")
             if self._thread is None:
                 thread = threading.Thread(target=self._run, name="holdfast locks", daemon=True)
                 thread.start()
@@ -91,6 +94,14 @@ class Keeper:
             self._rounds.remove(lock)
             if not self._rounds:
                 self.changed.notify()
+
+    def close(self) -> None:
+        """Makes all locks lost, and refuses new ones."""
+        with self.changed:
+            self._is_closed = True
+            for lock in self._rounds:
+                lock.holding.stop(Lost.CLOSED, boot_s())
+            self._scan_by(0.0)
 
     def _scan_by(self, at_s: float) -> None:
         if at_s < self._scan_at_s:
@@ -110,7 +121,7 @@ class Keeper:
             while self._rounds:
                 now_s = boot_s()
                 if now_s >= max(self._scan_at_s, self._scan_not_before_s) and (lost := self._scan(now_s)):
-                    callbacks = [callback for lock in lost if (callback := lock.signal_loss())]
+                    callbacks = [callback for lock in lost for callback in lock.signal_loss()]
                     return partial(start_or_run, partial(_report, lost, callbacks), "holdfast loss")
                 wake_at_s = max(self._scan_at_s, self._scan_not_before_s)
                 if self._due:
@@ -155,7 +166,9 @@ class Keeper:
         """Takes the most urgent renewal and chooses its controller. Returns none if it has no locks left."""
         renewal = self._due.pop()
         left_s = renewal.soft_at_s - now_s
-        if not (locks := [lock for lock in renewal.locks() if not lock.holding.lost(now_s)]):
+        locks = [it for it in renewal.locks() if it.holding.is_wanted() and not it.holding.lost(now_s)]
+        if not locks:
+            self._scan_by(now_s)
             return None
         earlier = [attempt for attempt in self._attempts if attempt.renewal is renewal]
         for attempt in earlier:
@@ -202,9 +215,13 @@ class Keeper:
 
     def _record(self, attempt: _RenewalAttempt, result: Renewed | HoldfastError, now_s: float) -> None:
         renewal = attempt.renewal
+        if not isinstance(result, Renewed | Cancelled):
+            failure = _describe_failure(attempt.url, result)
+            for lock in attempt.locks:
+                lock.holding.not_renewed(failure, now_s)
         if isinstance(result, Renewed):
             result.apply(attempt.locks, now_s)
-        elif len(attempt.locks) > 1 and is_rejected(result):
+        elif len(attempt.locks) > 1 and _may_succeed_singly(result):
             renewal.round.singly_until_s = now_s + FALLBACK_S
         else:
             self._paused_until_s = now_s + FAILURE_PAUSE_S
@@ -225,37 +242,54 @@ class Keeper:
         self._scan_by(now_s)
 
 
+def _may_succeed_singly(error: HoldfastError) -> bool:
+    """An unknown access token or another cluster refuses single renewals just the same."""
+    return isinstance(error, Refused) and is_rejected(error) and error.status not in (401, 421)
+
+
+def _describe_failure(url: str, error: HoldfastError) -> str:
+    if isinstance(error, Refused) and error.status in (401, 403):
+        return f"the access token was refused: {error}"
+    if isinstance(error, Unreachable):
+        return f"no controller could be reached: {url}: {error}"
+    return str(error)
+
+
 def _request(transport: Transport, attempt: _RenewalAttempt) -> Renewed:
     first = attempt.locks[0]
+    post = partial(Call, "POST", attempt_s=attempt.timeout_s, cluster=first.cluster)
     if len(attempt.locks) > 1:
         keys = [lock.named() for lock in attempt.locks]
         body = {"round": attempt.renewal.round.id, "namespace": first.namespace, "keys": keys}
-        call = Call("POST", ("ctrl", "key", "renew-round"), body=body, attempt_s=attempt.timeout_s)
+        call = post(("ctrl", "key", "renew-round"), body=body)
         answer = transport.once(call, attempt.url, attempt.cancel)
         return answer.read(partial(Renewed.of_round, attempt.began_s))
-    call = Call("POST", ("ctrl", "key", "renew"), body=first.body(), attempt_s=attempt.timeout_s)
+    call = post(("ctrl", "key", "renew"), body=first.body())
     try:
         answer = transport.once(call, attempt.url, attempt.cancel)
     except Refused as error:
         if error.code == "NotHolder":
             return Renewed(lost=frozenset([first.token]))
         if error.code == "RenewalPrevented":
-            return Renewed()
+            tokens = frozenset([first.token])
+            return Renewed(stopped=tokens) if error.status == 410 else Renewed(prevented=tokens)
         raise
     return Renewed({first.token: answer.read(partial(Deadlines.of, attempt.began_s))})
 
 
-def _report(lost: list[HeldLock], callbacks: list[Callable[[], None]]) -> None:
+def _report(lost: list[HeldLock], callbacks: list[Callable[[], object]]) -> None:
     """Gives each callback a thread, so that a slow one does not delay the others."""
     for callback in callbacks:
-        start_or_run(partial(_call_back, callback), "holdfast callback")
+        start_or_run(partial(call_back, callback), "holdfast callback")
     for lock in lost:
         if why := lock.holding.lost(boot_s()):
-            _log.warning("the key %r is lost: %s", lock.name, why.value)
+            _log.warning("the key %r is lost: %s", lock.name, lock.holding.describe(why))
 
 
-def _call_back(callback: Callable[[], None]) -> None:
+def call_back(callback: Callable[[], object]) -> None:
+    """Calls a program's callback for a lost key, and logs its failure."""
     try:
         callback()
-    except Exception:
+    # If no thread can be started this is the keeper's thread, which `sys.exit` must not end.
+    except (Exception, SystemExit):
         _log.exception("the callback for a lost key has failed")

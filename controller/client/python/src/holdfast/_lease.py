@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 from collections.abc import Callable
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
+from ._clusters import Cluster
 from ._deadlines import Deadlines, Holding, Lost, boot_s
-from ._keeper import Keeper
-from ._process import reset_after_fork
-from ._releases import release_call
+from ._keeper import Keeper, call_back
+from ._process import reset_after_fork, start_optional
+from ._releases import PendingRelease, release_call
 from ._rounds import HeldLock
 from ._transport import Cancellation, Transport
 from ._waiting import is_rejected
-from .errors import HoldfastError, LeaseLost
+from .errors import HoldfastError, LeaseLost, LossReason
 
 #: Longest time that the end of a `with` block waits until the key is released, in seconds.
 RELEASE_S_MAX = 5.0
+#: How long `call_when_lost` waits for a callback that is due already, in seconds.
+CALLBACK_WAIT_S = 0.1
+
+_REASONS: dict[Lost | None, LossReason] = {
+    Lost.DEADLINE: "deadline",
+    Lost.NOT_HOLDER: "not_holder",
+    Lost.STOPPED: "stopped",
+    Lost.CLOSED: "released",
+    None: "released",
+}
 
 _log = logging.getLogger("holdfast")
 
@@ -42,6 +54,7 @@ class Lease:
         token: int,
         deadlines: Deadlines,
         keeper: Keeper | None = None,
+        cluster: Cluster | None = None,
     ) -> None:
         #: Fencing token: larger than that of every earlier holder.
         self.token = token
@@ -50,14 +63,23 @@ class Lease:
         self._transport = transport
         self._keeper = keeper or Keeper(transport)
         self._holding = Holding(deadlines)
-        self._on_lost: Callable[[], None] | None = None
+        self._cluster = cluster or transport.cluster
+        self._callbacks: list[Callable[[], object]] = []
+        #: Called with the mutex held when `lost` is set, so they must not block.
+        self._listeners: list[Callable[[], None]] = []
+        self._pending_release: PendingRelease | None = None
         self._is_inherited = False
-        lock = HeldLock(key["name"], key.get("namespace", ""), token, self._holding, self._signal_loss)
+        namespace = key.get("namespace", "")
+        lock = HeldLock(key["name"], namespace, token, self._holding, self._signal_loss, self._cluster)
         self._body = lock.body()
         #: None once the program has given the key up.
         self._lock: HeldLock | None = lock
         reset_after_fork(self)
-        self._keeper.add(lock)
+        try:
+            self._keeper.add(lock)
+        except BaseException:
+            self._holding.is_ended = True
+            raise
 
     @property
     def held(self) -> bool:
@@ -68,7 +90,10 @@ class Lease:
     def why_lost(self) -> Lost | None:
         """Why the key is lost; none while it is held."""
         with self._keeper.changed:
-            return self._holding.lost(boot_s())
+            why = self._holding.lost(boot_s())
+            if why or self._holding.is_released:
+                self._set_lost()
+            return why
 
     @property
     def left_s(self) -> float:
@@ -84,29 +109,33 @@ class Lease:
     def loss(self) -> LeaseLost:
         """The error that says why the key is lost."""
         why = self.why_lost
+        key = f"the key {self._body['name']!r}"
         if self._is_inherited:
-            return LeaseLost(f"the key {self._body['name']!r} belongs to the process from which this one was forked")
-        return LeaseLost(f"the key {self._body['name']!r} is lost: {why.value if why else 'it was released'}")
+            return LeaseLost(f"{key} belongs to the process from which this one was forked", reason="forked")
+        cause = self._holding.describe(why) if why else "it was released"
+        return LeaseLost(f"{key} is lost: {cause}", reason=_REASONS[why])
 
-    def call_when_lost(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` in a thread of its own when the key is lost; at once if it is lost already."""
-        with self._keeper.changed:
-            self._on_lost = callback
-            if not self.lost.is_set():
-                return
-        callback()
+    def call_when_lost(self, callback: Callable[[], object]) -> None:
+        """Calls `callback` in a thread of its own when the key is lost; at once if it is not held any more.
+
+        There may be any number of callbacks. A release of the key calls none.
+        """
+        self._add_callback(callback, CALLBACK_WAIT_S)
 
     def release(self) -> bool:
         """Frees the key, even a lost one, so the work must have stopped. Returns whether it was still held.
 
         If it raises because the cluster is unavailable, the client goes on trying in the background.
         """
+        self._holding.is_ended = True
         self._stop()
         if self._is_inherited:
             return False
         try:
-            answer = self._transport.run(release_call(self._body), Cancellation(), 30.0)
-        except HoldfastError as error:
+            self._drop_pending_release()
+            call = release_call(self._release_body(), self._cluster)
+            answer = self._transport.run(call, Cancellation(), 30.0)
+        except BaseException as error:
             self._retry_release(error)
             raise
         return answer.read(lambda done: bool(done["updated"]))
@@ -115,47 +144,99 @@ class Lease:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
+        self._holding.is_ended = True
         self.close()
         if self.why_lost is not None and kind is None:
             raise self.loss()
 
     def close(self, within_s: float = RELEASE_S_MAX) -> None:
         """Frees the key as the end of a `with` block does. After `within_s` it goes on in the background."""
-        if not self._stop():
-            return
-        if self.why_lost is Lost.DEADLINE:
-            # Work that the block has started may rely on the key until the hard deadline.
-            self._keeper.releases.add(self._body, self._holding.deadlines.hard_at_s)
-        elif self.why_lost is None:
-            try:
-                self._transport.run_within(release_call(self._body), within_s)
-            except HoldfastError as error:
-                _log.warning("the key %r is not released yet: %s", self._body["name"], error)
-                self._retry_release(error)
+        self._holding.is_ended = True
+        if self._end_block():
+            self._release_within(within_s)
 
-    def _retry_release(self, error: HoldfastError) -> None:
+    def _end_block(self) -> bool:
+        """The part of `close` that does not wait. Returns whether `_release_within` must follow."""
+        if not self._stop():
+            return False
+        if self.why_lost not in (None, Lost.NOT_HOLDER):
+            # Work that the block has started may rely on the key until the hard deadline.
+            self._release_later(self._holding.deadlines.hard_at_s)
+        return self.why_lost is None
+
+    def _release_within(self, within_s: float) -> None:
+        try:
+            self._transport.run_within(release_call(self._release_body(), self._cluster), within_s)
+        except BaseException as error:
+            self._retry_release(error)
+            if not isinstance(error, HoldfastError):
+                raise
+            _log.warning("the key %r is not released yet: %s", self._body["name"], error)
+
+    def _release_body(self) -> dict[str, Any]:
+        return {**self._body, "lost": True} if self.why_lost is Lost.DEADLINE else self._body
+
+    def _retry_release(self, error: BaseException) -> None:
         if not is_rejected(error):
-            self._keeper.releases.add(self._body)
+            self._release_later()
+
+    def _release_later(self, not_before_s: float = 0.0) -> None:
+        self._drop_pending_release()
+        self._pending_release = self._keeper.releases.add(self._release_body(), self._cluster, not_before_s)
+
+    def _drop_pending_release(self) -> None:
+        """Controllers count the releases of lost keys, so only one is sent."""
+        if self._pending_release is not None:
+            self._keeper.releases.drop(self._pending_release)
 
     def _stop(self) -> bool:
         """Ends the renewals. Returns False if the key was given up before, or is inherited."""
+        self._holding.is_ended = True
         with self._keeper.changed:
             if (lock := self._lock) is None:
                 return False
-            self._lock = None
-            self._keeper.remove(lock)
             self._holding.released(boot_s())
-            self.lost.set()
+            # The keeper removes a lost lock itself, when it calls the callbacks.
+            if self.why_lost is None:
+                self._keeper.remove(lock)
+            self._lock = None
             return True
+
+    def _add_callback(self, callback: Callable[[], object], wait_s: float) -> None:
+        if inspect.iscoroutinefunction(callback):
+            raise TypeError("the callback runs in a thread, so it cannot be async; await lease.lost.wait()")
+        with self._keeper.changed:
+            if self.held:
+                self._callbacks.append(callback)
+                return
+        thread = threading.Thread(target=call_back, args=(callback,), name="holdfast callback")
+        if start_optional(thread):
+            thread.join(wait_s)
+        else:
+            call_back(callback)
+
+    def _add_listener(self, listener: Callable[[], None]) -> None:
+        with self._keeper.changed:
+            if self.lost.is_set():
+                listener()
+            else:
+                self._listeners.append(listener)
+
+    def _set_lost(self) -> None:
+        if not self.lost.is_set():
+            self.lost.set()
+        while self._listeners:
+            self._listeners.pop(0)()
 
     def _after_fork(self) -> None:
         self._is_inherited = True
         self._holding.is_released = True
         self._lock = None
+        self._listeners = []
         # In place: the program may have a reference to the event.
         threading.Event.__init__(self.lost)
         self.lost.set()
 
-    def _signal_loss(self) -> Callable[[], None] | None:
-        self.lost.set()
-        return self._on_lost
+    def _signal_loss(self) -> list[Callable[[], object]]:
+        self._set_lost()
+        return self._callbacks

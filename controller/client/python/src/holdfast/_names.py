@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ._process import reset_after_fork
+from ._sockets import open_connection
 
 #: How long after its start a lookup is waited for if the name has addresses, in seconds. With a healthy name server, a connection
 #: therefore never goes to an old address.
@@ -103,9 +104,9 @@ class Names:
         *first, last = self.resolve(host, lookup_s, check)
         for address in first:
             with suppress(OSError):
-                return socket.create_connection((address, port), timeout_s)
+                return open_connection(address, port, timeout_s)
             check()
-        return socket.create_connection((last, port), timeout_s)
+        return open_connection(last, port, timeout_s)
 
 
 def _is_address(host: str) -> bool:

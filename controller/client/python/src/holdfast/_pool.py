@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import select
-import socket
 import threading
 import weakref
 from http.client import HTTPConnection
@@ -11,6 +9,7 @@ from typing import NamedTuple
 
 from ._deadlines import boot_s
 from ._process import reset_after_fork
+from ._sockets import is_readable
 
 #: Most idle connections of a client, to all controllers together.
 IDLE_MAX = 5
@@ -24,13 +23,6 @@ class _Idle(NamedTuple):
     since_s: float
 
 
-def is_readable(connection: socket.socket, within_s: float) -> bool:
-    """Whether bytes, the end of the connection or an error arrive in time."""
-    poll = select.poll()
-    poll.register(connection, select.POLLIN)
-    return bool(poll.poll(within_s * 1000))
-
-
 def _close_all(idle: list[_Idle]) -> None:
     while idle:
         idle.pop().connection.close()
@@ -42,6 +34,7 @@ class Pool:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._idle: list[_Idle] = []
+        self._idle_max = IDLE_MAX
         weakref.finalize(self, _close_all, self._idle).atexit = False
         reset_after_fork(self)
 
@@ -65,7 +58,9 @@ class Pool:
         surplus = []
         with self._lock:
             self._idle.append(_Idle(url, connection, now_s))
-            while len(self._idle) > IDLE_MAX or now_s - self._idle[0].since_s > IDLE_S_MAX:
+            while self._idle and (
+                len(self._idle) > self._idle_max or now_s - self._idle[0].since_s > IDLE_S_MAX
+            ):
                 surplus.append(self._idle.pop(0))
         _close_all(surplus)
 
@@ -73,6 +68,12 @@ class Pool:
         """Closes the connections to `url`: after one has failed, the others probably would too."""
         while idle := self._pop(url):
             idle.connection.close()
+
+    def close(self) -> None:
+        """Closes all connections, and keeps none from now on."""
+        with self._lock:
+            self._idle_max = 0
+            _close_all(self._idle)
 
     def _pop(self, url: str) -> _Idle | None:
         with self._lock:

@@ -11,6 +11,7 @@ import threading
 from dataclasses import dataclass, field
 from typing import Any
 
+from ._clusters import Cluster
 from ._deadlines import SLEEP_S_MAX, boot_s
 from ._process import start_optional
 from ._transport import Call, Cancellation, Transport
@@ -27,16 +28,20 @@ PAUSE_S = 0.5
 _log = logging.getLogger("holdfast")
 
 
-def release_call(body: dict[str, Any]) -> Call:
-    """The request that frees a key. It names the token, so it never affects a later holder."""
-    return Call("POST", ("ctrl", "key", "release"), body=body)
+def release_call(body: dict[str, Any], cluster: Cluster | None) -> Call:
+    """The request that frees a key. It names the cluster and the token, so it affects no other holder."""
+    return Call("POST", ("ctrl", "key", "release"), body=body, cluster=cluster)
 
 
 @dataclass(order=True)
-class _Release:
+class PendingRelease:
+    """A release that `Releases` is to send."""
+
     at_s: float
     give_up_at_s: float
     body: dict[str, Any] = field(compare=False)
+    cluster: Cluster | None = field(compare=False)
+    is_dropped: bool = field(default=False, compare=False)
 
 
 class Releases:
@@ -45,17 +50,36 @@ class Releases:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._changed = threading.Condition()
-        self._pending: list[_Release] = []
+        self._pending: list[PendingRelease] = []
+        self._is_sending = False
         self._is_running = False
 
-    def add(self, body: dict[str, Any], not_before_s: float = 0.0) -> None:
+    def add(self, body: dict[str, Any], cluster: Cluster | None, not_before_s: float = 0.0) -> PendingRelease:
         """Releases a lock in the background. No work may rely on it from `not_before_s` on."""
         at_s = max(boot_s(), not_before_s)
+        release = PendingRelease(at_s, at_s + GIVE_UP_S, body, cluster)
         with self._changed:
-            heapq.heappush(self._pending, _Release(at_s, at_s + GIVE_UP_S, body))
-            self._changed.notify()
+            heapq.heappush(self._pending, release)
+            self._changed.notify_all()
             if not self._is_running:
                 self._is_running = start_optional(threading.Thread(target=self._run, name="holdfast release"))
+        return release
+
+    def drop(self, release: PendingRelease) -> None:
+        """Does not send `release` any more."""
+        with self._changed:
+            release.is_dropped = True
+            self._changed.notify_all()
+
+    def wait(self, within_s: float) -> None:
+        """Waits until the releases that are due have been sent."""
+
+        def is_idle() -> bool:
+            is_due = bool(self._pending) and self._pending[0].at_s <= boot_s()
+            return not (self._is_running and (self._is_sending or is_due))
+
+        with self._changed:
+            self._changed.wait_for(is_idle, within_s)
 
     def _run(self) -> None:
         cancel = Cancellation()
@@ -64,7 +88,7 @@ class Releases:
                 _log.warning("the key %r was not released and is held until it expires", release.body["name"])
                 continue
             try:
-                self._transport.run(release_call(release.body), cancel, TURN_S)
+                self._transport.run(release_call(release.body, release.cluster), cancel, TURN_S)
             except HoldfastError as error:
                 _log.info("the key %r was not released: %s", release.body["name"], error)
                 if not is_rejected(error):
@@ -73,11 +97,18 @@ class Releases:
                     with self._changed:
                         heapq.heappush(self._pending, release)
 
-    def _next(self) -> _Release | None:
+    def _next(self) -> PendingRelease | None:
         with self._changed:
+            self._is_sending = False
             while self._pending:
-                if (due_in_s := self._pending[0].at_s - boot_s()) <= 0:
+                if self._pending[0].is_dropped:
+                    heapq.heappop(self._pending)
+                elif (due_in_s := self._pending[0].at_s - boot_s()) <= 0:
+                    self._is_sending = True
                     return heapq.heappop(self._pending)
-                self._changed.wait(min(SLEEP_S_MAX, due_in_s))
+                else:
+                    self._changed.notify_all()
+                    self._changed.wait(min(SLEEP_S_MAX, due_in_s))
+            self._changed.notify_all()
             self._is_running = False
             return None

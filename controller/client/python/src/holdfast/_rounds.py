@@ -1,6 +1,6 @@
 """Decides which locks are renewed together, and when. No IO, clock or threads in here.
 
-A round is a set of locks of one namespace and one ttl. When any of them is due, one request names them all.
+A round is a set of locks of one cluster, namespace and ttl. When any is due, one request names them all.
 Where controllers refuse that request, each lock of the round has a request of its own for a while.
 """
 
@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import math
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._deadlines import Deadlines, Holding
+from ._clusters import Cluster
+from ._deadlines import Deadlines, Holding, Lost
 
 #: Most locks that controllers accept in a round.
 ROUND_LOCKS_MAX = 3000
@@ -26,6 +27,9 @@ ROUND_AGAIN_S_MIN = 1.0
 #: The same for a lock that is renewed singly.
 SINGLE_AGAIN_S_MIN = 0.25
 
+#: What the locks of a round share: cluster, namespace, and a span that stands for the ttl.
+_Group = tuple[Cluster | None, str, int]
+
 
 @dataclass(eq=False)
 class HeldLock:
@@ -35,8 +39,10 @@ class HeldLock:
     namespace: str
     token: int
     holding: Holding
-    #: Marks the lease as lost without blocking, and returns the program's callback if it has one.
-    signal_loss: Callable[[], Callable[[], None] | None]
+    #: Marks the lease as lost without blocking, and returns the program's callbacks.
+    signal_loss: Callable[[], list[Callable[[], object]]]
+    #: The cluster that has granted it.
+    cluster: Cluster | None = None
     #: After a response that did not extend it, it is not due again before this time.
     not_before_s: float = 0.0
 
@@ -50,6 +56,8 @@ class HeldLock:
 
     def due_at_s(self) -> float:
         """When it needs a renewal."""
+        if not self.holding.is_wanted():
+            return math.inf
         return max(self.holding.deadlines.renew_at_s, self.not_before_s)
 
 
@@ -76,7 +84,7 @@ class Renewal:
 class Round:
     """Locks that one request renews. A lock never moves to another round, which would cost a write."""
 
-    def __init__(self, group: tuple[str, int]) -> None:
+    def __init__(self, group: _Group) -> None:
         self.id = uuid.uuid4().hex
         self.group = group
         self.together = Renewal(self)
@@ -88,10 +96,12 @@ class Round:
 
 @dataclass(frozen=True)
 class Renewed:
-    """What a response says, by token. A token that is in neither field keeps its old deadlines."""
+    """What a response says, by token. A token that is not extended, lost or stopped keeps its deadlines."""
 
     extended: dict[int, Deadlines] = field(default_factory=dict)
     lost: frozenset[int] = frozenset()
+    prevented: frozenset[int] = frozenset()
+    stopped: frozenset[int] = frozenset()
 
     @classmethod
     def of_round(cls, sent_s: float, response: dict[str, Any]) -> Renewed:
@@ -99,14 +109,18 @@ class Renewed:
         extended: dict[int, Deadlines] = {}
         for lease in response.get("renewed", ()):
             extended |= dict.fromkeys(lease["tokens"], Deadlines.of(sent_s, lease))
-        return cls(extended, frozenset(response.get("lost", ())))
+        return cls(extended, *(frozenset(response.get(it, ())) for it in ("lost", "prevented", "stopped")))
 
     def apply(self, named: Sequence[HeldLock], now_s: float) -> None:
         """Updates the locks that the request has named."""
         for lock in named:
             before = lock.holding.deadlines
             if lock.token in self.lost:
-                lock.holding.refused()
+                lock.holding.refused(now_s)
+            elif lock.token in self.stopped:
+                lock.holding.stop(Lost.STOPPED, now_s)
+            elif lock.token in self.prevented:
+                lock.holding.not_renewed("its renewal is prevented", now_s)
             elif deadlines := self.extended.get(lock.token):
                 lock.holding.renewed(deadlines, now_s)
             # A prevented renewal may be allowed again, so the lock stays in its round.
@@ -127,17 +141,20 @@ class Rounds:
     """All locks of a client."""
 
     def __init__(self) -> None:
-        self._groups: dict[tuple[str, int], list[Round]] = {}
+        self._groups: dict[_Group, list[Round]] = {}
         self._round_of: dict[HeldLock, Round] = {}
 
     def __len__(self) -> int:
         return len(self._round_of)
 
+    def __iter__(self) -> Iterator[HeldLock]:
+        return iter(list(self._round_of))
+
     def add(self, lock: HeldLock) -> None:
-        """Puts a lock into the first round of its namespace and ttl that has room."""
+        """Puts a lock into the first round of its cluster, namespace and ttl that has room."""
         deadlines = lock.holding.deadlines
         # This span stands for the ttl in force. A wait for the key shifts both of its ends alike.
-        group = lock.namespace, round((deadlines.hard_at_s - deadlines.renew_at_s) * 1000)
+        group = lock.cluster, lock.namespace, round((deadlines.hard_at_s - deadlines.renew_at_s) * 1000)
         rounds = self._groups.setdefault(group, [])
         size = _json_bytes(lock)
         for chosen in rounds:
@@ -146,25 +163,27 @@ class Rounds:
         else:
             chosen = Round(group)
             rounds.append(chosen)
+        self._round_of[lock] = chosen
         chosen.singles[lock] = Renewal(chosen, lock)
         chosen.json_bytes += size
-        self._round_of[lock] = chosen
 
     def remove(self, lock: HeldLock) -> None:
-        """Stops naming a lock. It may have been removed already."""
-        if (left := self._round_of.pop(lock, None)) is None:
+        """Stops naming a lock. It may have been removed already, or in part if Ctrl-C came in between."""
+        if (left := self._round_of.get(lock)) is None:
             return
-        del left.singles[lock]
-        left.json_bytes -= _json_bytes(lock)
-        if not left.singles:
+        if left.singles.pop(lock, None):
+            left.json_bytes -= _json_bytes(lock)
+        if not left.singles and left in self._groups.get(left.group, ()):
             self._groups[left.group].remove(left)
             if not self._groups[left.group]:
                 del self._groups[left.group]
+        del self._round_of[lock]
 
     def take_lost(self, now_s: float) -> list[HeldLock]:
         """Removes and returns the locks that are lost."""
-        lost = [lock for lock in list(self._round_of) if lock.holding.lost(now_s)]
-        for lock in lost:
+        lost = [lock for lock in self if lock.holding.lost(now_s)]
+        # Ctrl-C can leave a released lock behind.
+        for lock in lost + [lock for lock in self if lock.holding.is_released]:
             self.remove(lock)
         return lost
 

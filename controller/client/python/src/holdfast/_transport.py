@@ -18,12 +18,15 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
 
+from ._clusters import Cluster
 from ._controllers import Controllers
 from ._deadlines import Wait, boot_s
 from ._names import NAMES
-from ._pool import Pool, is_readable
+from ._pool import Pool
 from ._process import disown, reset_after_fork, start_optional, start_or_run
 from ._retries import Again, Outcome, Retries, Verdict
+from ._sockets import BusyProofResponse, is_readable, receive, shut_down
+from ._token_file import reread_token
 from .errors import BadAnswer, Cancelled, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
 #: Time-out of a TCP connect, in seconds. A step of the TLS handshake may take twice as long.
@@ -43,6 +46,10 @@ PROBE_EVERY_S = 1.0
 PROBE_POLL_S = 0.1
 LEADER_HEADER = "x-holdfast-leader"
 MEMBERS_HEADER = "x-holdfast-members"
+CLUSTER_HEADER = "x-holdfast-cluster"
+RESTORED_FROM_HEADER = "x-holdfast-restored-from"
+#: The statuses with which a gateway says that it has no controller for a request.
+GATEWAY_STATUSES = (429, 502, 503, 504)
 #: Timeout of a request for the list of members, in seconds.
 MEMBERS_TIMEOUT_S = 1.0
 #: Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
@@ -64,6 +71,8 @@ class Cancellation:
         self._cancelled = threading.Event()
         self._lock = threading.Lock()
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._children: weakref.WeakSet[Cancellation] = weakref.WeakSet()
+        self._why = ""
         reset_after_fork(self)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -77,17 +86,30 @@ class Cancellation:
         if was_cancelled:
             self._cancelled.set()
 
-    def cancel(self) -> None:
+    def cancel(self, why: str = "the request was cancelled") -> None:
         """Ends what is in flight, and refuses what follows."""
         with self._lock:
+            self._why = self._why or why
             self._cancelled.set()
             for connection in self._sockets:
-                _shut_down(connection)
+                shut_down(connection)
+            children = list(self._children)
+        for child in children:
+            child.cancel(why)
+
+    def adopt(self, child: Cancellation) -> Cancellation:
+        """Returns `child`, which is from now on cancelled with this one."""
+        with self._lock:
+            if not self._cancelled.is_set():
+                self._children.add(child)
+                return child
+        child.cancel(self._why)
+        return child
 
     def check(self) -> None:
         """Raises `Cancelled` after `cancel`."""
         if self._cancelled.is_set():
-            raise Cancelled("the request was cancelled")
+            raise Cancelled(self._why)
 
     def sleep(self, seconds: float) -> None:
         """Sleeps, and raises `Cancelled` if that happens."""
@@ -116,14 +138,6 @@ class _Line(Cancellation):
         self.is_replaced = False
 
 
-def _shut_down(connection: socket.socket) -> None:
-    try:
-        # Not the method of an encrypted socket, which must not be called while another thread reads.
-        socket.socket.shutdown(connection, socket.SHUT_RDWR)
-    except OSError:
-        pass  # It is closed already.
-
-
 @dataclass(frozen=True)
 class Call:
     """A request, without the controller that it goes to."""
@@ -143,6 +157,8 @@ class Call:
     wait: Wait | None = None
     #: Whether it may be sent again after an attempt that may have taken effect.
     is_repeatable: bool = True
+    #: The only cluster that it is meant for. By default it follows the client when that moves.
+    cluster: Cluster | None = None
 
     def target(self, prefix: str) -> str:
         """Path and query below the path of a controller's URL."""
@@ -172,8 +188,12 @@ def converted(text: str | bytes, convert: Callable[[Any], T], source: str) -> T:
 class Answer:
     """A successful answer."""
 
-    def __init__(self, url: str, response: http.client.HTTPResponse, line: _Line, body: bytes) -> None:
+    def __init__(
+        self, url: str, cluster: Cluster, response: http.client.HTTPResponse, line: _Line, body: bytes
+    ) -> None:
         self.status = response.status
+        #: The cluster that has responded.
+        self.cluster = cluster
         #: Why `chunks` ended before the body did.
         self.broken_by: str | None = None
         self._url = url
@@ -208,18 +228,29 @@ class _Attempt(Exception):
     def __init__(self, outcome: Outcome, error: HoldfastError, retry_after_s: float = 0.0) -> None:
         super().__init__(str(error))
         self.outcome, self.error, self.retry_after_s = outcome, error, retry_after_s
-        #: The status of a response that is not a controller's.
-        self.foreign_status: int | None = None
+        #: The status of an error response that is not another cluster's.
+        self.status: int | None = None
 
 
 class _Stale(_Attempt):
     """An attempt on a kept connection that the other side has closed, perhaps for being idle."""
 
 
+class _Moved(_Attempt):
+    """An attempt that has named a cluster which the client has left since."""
+
+
 class Transport:
     """Sends requests to whichever controller can answer. Threads may share it."""
 
-    def __init__(self, controllers: Controllers, ca_file: str | None, is_ca_lazy: bool = False) -> None:
+    def __init__(
+        self,
+        controllers: Controllers,
+        ca_file: str | None,
+        is_ca_lazy: bool = False,
+        token_file: str | None = None,
+    ) -> None:
+        self._token_file = token_file
         self._controllers = controllers
         self._lock = threading.Lock()
         self._ca_file = ca_file
@@ -238,7 +269,8 @@ class Transport:
 
     def __reduce__(self) -> tuple[object, ...]:
         with self._lock:
-            return Transport, (copy.deepcopy(self._controllers), self._ca_file, self._tls is None)
+            controllers = copy.deepcopy(self._controllers)
+        return Transport, (controllers, self._ca_file, self._tls is None, self._token_file)
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
@@ -247,6 +279,15 @@ class Transport:
             futures.Future.__init__(future)
             future.set_exception(Cancelled("the request belongs to the parent process"))
         self._ahead = set()
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster that the client belongs to now."""
+        return self._controllers.cluster
+
+    def close(self) -> None:
+        """Closes the idle connections. Later requests, such as releases, keep none."""
+        self._pool.close()
 
     def run_ahead(self, call: Call, cancel: Cancellation, deadline_s: float) -> futures.Future[Answer]:
         """As `run`, but in the background. Later calls of `run` wait for it, so that none overtakes it."""
@@ -294,6 +335,7 @@ class Transport:
         # A kept connection can be closed just as it is used, and the outcome is then unknown.
         may_reuse = call.is_repeatable and not call.stream
         causes: dict[str, str] = {}
+        has_moved = False
         while True:
             cancel.check()
             attempts.last_sent_s = boot_s()
@@ -312,6 +354,9 @@ class Transport:
                     retries.maybe_applied |= retries.changes_state
                     attempts.any_unknown |= retries.maybe_applied
                     may_reuse = False
+                    continue
+                if isinstance(attempt, _Moved) and not has_moved:
+                    has_moved = True
                     continue
                 decision = self._decide(retries, url, attempt)
                 attempts.any_unknown |= retries.maybe_applied
@@ -340,8 +385,8 @@ class Transport:
             cancel.check()
             if not isinstance(attempt, _Stale):
                 self._record(url, attempt.outcome)
-            if attempt.foreign_status is not None:
-                raise Refused(attempt.foreign_status, "", str(attempt)) from None
+            if attempt.status is not None and isinstance(attempt.error, BadAnswer):
+                raise Refused(attempt.status, "", str(attempt)) from None
             raise attempt.error from None
 
     def learn_members(self, url: str, cancel: Cancellation) -> None:
@@ -355,7 +400,8 @@ class Transport:
             answer = self._attempt(call, url, cancel, may_reuse=True, is_supervised=False)
             members = answer.read(lambda info: [str(member.get("url") or "") for member in info["members"]])
             with self._lock:
-                self._controllers.set_members(url, version, members, time.monotonic())
+                if answer.cluster is self.cluster:
+                    self._controllers.set_members(url, version, members, time.monotonic())
             self._look_ahead()
 
     def unproven(self) -> set[str]:
@@ -392,6 +438,43 @@ class Transport:
     def _attempt(
         self, call: Call, url: str, cancel: Cancellation, *, may_reuse: bool, is_supervised: bool
     ) -> Answer:
+        """Sends a request to `url`, and again if its token is refused and the token file has another."""
+        while True:
+            with self._lock:
+                cluster, token = call.cluster or self.cluster, self._controllers.token(url)
+            try:
+                return self._exchange(
+                    call, url, cluster, token, cancel, may_reuse=may_reuse, is_supervised=is_supervised
+                )
+            except _Attempt as attempt:
+                # An attempt that was cancelled says nothing about its controller.
+                cancel.check()
+                with self._lock:
+                    if attempt.status is not None and isinstance(attempt.error, Refused):
+                        self._controllers.own_response(cluster)
+                    elif attempt.outcome is not Outcome.GARBLED and not isinstance(attempt, _Stale):
+                        self._controllers.no_response(url, cluster)
+                if attempt.status not in (401, 403) or self._reread_token(url) == token:
+                    raise
+
+    def _reread_token(self, url: str) -> str | None:
+        token = reread_token(self._token_file) if self._token_file else None
+        with self._lock:
+            if token:
+                self._controllers.shared_token = token
+            return self._controllers.token(url)
+
+    def _exchange(
+        self,
+        call: Call,
+        url: str,
+        cluster: Cluster,
+        token: str | None,
+        cancel: Cancellation,
+        *,
+        may_reuse: bool,
+        is_supervised: bool,
+    ) -> Answer:
         line, response, is_streaming = _Line(), None, False
         limit_s = call.attempt_s if call.wait is None else min(call.wait.left_s(), WAIT_S_MAX) + ANSWER_S
         outcome = Outcome.NOT_CONNECTED
@@ -420,19 +503,22 @@ class Transport:
                 # A gateway may refuse a large body and close without reading it. Its response still counts.
                 with suppress(ConnectionError, ssl.SSLEOFError):
                     target = call.target(urlsplit(url).path)
-                    connection.request(call.method, target, *self._body_and_headers(call, url))
+                    connection.request(call.method, target, *_body_and_headers(call, cluster, token))
                 if is_supervised and kept and not is_readable(raw, PROBE_S):
                     supervise()
                 response = connection.getresponse()
-                self._note_version(url, response)
+                if not self._is_own(url, cluster, response):
+                    raise self._foreign(call, url, cluster)
                 with self._lock:
-                    self._controllers.answered(url, response.headers.get(LEADER_HEADER))
+                    if cluster is self.cluster:
+                        self._note_version(url, response)
+                        self._controllers.answered(url, response.headers.get(LEADER_HEADER))
                 is_success = 200 <= response.status < 300
                 if is_success and call.stream:
                     if not response.isclosed():
                         raw.settimeout(SILENCE_S)
                     is_streaming = True
-                    return Answer(url, response, line, b"")
+                    return Answer(url, cluster, response, line, b"")
                 body = _read_all(response)
                 is_reusable = not (response.will_close or call.stream or response.status == 408)
             finally:
@@ -455,13 +541,41 @@ class Transport:
                 if response is not None:
                     response.close()
         if is_success:
-            return Answer(url, response, line, body)
+            return Answer(url, cluster, response, line, body)
         if kept and response.status == 408:
             raise _Stale(outcome, Unreachable("the idle connection has timed out"))
-        raise _refusal(response, body, url)
+        refusal = _refusal(response, body, url)
+        refusal.status = response.status
+        raise refusal
+
+    def _is_own(self, url: str, cluster: Cluster, response: http.client.HTTPResponse) -> bool:
+        """Whether the response is from `cluster`, which was asked. If not, the client may move."""
+        named = response.headers.get(CLUSTER_HEADER, "").strip() or None
+        with self._lock:
+            if cluster.accepts(response.status, named):
+                # Otherwise only the body tells a controller from a gateway.
+                if named or response.status not in GATEWAY_STATUSES:
+                    self._controllers.own_response(cluster)
+                return True
+            if named and cluster is self.cluster:
+                restored_from = response.headers.get(RESTORED_FROM_HEADER, "").replace(",", " ").split()
+                self._controllers.foreign_response(url, cluster, named, restored_from, time.monotonic())
+                self._healthy_until_s = {}
+            return False
+
+    def _foreign(self, call: Call, url: str, cluster: Cluster) -> _Attempt:
+        """What the response of a cluster other than `cluster` means for `call`."""
+        unreachable = Unreachable("it belongs to another cluster")
+        if cluster is self.cluster:
+            return _Attempt(Outcome.NOT_CONNECTED, unreachable)
+        if call.cluster is None:
+            return _Moved(Outcome.NOT_CONNECTED, unreachable)
+        message = f"{url} belongs to another cluster, and the client has left the cluster {cluster.id}"
+        return _Attempt(Outcome.FINAL, Refused(421, "OtherCluster", message))
 
     def _note_version(self, url: str, response: http.client.HTTPResponse) -> None:
-        with suppress(ValueError), self._lock:
+        """The caller holds the lock."""
+        with suppress(ValueError):
             self._controllers.named_version(url, int(response.headers.get(MEMBERS_HEADER, "")))
 
     def _look_ahead(self) -> None:
@@ -485,6 +599,7 @@ class Transport:
         parts = urlsplit(url)
         host, is_tls = parts.hostname or "", parts.scheme == "https"
         connection = http.client.HTTPConnection(host, parts.port or (443 if is_tls else 80), timeout=timeout_s)
+        connection.response_class = BusyProofResponse
         connection.default_port = 443 if is_tls else 80
         try:
             connection.sock = NAMES.connect(host, connection.port, timeout_s, lookup_s, check)
@@ -500,7 +615,7 @@ class Transport:
                 cancel.use(connection.sock)
             if is_tls:
                 connection.sock.settimeout(handshake_s)
-                cast(ssl.SSLSocket, connection.sock).do_handshake()
+                receive(connection.sock, cast(ssl.SSLSocket, connection.sock).do_handshake)
         except BaseException:
             connection.close()
             raise
@@ -544,16 +659,20 @@ class Transport:
         if time.monotonic() < self._healthy_until_s.get(url, 0.0):
             return True
         line = _Line()
+        cluster = self.cluster
         connection = self._pool.take(url)
         try:
             connection = connection or self._connect(url, PROBE_S, PROBE_S, 2 * PROBE_S, line)
             line.use(connection.sock)
             connection.sock.settimeout(2 * PROBE_S if url.startswith("https:") else PROBE_S)
-            connection.request("GET", f"{urlsplit(url).path}/pub/health")
+            connection.request("GET", f"{urlsplit(url).path}/pub/health", headers=_naming(cluster))
             with connection.getresponse() as response:
-                if LEADER_HEADER not in response.headers:
+                if not self._is_own(url, cluster, response) or LEADER_HEADER not in response.headers:
                     return False
-                self._note_version(url, response)
+                with self._lock:
+                    if cluster is not self.cluster:
+                        return False
+                    self._note_version(url, response)
                 if not response.will_close:
                     _read_all(response)
                     line.forget(connection.sock)
@@ -569,17 +688,22 @@ class Transport:
             self._healthy_until_s = {u: s for u, s in self._healthy_until_s.items() if now_s < s} | {url: now_s + PROBE_S}
         return True
 
-    def _body_and_headers(self, call: Call, url: str) -> tuple[bytes | None, dict[str, str]]:
-        headers = {**call.headers, "connection": "close"} if call.stream else dict(call.headers)
-        if call.wait is not None:
-            headers["x-holdfast-waited-ms"] = str(int(call.wait.waited_s() * 1000))
-        with self._lock:
-            token = self._controllers.token(url)
-        if token:
-            headers["authorization"] = f"Bearer {token}"
-        if call.body is None or isinstance(call.body, bytes):
-            return call.body, headers
-        return json.dumps(call.body).encode(), {**headers, "content-type": "application/json"}
+
+def _naming(cluster: Cluster) -> dict[str, str]:
+    return {CLUSTER_HEADER: cluster.id} if cluster.id else {}
+
+
+def _body_and_headers(call: Call, cluster: Cluster, token: str | None) -> tuple[bytes | None, dict[str, str]]:
+    headers = {**call.headers, **_naming(cluster)}
+    if call.stream:
+        headers["connection"] = "close"
+    if call.wait is not None:
+        headers["x-holdfast-waited-ms"] = str(int(call.wait.waited_s() * 1000))
+    if token:
+        headers["authorization"] = f"Bearer {token}"
+    if call.body is None or isinstance(call.body, bytes):
+        return call.body, headers
+    return json.dumps(call.body).encode(), {**headers, "content-type": "application/json"}
 
 
 def _read_all(response: http.client.HTTPResponse) -> bytes:
@@ -611,10 +735,10 @@ def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Atte
     except (ValueError, KeyError, AttributeError, TypeError):
         detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
         # A proxy in between has lost the controller.
-        outcome = Outcome.UNKNOWN if response.status in (429, 502, 503, 504) else Outcome.GARBLED
-        attempt = _Attempt(outcome, BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}"))
-        attempt.foreign_status = response.status
-        return attempt
+        outcome = Outcome.UNKNOWN if response.status in GATEWAY_STATUSES else Outcome.GARBLED
+        page = BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}")
+        page._page_status = response.status
+        return _Attempt(outcome, page)
     after = response.headers.get("retry-after", "")
     after_s = float(after) if after.isdecimal() else 0.0
     outcomes = {"NoLeader": Outcome.NO_LEADER, "OutcomeUnknown": Outcome.UNKNOWN}

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from ._deadlines import Wait, boot_s
 from ._transport import Answer, Attempts, Call, Cancellation, Transport
-from .errors import HoldfastError, OutcomeUnknown, Refused, Unreachable
+from .errors import BadAnswer, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
 #: Shortest time between the starts of two rounds of attempts, in seconds: the `Retry-After` of a controller's refusals.
 ROUND_S_MIN = 1.0
@@ -26,6 +26,13 @@ def is_transient(error: BaseException) -> bool:
     if isinstance(error, Refused):
         return error.status in (429, 502, 503, 504)
     return isinstance(error, Unreachable | OutcomeUnknown)
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether the error is transient, or any other failure of a controller or gateway."""
+    if isinstance(error, BadAnswer):
+        return error._page_status >= 500
+    return is_transient(error) or (isinstance(error, Refused) and error.status >= 500)
 
 
 def is_rejected(error: BaseException) -> bool:

@@ -9,19 +9,22 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
-from typing import Any, Self, TypeVar
+from contextlib import asynccontextmanager, suppress
+from itertools import islice
+from typing import Any, Self, TypeVar, Unpack
 
 from . import client as threaded
 from ._acquire import WITHDRAW_S
 from ._aio_management import AsyncManagement
-from ._deadlines import Lost
+from ._aio_scope import CancelScope
+from ._deadlines import Lost, Wait
 from ._exec import ExecOutput
 from ._exec import Execution as ThreadedExecution
 from ._lease import RELEASE_S_MAX
 from ._lease import Lease as ThreadedLease
 from ._transport import Cancellation
-from .types import Connection, KeyEvent, KeyList, SpawnConfig, Status
+from .errors import LeaseLost
+from .types import Connection, ConnectOptions, Holder, KeyEvent, KeyList, SpawnConfig, Status
 
 T = TypeVar("T")
 
@@ -62,7 +65,9 @@ async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable
     worker.start()
     try:
         return await future
-    except asyncio.CancelledError:
+    except BaseException:
+        if future.done() and not future.cancelled() and future.exception():
+            raise
         cancel.cancel()
         # Not `atexit`, which the children of `multiprocessing` skip.
         try:
@@ -72,21 +77,57 @@ async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable
         raise
 
 
+async def _finish(work: Callable[[], T]) -> T:
+    """Runs `work` to its end, even if the task is cancelled. Without a thread or a loop it blocks instead."""
+    has_begun = False
+
+    def run() -> T:
+        nonlocal has_begun
+        has_begun = True
+        return work()
+
+    try:
+        return await _in_thread(run, Cancellation())
+    except RuntimeError:
+        if has_begun:
+            raise
+    return work()
+
+
 async def _iterate(items: Iterator[T], cancel: Cancellation) -> AsyncIterator[T]:
     try:
-        while (item := await _in_thread(lambda: next(items, None), cancel)) is not None:
-            yield item
+        # In a list, because None may be an item.
+        while taken := await _in_thread(lambda: list(islice(items, 1)), cancel):
+            yield taken[0]
     finally:
         cancel.cancel()
 
 
+def _call_soon_when_ended(lease: ThreadedLease, callback: Callable[[], None]) -> None:
+    """Has the running loop call `callback` once the lease is not held. That needs no new thread."""
+    loop = asyncio.get_running_loop()
+
+    def schedule() -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(callback)
+
+    lease._add_listener(schedule)
+
+
 class Lease:
-    """A key that this program holds: see `Client.hold`."""
+    """A key that this program holds: see `Client.hold`.
+
+    Other threads may use all but `lost`, `release` and `close`.
+    """
 
     def __init__(self, lease: ThreadedLease) -> None:
         self._lease = lease
         #: Fencing token: larger than that of every earlier holder. Hand it to whatever the work writes to.
         self.token = lease.token
+        #: Set once the key is lost or released.
+        self.lost = asyncio.Event()
+        with suppress(RuntimeError):  # There is no event loop.
+            _call_soon_when_ended(lease, self.lost.set)
 
     @property
     def held(self) -> bool:
@@ -106,6 +147,24 @@ class Lease:
     def check(self) -> None:
         """Raises `LeaseLost` if the key is not held any more. A task that never awaits is not cancelled, so it should call this."""
         self._lease.check()
+
+    def loss(self) -> LeaseLost:
+        """The error that says why the key is lost."""
+        return self._lease.loss()
+
+    def call_when_lost(self, callback: Callable[[], object]) -> None:
+        """As `holdfast.Lease.call_when_lost`. The callback runs in a thread, not on the event loop."""
+        self._lease._add_callback(callback, 0.0)
+
+    async def release(self) -> bool:
+        """As `holdfast.Lease.release`. The release goes on if the task is cancelled."""
+        self._lease._stop()
+        return await _finish(self._lease.release)
+
+    async def close(self, within_s: float = RELEASE_S_MAX) -> None:
+        """Frees the key as the end of the block does. After `within_s` it goes on in the background."""
+        if self._lease._end_block():
+            await _finish(lambda: self._lease._release_within(within_s))
 
 
 class Execution:
@@ -162,10 +221,27 @@ class Client(AsyncManagement):
         urls: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         deadline_s: float = threaded.DEADLINE_S_DEFAULT,
     ) -> None:
-        self._client = threaded.Client(urls, token=token, ca_file=ca_file, deadline_s=deadline_s)
+        self._client = threaded.Client(
+            urls, token=token, token_file=token_file, ca_file=ca_file, deadline_s=deadline_s
+        )
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Ends the client: see `holdfast.Client.close`. The blocks of its leases are cancelled."""
+        self._client._shut_down()
+        await _finish(self._client._wait_for_releases)
+
+    #: The name that `contextlib.aclosing` calls.
+    aclose = close
 
     async def connect(
         self,
@@ -190,7 +266,12 @@ class Client(AsyncManagement):
             )
         )
 
-    async def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:
+    async def connect_ready(
+        self,
+        key: str | None = None,
+        spawn_config: SpawnConfig | None = None,
+        **options: Unpack[ConnectOptions],
+    ) -> Connection:
         """As `connect`, but returns only when the backend is ready. Raises `BackendEnded` if it ends before."""
         return await self._call(lambda client: client.connect_ready(key, spawn_config, **options))
 
@@ -224,6 +305,18 @@ class Client(AsyncManagement):
         events = client._watch(namespace, prefix, client._list_ahead() if start is None else start)
         return _iterate(events, cancel)
 
+    async def holder(self, name: str, *, namespace: str = "") -> Holder | None:
+        """Returns who holds a key, or None if it is free."""
+        return await self._call(lambda client: client.holder(name, namespace=namespace))
+
+    def watch_holder(self, name: str, *, namespace: str = "") -> AsyncIterator[Holder | None]:
+        """Yields who holds a key, now and at each change: see `holdfast.Client.watch_holder`."""
+        return self._stream(lambda client: client.watch_holder(name, namespace=namespace))
+
+    async def stop_key(self, name: str, *, namespace: str = "", wait_s: float | None = None) -> Holder | None:
+        """Ends a key's holder and waits for that: see `holdfast.Client.stop_key`."""
+        return await self._call(lambda client: client.stop_key(name, namespace=namespace, wait_s=wait_s))
+
     @asynccontextmanager
     async def hold(
         self,
@@ -237,43 +330,42 @@ class Client(AsyncManagement):
     ) -> AsyncIterator[Lease]:
         """Holds a key while the body of `async with` runs. The arguments are those of `holdfast.Client.hold`.
 
-        If the key is lost, the body is cancelled, which leaves it `left_s` to end, and the block raises `LeaseLost`.
+        If the key is lost, the body is cancelled again and again until it has ended, also where it awaits in
+        `finally`. The block then raises `LeaseLost`. A cancellation does not stop the work of `to_thread`.
         """
-        cancel = Cancellation()
-        client = self._client.cancelled_by(cancel)
-        lease = await _in_thread(
-            lambda: client.hold(name, namespace=namespace, tag=tag, holder=holder, ttl_s=ttl_s, wait_s=wait_s),
-            cancel,
-            undo=lambda unwanted: unwanted.close(WITHDRAW_S),
-        )
         loop = asyncio.get_running_loop()
-        is_open = True
+        wait = Wait(wait_s)
+
+        def acquire(client: threaded.Client) -> ThreadedLease:
+            lease = client.hold(name, namespace=namespace, tag=tag, holder=holder, ttl_s=ttl_s, wait_s=wait_s)
+            lease._holding.is_orphaned = loop.is_closed
+            return lease
+
+        while True:
+            lease = await self._call(acquire, undo=lambda unwanted: unwanted.close(WITHDRAW_S))
+            # The event loop may have been busy since the key was acquired.
+            if lease.held:
+                break
+            lease._stop()
+            lease._release_later()
+            if (wait_s := wait.left_s()) == 0:
+                raise lease.loss()
         try:
-            async with asyncio.timeout(None) as scope:
-
-                def end() -> None:
-                    if is_open:
-                        scope.reschedule(loop.time())
-
-                def lost() -> None:
-                    if not loop.is_closed():
-                        loop.call_soon_threadsafe(end)
-
-                lease.call_when_lost(lost)
-                try:
-                    # The event loop may have been busy since the key was acquired.
-                    lease.check()
-                    yield Lease(lease)
-                finally:
-                    is_open = False
-            lease.check()
-        except TimeoutError:
-            # The body may have raised one of its own.
-            if scope.expired():
-                raise lease.loss() from None
-            raise
+            scope = CancelScope()
+            _call_soon_when_ended(lease, lambda: scope.cancel() if lease.why_lost else None)
+            try:
+                yield Lease(lease)
+            except asyncio.CancelledError:
+                if not scope.close():
+                    raise
+            finally:
+                lease._holding.is_ended = True
+                scope.close()
         finally:
-            await _in_thread(lease.close, Cancellation())
+            if lease._end_block():
+                await _finish(lambda: lease._release_within(RELEASE_S_MAX))
+        if lease.why_lost is not None:
+            raise lease.loss()
 
     async def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",
@@ -301,10 +393,12 @@ class Client(AsyncManagement):
         )
         return Execution(started)
 
-    async def _call(self, work: Callable[[threaded.Client], T]) -> T:
+    async def _call(
+        self, work: Callable[[threaded.Client], T], undo: Callable[[T], None] = lambda _: None
+    ) -> T:
         cancel = Cancellation()
         client = self._client.cancelled_by(cancel)
-        return await _in_thread(lambda: work(client), cancel)
+        return await _in_thread(lambda: work(client), cancel, undo)
 
     def _stream(self, items: Callable[[threaded.Client], Iterator[T]]) -> AsyncIterator[T]:
         cancel = Cancellation()

@@ -3,32 +3,51 @@
 from __future__ import annotations
 
 import copy
+import itertools
+import logging
 import os
 import random
 import socket
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent import futures
-from typing import Any, Self
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Self, Unpack
 
 from . import _sse
 from ._acquire import acquire
+from ._clusters import Cluster
 from ._controllers import Controllers
-from ._deadlines import Wait
+from ._deadlines import Wait, boot_s
 from ._exec import ExecOutput, Execution, communicate
+from ._holders import holder_after, holder_in_page, holder_of_key
 from ._keeper import Keeper
-from ._lease import Lease
+from ._lease import RELEASE_S_MAX, Lease
 from ._management import Management
 from ._retries import backoff_s
+from ._token_file import choose_token
 from ._transport import WAIT_S_MAX, Answer, Attempts, Call, Cancellation, Transport, converted
-from ._waiting import run_waiting
-from .errors import BackendEnded, BadAnswer, HistoryGone, HoldfastError, Refused
-from .types import STATUSES, Connection, HeldKey, KeyEvent, KeyList, SpawnConfig, Status
+from ._waiting import WARN_EVERY_S, is_outage, run_waiting
+from .errors import BackendEnded, BadAnswer, ClusterGone, HistoryGone, HoldfastError, Refused
+from .types import (
+    STATUSES,
+    Connection,
+    ConnectOptions,
+    HeldKey,
+    Holder,
+    KeyEvent,
+    KeyList,
+    SpawnConfig,
+    Status,
+)
 
 #: How long a request is repeated by default, in seconds.
 DEADLINE_S_DEFAULT = 30.0
 #: The listing from whose index a watch begins now.
 _LIST_ONE = Call("GET", ("ctrl", "keys"), {"limit": "1"})
+
+_log = logging.getLogger("holdfast")
 
 
 class Client(Management):
@@ -36,9 +55,10 @@ class Client(Management):
 
     It learns the leader and the other members from any controller, and continues with another one when that
     fails. `urls` are like `http://10.0.0.1:7101`, or `https://TOKEN@10.0.0.1:7101` with an access token.
-    `token` is for the URLs that have none. Certificates are checked against the CAs in `ca_file` (PEM), or
-    else those that the system trusts. The defaults are the environment variables `HOLDFAST_CONTROLLER` (URLs
-    separated by commas), `HOLDFAST_TOKEN` and `HOLDFAST_CA`. An empty `token` or `ca_file` means none.
+    `token` is for the URLs that have none; so is `token_file`, which is read again when the token is refused.
+    Certificates are checked against the CAs in `ca_file` (PEM), or else those that the system trusts. The
+    defaults are the environment variables `HOLDFAST_CONTROLLER` (URLs separated by commas),
+    `HOLDFAST_TOKEN_FILE` or else `HOLDFAST_TOKEN`, and `HOLDFAST_CA`. An empty argument means none.
 
     A request that fails is repeated for `deadline_s`. It raises `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
     """
@@ -48,19 +68,47 @@ class Client(Management):
         urls: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         deadline_s: float = DEADLINE_S_DEFAULT,
     ) -> None:
         given = urls or os.environ.get("HOLDFAST_CONTROLLER") or "http://127.0.0.1:7101"
-        token = os.environ.get("HOLDFAST_TOKEN") if token is None else token
+        token, token_file = choose_token(token, token_file)
         # The variable may be meant for another program, so it must not stop a client without TLS.
         is_ca_lazy = ca_file is None
         ca_file = os.environ.get("HOLDFAST_CA") if ca_file is None else ca_file
         controllers = Controllers(given.split(",") if isinstance(given, str) else given, token)
-        self._transport = Transport(controllers, os.path.abspath(ca_file) if ca_file else None, is_ca_lazy)
+        ca_file = os.path.abspath(ca_file) if ca_file else None
+        self._transport = Transport(controllers, ca_file, is_ca_lazy, token_file)
         self._keeper = Keeper(self._transport)
         self._deadline_s = deadline_s
-        self._cancel = Cancellation()
+        #: Shared with the clones of `cancelled_by`.
+        self._closing = Cancellation()
+        self._cancel = self._closing
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends the client. Its calls and watches, running or later ones, raise `Cancelled`.
+
+        Its leases are lost, with the reason `released`. Their work may still be running, so their keys are
+        given back as after any loss. It waits up to 5 s for releases that are due; the rest go on in the
+        background.
+        """
+        self._shut_down()
+        self._wait_for_releases()
+
+    def _shut_down(self) -> None:
+        self._keeper.close()
+        self._closing.cancel("the client is closed")
+        self._transport.close()
+
+    def _wait_for_releases(self) -> None:
+        self._keeper.releases.wait(RELEASE_S_MAX)
 
     def connect(
         self,
@@ -126,7 +174,12 @@ class Client(Management):
             )
         return connection
 
-    def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:
+    def connect_ready(
+        self,
+        key: str | None = None,
+        spawn_config: SpawnConfig | None = None,
+        **options: Unpack[ConnectOptions],
+    ) -> Connection:
         """As `connect`, but returns only when the backend is ready, so that `address` is set.
 
         Raises `BackendEnded` if it ends before.
@@ -137,7 +190,8 @@ class Client(Management):
                 return connection
             # A key that was made for this request is from now on asked for by its name.
             key = connection.key.name
-            options |= {"namespace": connection.key.namespace, "tag": connection.key.tag}
+            options["namespace"] = connection.key.namespace
+            options["tag"] = connection.key.tag
             for status in self.follow_status(connection.backend_id):
                 if status.status == "ready":
                     break
@@ -157,7 +211,7 @@ class Client(Management):
             headers = {"last-event-id": last_id} if last_id else {}
             return Call("GET", ("pub", "b", backend_id, "status-stream"), headers=headers, stream=True)
 
-        for event in self._events(resume, None):
+        for event in self._events(lambda last_id: self._run(resume(last_id)), None):
             if event.data is None:
                 continue
             status = converted(event.data, Status.of, "the stream")
@@ -198,7 +252,8 @@ class Client(Management):
 
         It begins after `start`: the `index` of a `KeyList`, or the `position` of an event. By default it
         begins at this call, which then waits for one request. Only reading it raises errors, such as
-        `HistoryGone` if the events after its start are no longer kept.
+        `HistoryGone` if the events after its start are no longer kept, or the client has moved to
+        another cluster.
         """
         if start is not None:
             return self._watch(namespace, prefix, start)
@@ -215,23 +270,110 @@ class Client(Management):
     def _watch(
         self, namespace: str | None, prefix: str, start: str | int | futures.Future[Answer]
     ) -> Iterator[KeyEvent]:
+        cluster = None
         if isinstance(start, futures.Future):
+            cluster = start.result().cluster
             start = start.result().read(lambda page: page.get("index"))
+        yield from self._key_events(namespace, prefix, start, cluster, self._run)
+
+    def _key_events(
+        self,
+        namespace: str | None,
+        prefix: str,
+        start: object,
+        cluster: Cluster | None,
+        run: Callable[[Call], Answer],
+    ) -> Generator[KeyEvent, None, None]:
+        """Yields the events after `start` in `cluster`, by default the cluster of the first connection."""
         filters = {"prefix": prefix} | ({} if namespace is None else {"namespace": namespace})
 
-        def resume(last_id: str | None) -> Call:
+        def resume(last_id: str | None) -> Answer:
+            nonlocal cluster
             query = filters | ({} if last_id is None else {"from": last_id})
-            return Call("GET", ("ctrl", "keys", "watch"), query, stream=True)
+            try:
+                if cluster in (None, self._transport.cluster):
+                    answer = run(Call("GET", ("ctrl", "keys", "watch"), query, stream=True, cluster=cluster))
+                    cluster = answer.cluster
+                    return answer
+            except Refused as error:
+                if error.status == 410:
+                    raise HistoryGone(str(error)) from None
+                if error.status != 421:
+                    raise
+            raise ClusterGone(410, "Gone", "the client has moved to another cluster; list the keys again")
 
+        for event in self._events(resume, None if start is None else str(start)):
+            if event.data is not None:
+                position = {"position": event.id or ""}
+                yield converted(event.data, lambda data: KeyEvent.of({**data, **position}), "the watch")
+
+    def holder(self, name: str, *, namespace: str = "") -> Holder | None:
+        """Returns who holds a key, or None if it is free."""
+        return self._find_holder(name, namespace)[0]
+
+    def watch_holder(self, name: str, *, namespace: str = "") -> Iterator[Holder | None]:
+        """Yields who holds a key, or None while it is free: now, and at each change.
+
+        It continues through any outage, a gap in the history and a move to another cluster. Changes within
+        a gap are skipped. It raises `Refused` if retrying cannot help, as for an unknown access token.
+        """
+        with closing(self._holders(name, namespace)) as holders:
+            for holder, _ in itertools.groupby(holders):
+                yield holder
+
+    def stop_key(self, name: str, *, namespace: str = "", wait_s: float | None = None) -> Holder | None:
+        """Asks a key's holder to end, and returns it once it no longer has the key. None if the key was free.
+
+        A backend is terminated, and a program loses its lease. A later holder is not affected. If `wait_s`
+        is over first, it raises `Refused` with the code `KeyHeld`, and the stop stays in force.
+        """
+        wait = Wait(wait_s)
+        holder, cluster = self._find_holder(name, namespace)
+        if holder is not None:
+            body = {"name": name, "namespace": namespace, "token": holder.token, "wait_ms": wait.whole_ms}
+            call = Call("POST", ("ctrl", "key", "stop"), body=body, cluster=cluster)
+            run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts())
+        return holder
+
+    def _find_holder(self, name: str, namespace: str) -> tuple[Holder | None, Cluster | None]:
         try:
-            for event in self._events(resume, None if start is None else str(start)):
-                if event.data is not None:
-                    position = {"position": event.id or ""}
-                    yield converted(event.data, lambda data: KeyEvent.of({**data, **position}), "the watch")
+            answer = self._run(Call("GET", ("ctrl", "key"), {"name": name, "namespace": namespace}))
         except Refused as error:
-            if error.status == 410:
-                raise HistoryGone(str(error)) from None
+            if error.code == "NotFound":
+                return None, None
             raise
+        return answer.read(holder_of_key), answer.cluster
+
+    def _holders(self, name: str, namespace: str) -> Generator[Holder | None, None, None]:
+        """As `watch_holder`, but a value may repeat."""
+        listing = Call("GET", ("ctrl", "keys"), {"namespace": namespace, "prefix": name, "limit": "1"})
+        while True:
+            page = self._run_through_outages(listing)
+            holder = page.read(partial(holder_in_page, name))
+            yield holder
+            index = page.read(lambda it: it.get("index"))
+            events = self._key_events(namespace, name, index, page.cluster, self._run_through_outages)
+            with closing(events), suppress(HistoryGone):
+                for event in events:
+                    if event.name == name:
+                        holder = holder_after(event, holder)
+                        yield holder
+            self._cancel.sleep(backoff_s(1, random.random()))
+
+    def _run_through_outages(self, call: Call) -> Answer:
+        warn_at_s = 0.0
+        rounds = 0
+        while True:
+            try:
+                return self._run(call)
+            except HoldfastError as error:
+                if not is_outage(error):
+                    raise
+                if boot_s() >= warn_at_s:
+                    _log.warning("the watch of a key's holder is interrupted: %s", error)
+                    warn_at_s = boot_s() + WARN_EVERY_S
+            rounds += 1
+            self._cancel.sleep(backoff_s(rounds, random.random()))
 
     def hold(
         self,
@@ -247,8 +389,8 @@ class Client(Management):
 
         `wait_s` is how long to wait while another holds it, also through outages; then `Refused` with the code `KeyHeld` is
         raised. `math.inf` or None is forever. If the call fails or is interrupted, a key that was acquired meanwhile is freed.
-        `holder` is shown to people. `ttl_s` is after how long without a renewal others get the key, by default the expiry of
-        the cluster and at most its ceiling.
+        `holder` is shown to people and by `Client.holder`. `ttl_s` is after how long without a renewal others
+        get the key, by default the expiry of the cluster and at most its ceiling.
         """
         key = {"name": name, "namespace": namespace, "tag": tag}
         body: dict[str, Any] = {**key, "holder": holder or f"{socket.gethostname()} {os.getpid()}"}
@@ -294,20 +436,20 @@ class Client(Management):
     def cancelled_by(self, cancel: Cancellation) -> Self:
         """Returns a client whose requests and streams end when `cancel` says so."""
         clone = copy.copy(self)
-        clone._cancel = cancel
+        clone._cancel = self._closing.adopt(cancel)
         return clone
 
     def _run(self, call: Call) -> Answer:
         return self._transport.run(call, self._cancel, self._deadline_s)
 
-    def _events(self, resume: Callable[[str | None], Call], last_id: str | None) -> Iterator[_sse.Event]:
+    def _events(self, resume: Callable[[str | None], Answer], last_id: str | None) -> Iterator[_sse.Event]:
         """Yields the events of a stream, and continues after the last one when the connection breaks."""
         quiet_rounds = 0
         while True:
             if quiet_rounds:
                 self._cancel.sleep(backoff_s(quiet_rounds, random.random()))
             quiet_rounds += 1
-            answer = self._run(resume(last_id))
+            answer = resume(last_id)
             try:
                 if answer.status == 204:
                     return

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
+#: Why a lease has ended. `released`: the program has released it or closed its client. `forked`: it belongs
+#: to the parent process.
+LossReason = Literal["deadline", "not_holder", "stopped", "released", "forked"]
+
 
 class HoldfastError(Exception):
     """The base of all errors of this package."""
@@ -32,6 +38,9 @@ class Unreachable(HoldfastError):
 class BadAnswer(HoldfastError):
     """The answer came from something other than a Holdfast controller, or from an unknown version."""
 
+    #: The status, if it was an error page.
+    _page_status = 0
+
 
 class BackendEnded(HoldfastError):
     """The backend ended before it was ready. The message says why, as far as it is known."""
@@ -41,9 +50,18 @@ class HistoryGone(HoldfastError):
     """The events after that position are no longer kept. List the keys, and watch from the index of the list."""
 
 
+class ClusterGone(Refused, HistoryGone):
+    """The client has moved to another cluster, in which the position of a watch means nothing."""
+
+
 class LeaseLost(HoldfastError):
     """The key is no longer held, or will not be for much longer. All work that relies on it must end."""
 
+    def __init__(self, *args: object, reason: LossReason = "deadline") -> None:
+        super().__init__(*args)
+        #: The first cause, for programs.
+        self.reason = reason
+
 
 class Cancelled(HoldfastError):
-    """The caller has cancelled the request."""
+    """The caller has cancelled the request, or closed the client."""

@@ -136,6 +136,23 @@ class HeldKey(_Json):
     #: The template that its backend was started from.
     template: str | None = None
     template_version: int | None = None
+    #: Whether `hold` or `holdfast run` has acquired it.
+    managed: bool = False
+    #: Whether its holder was asked to stop.
+    stopping: bool = False
+
+
+@dataclass(frozen=True)
+class Holder:
+    """Who holds a key."""
+
+    #: Fencing token.
+    token: int
+    #: What the program that holds it calls itself, such as its address. None for a backend.
+    holder: str | None
+    #: The id of the backend that holds it. None for a program.
+    backend: str | None
+    tag: str
 
 
 @dataclass(frozen=True)
@@ -162,6 +179,20 @@ class KeyEvent(_Json):
     holder: str | None = None
     #: Pass it as `start` to continue after this event.
     position: str = ""
+
+
+class ConnectOptions(TypedDict, total=False):
+    """The keyword arguments of `Client.connect`, which `connect_ready` takes too."""
+
+    namespace: str
+    tag: str
+    user: str | None
+    auth: Mapping[str, Any] | None
+    wait_s: float
+    request_id: str | None
+    token_ttl_s: float | None
+    template: str | None
+    key_url_ttl_s: float | None
 
 
 class ProcessExecutable(TypedDict, total=False):
