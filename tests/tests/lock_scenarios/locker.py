@@ -4,13 +4,18 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import queue
 import signal
 import sys
+import threading
+import time
 
 import holdfast
 import holdfast.aio
 
 DEADLINE_S = float(os.environ.get("HOLDFAST_TIMEOUT", "30s").removesuffix("s"))
+#: How long each way to learn of a loss may stay silent, in seconds.
+SILENCE_S = 2.0
 
 
 def hold(key: str, wait_s: str) -> None:
@@ -27,11 +32,16 @@ def watch(key: str) -> None:
         print(event.kind)
 
 
-async def hold_async(key: str, wait_s: str) -> None:
+def until_sigterm() -> contextlib.suppress:
+    """SIGTERM cancels the current task, and the result ends that cancellation."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    with contextlib.suppress(asyncio.CancelledError):
+    return contextlib.suppress(asyncio.CancelledError)
+
+
+async def hold_async(key: str, wait_s: str) -> None:
+    with until_sigterm():
         async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, wait_s=float(wait_s)) as lease:
             print(lease.token)
             await asyncio.Event().wait()
@@ -67,8 +77,149 @@ def fork(key: str) -> None:
         assert not lease.held, "the child believes that it holds its parent's key"
 
 
+class Reports:
+    """What each way to learn of a loss has said."""
+
+    def __init__(self, lease) -> None:
+        self.lease = lease
+        self.expected = 0
+        self.reasons = queue.SimpleQueue()
+
+    def expect(self):
+        """Returns a function that must be called once the lease is lost."""
+        self.expected += 1
+        return lambda: self.reasons.put(self.lease.loss().reason)
+
+    def add_callbacks(self) -> None:
+        """Neither the one that raises nor the one that blocks may affect the others."""
+        for then in (lambda: 1 / 0, threading.Event().wait, lambda: None, lambda: None):
+            report = self.expect()
+            self.lease.call_when_lost(lambda report=report, then=then: (report(), then()))
+
+    def conclude(self, raised: holdfast.LeaseLost) -> None:
+        """Asks again after the block, and prints the cause if all agree."""
+        self.add_callbacks()
+        reasons = [raised.reason]
+        for _ in range(2):
+            assert not self.lease.held and self.lease.lost.is_set()
+            reasons.append(self.lease.why_lost.name.lower())
+            try:
+                self.lease.check()
+                reasons.append("held")
+            except holdfast.LeaseLost as error:
+                reasons.append(error.reason)
+        reasons += [self.reasons.get(timeout=SILENCE_S) for _ in range(self.expected)]
+        assert len(set(reasons)) == 1, reasons
+        print("lost", raised.reason)
+
+
+def work(key: str, ttl_s: str) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt):
+        lease = holdfast.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s))
+        reports = Reports(lease)
+
+        def wait(report) -> None:
+            lease.lost.wait()
+            report()
+
+        try:
+            with lease:
+                reports.add_callbacks()
+                for _ in range(2):
+                    threading.Thread(target=wait, args=(reports.expect(),), daemon=True).start()
+                print(lease.token)
+                while lease.held:
+                    time.sleep(0.01)
+        except holdfast.LeaseLost as error:
+            reports.conclude(error)
+        else:
+            sys.exit("the block did not raise LeaseLost")
+        while True:
+            signal.pause()
+
+
+async def work_async(key: str, ttl_s: str) -> None:
+    async def wait(report) -> None:
+        await lease.lost.wait()
+        report()
+
+    with until_sigterm():
+        try:
+            async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s)) as lease:
+                reports = Reports(lease)
+                reports.add_callbacks()
+                waiters = [asyncio.create_task(wait(reports.expect())) for _ in range(2)]
+                print(lease.token)
+                for _ in range(3):
+                    try:
+                        await asyncio.Event().wait()
+                    except asyncio.CancelledError:
+                        if lease.held:
+                            raise
+                await asyncio.sleep(SILENCE_S)
+                sys.exit("the body was not cancelled again")
+        except holdfast.LeaseLost as error:
+            await asyncio.wait(waiters, timeout=SILENCE_S)
+            reports.conclude(error)
+        await asyncio.Event().wait()
+
+
+def busy(key: str, ttl_s: str, step_ms: str) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    client = holdfast.Client(deadline_s=DEADLINE_S)
+    with contextlib.suppress(KeyboardInterrupt), client.hold(key, ttl_s=float(ttl_s)) as lease:
+        print(lease.token)
+        while True:
+            time.sleep(float(step_ms) / 1000)
+            lease.check()
+
+
+async def busy_async(key: str, ttl_s: str, step_ms: str) -> None:
+    with until_sigterm():
+        async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s)) as lease:
+            print(lease.token)
+            while True:
+                time.sleep(float(step_ms) / 1000)
+                await asyncio.sleep(0)
+
+
+def show(found: holdfast.Holder | None) -> None:
+    print(f"{found.token} {found.holder or found.backend}" if found else "none")
+
+
+def holder(key: str) -> None:
+    with holdfast.Client(deadline_s=DEADLINE_S) as client:
+        show(client.holder(key))
+
+
+async def holder_async(key: str) -> None:
+    async with holdfast.aio.Client(deadline_s=DEADLINE_S) as client:
+        show(await client.holder(key))
+
+
+def holders(key: str) -> None:
+    for found in holdfast.Client(deadline_s=DEADLINE_S).watch_holder(key):
+        show(found)
+
+
+async def holders_async(key: str) -> None:
+    async for found in holdfast.aio.Client(deadline_s=DEADLINE_S).watch_holder(key):
+        show(found)
+
+
+def stop(key: str) -> None:
+    with holdfast.Client(deadline_s=DEADLINE_S) as client:
+        show(client.stop_key(key))
+
+
+async def stop_async(key: str) -> None:
+    async with holdfast.aio.Client(deadline_s=DEADLINE_S) as client:
+        show(await client.stop_key(key))
+
+
 style, verb, *arguments = sys.argv[1:]
 if style == "asyncio":
-    asyncio.run({"hold": hold_async, "watch": watch_async}[verb](*arguments))
+    asyncio.run(globals()[f"{verb}_async"](*arguments))
 else:
-    {"hold": hold, "watch": watch, "fork": fork}[verb](*arguments)
+    globals()[verb](*arguments)
