@@ -5,6 +5,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::error::FILES_UNAVAILABLE;
+use holdfast_api::lock::STOPPED_STATUS;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_copies::ReplicaError;
 use holdfast_core::kv::StateError;
@@ -29,7 +30,7 @@ pub fn shortened(text: &str) -> String {
 #[error("{kind:?}: {message}")]
 pub struct Failure {
     pub kind: ApiErrorKind,
-    /// HTTP status, where it is not the usual one of the kind (405, 413).
+    /// HTTP status, where it is not the usual one of the kind, such as 405 or 413.
     pub status: Option<StatusCode>,
     /// For people.
     pub message: String,
@@ -148,6 +149,10 @@ impl From<Refusal> for Failure {
             Refusal::TooMuchForKey(_) | Refusal::NoSuchCode(_) => ApiErrorKind::InvalidRequest,
             Refusal::NotHolder => ApiErrorKind::NotHolder,
             Refusal::RenewalPrevented | Refusal::Suspended => ApiErrorKind::RenewalPrevented,
+            Refusal::Stopped => {
+                let status = StatusCode::from_u16(STOPPED_STATUS).ok();
+                return Self { status, ..Self::new(ApiErrorKind::RenewalPrevented, refusal.to_string()) };
+            }
             Refusal::NoSpawnConfig => ApiErrorKind::KeyUnheldNoSpawnConfig,
             Refusal::NoDrone | Refusal::FilesUnavailable { .. } => ApiErrorKind::NoDroneAvailable,
             Refusal::BacksOff { .. } => ApiErrorKind::BackendFailing,

@@ -1,6 +1,7 @@
 //! Keys that programs hold without a drone.
 
-use crate::common::{Drone, Server, process};
+use crate::access_tokens::create;
+use crate::common::{ADMIN, Drone, Server, process};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -318,5 +319,50 @@ async fn a_repetition_leaves_the_queue_when_its_first_attempt_gets_the_key() {
     assert_eq!((status, &repeated["token"]), (StatusCode::OK, &first["token"]));
     post(&server, "release", json!({"name": "job", "token": first["token"]})).await;
     assert_eq!(attempts.remove(0).await.unwrap().0, StatusCode::OK);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_for_another_cluster_is_refused_before_its_token_is_checked_and_has_no_effect() {
+    let server = Server::start_with_tokens().await;
+    let admin = format!("Bearer {ADMIN}");
+    let acquire = async |cluster: &str, bearer: &str| {
+        let headers = [("x-holdfast-cluster", cluster), ("authorization", bearer)];
+        let body = json!({"name": "job", "holder": "cron"});
+        server.request("POST", "/ctrl/key/acquire", &headers, Some(&body)).await.0
+    };
+    assert_eq!(acquire("other", &admin).await, StatusCode::MISDIRECTED_REQUEST);
+    assert_eq!(acquire("other", "Bearer unknown").await, StatusCode::MISDIRECTED_REQUEST);
+    assert_eq!(acquire(server.store.cluster_id(), &admin).await, StatusCode::OK);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn only_a_caller_that_could_release_a_lock_stops_it_and_only_from_level_6() {
+    let server = Server::start_at_level(5).await;
+    let ask = async |secret: &str, path: &str, body: Value| {
+        let (status, response) = server.ask(secret, "POST", path, Some(&body)).await;
+        (status.as_u16(), response)
+    };
+    let (_, held) = ask(ADMIN, "/ctrl/key/acquire", json!({"name": "job", "holder": "cron"})).await;
+    let lock = json!({"name": "job", "token": held["token"]});
+    assert_eq!(ask(ADMIN, "/ctrl/key/stop", lock.clone()).await.1["code"], "ChangeUnsafe");
+    assert_eq!(ask(ADMIN, "/ctrl/cluster/format-level", json!({"level": 6})).await.0, 200);
+    for grant in [
+        json!({"name": "tenant", "role": "connect", "namespace": "a"}),
+        json!({"name": "restricted", "role": "connect", "templates": ["t"]}),
+        json!({"name": "reader", "role": "read"}),
+    ] {
+        assert_eq!(ask(&create(&server, grant).await, "/ctrl/key/stop", lock.clone()).await.0, 403);
+    }
+    let other = ask(ADMIN, "/ctrl/key/stop", json!({"name": "job", "token": 1})).await;
+    assert_eq!(other, (200, json!({"updated": false})));
+    assert_eq!(ask(ADMIN, "/ctrl/key/renew", lock.clone()).await.0, 200);
+
+    assert_eq!(ask(ADMIN, "/ctrl/key/stop", lock.clone()).await.1["code"], "KeyHeld");
+    let (status, refused) = ask(ADMIN, "/ctrl/key/renew", lock.clone()).await;
+    assert_eq!((status, &refused["code"]), (410, &json!("RenewalPrevented")));
+    let (_, round) = ask(ADMIN, "/ctrl/key/renew-round", json!({"round": "r", "keys": [lock]})).await;
+    assert_eq!([&round["prevented"], &round["stopped"]], [&json!([held["token"]]); 2]);
     server.stop().await;
 }

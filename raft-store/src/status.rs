@@ -128,6 +128,10 @@ impl Store {
         self.replica.id()
     }
 
+    pub fn cluster_id(&self) -> &str {
+        &self.replica.naming.cluster_id
+    }
+
     /// The answer to an operator who asks this member to form a cluster.
     pub fn refuse_init(&self) -> InitError {
         let Naming { cluster_id, member_id, founding } = &self.replica.naming;

@@ -6,6 +6,7 @@ use super::args::ReadBody;
 use super::authentication::{KnownTokens, Refused, find_bootstrap};
 use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
+use super::cluster_name::ClusterName;
 use super::endpoints::{self, Endpoint, Users};
 use super::request_log::NamedRequest;
 use crate::app::{App, http_client};
@@ -27,7 +28,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use holdfast_api::headers::remove_connection_headers;
-use holdfast_api::{ApiErrorKind, bulk, exec};
+use holdfast_api::{AccessRole, ApiErrorKind, bulk, exec};
 use holdfast_client::ClientTls;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -56,6 +57,7 @@ struct Guard {
     metrics: Metrics,
     /// None while no replica runs.
     app: Option<App>,
+    cluster: Option<ClusterName>,
 }
 
 /// Who may use `/ctrl`.
@@ -88,6 +90,7 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
         audit: AuditLog::start(settings.audit_log.clone()),
         metrics: app.map(|app| app.metrics.clone()).unwrap_or_default(),
         app: app.cloned(),
+        cluster: app.and_then(ClusterName::of),
     };
     // One layer for all of it: axum clones and boxes the layers below each one for every request.
     let guard = Arc::new(guard);
@@ -108,13 +111,12 @@ fn service(tls: Option<&ClientTls>) -> reqwest::Client {
 
 async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
+    if let Some(refusal) = guard.cluster.as_ref().and_then(|cluster| cluster.refusal(&parts.headers)) {
+        return guard.finish(None, refusal);
+    }
     let (caller, endpoint) = match authorise(&guard, &parts, !body.is_end_stream()).await {
         Ok(decided) => decided,
-        Err(refused) => {
-            let response = refused.into_response();
-            guard.metrics.answered(None, &response);
-            return response;
-        }
+        Err(refused) => return guard.finish(None, refused.into_response()),
     };
     parts.extensions.insert(caller.clone());
     if let Rule::Tokens(known) = &guard.rule {
@@ -138,8 +140,18 @@ async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response
     if let Some(app) = &guard.app {
         super::name_leader(app, &mut response);
     }
-    guard.metrics.answered(role, &response);
-    response
+    guard.finish(role, response)
+}
+
+impl Guard {
+    /// Counts a response, and names the cluster in it.
+    fn finish(&self, role: Option<AccessRole>, mut response: Response) -> Response {
+        if let Some(cluster) = &self.cluster {
+            cluster.add_to(&mut response);
+        }
+        self.metrics.answered(role, &response);
+        response
+    }
 }
 
 /// An administrative request. It is recorded on drop, so even if the client disconnects early.

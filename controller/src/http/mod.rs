@@ -6,6 +6,7 @@ pub mod args;
 pub mod authentication;
 mod browsers;
 pub mod caller;
+mod cluster_name;
 pub mod endpoints;
 pub mod forwarding;
 pub mod operation;

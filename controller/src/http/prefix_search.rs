@@ -160,6 +160,8 @@ mod tests {
             indexed_at_ms: 1,
             claim: None,
             client: None,
+            is_managed: false,
+            is_stopped: false,
         };
         let mut writes = Writes::new();
         for (namespace, name) in positions() {

@@ -191,6 +191,8 @@ mod tests {
             indexed_at_ms: key_expires_at_ms,
             claim: None,
             client: None,
+            is_managed: false,
+            is_stopped: false,
         };
         let mut writes = Writes::new();
         writes.insert((Table::Backends, b"ba-1".to_vec()), Some(encode(backend)));

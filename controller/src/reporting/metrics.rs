@@ -41,6 +41,7 @@ pub struct Metrics {
     proposals: Family<Label, Histogram>,
     acquisitions: Family<Label, Counter>,
     renewals: Family<Label, Counter>,
+    lost_locks: Counter,
     ready_after: Histogram,
     failed_starts: Family<Label, Counter>,
     /// Commands of drone sessions that wait for their outcome.
@@ -75,6 +76,7 @@ impl Default for Metrics {
             proposals: Family::new_with_constructor(times),
             acquisitions: counters("holder", ["backend", "program"]),
             renewals: counters("outcome", ["renewed", "prevented", "not_holder", "unknown"]),
+            lost_locks: Counter::default(),
             ready_after: times(),
             failed_starts: counters("cause", ["exit", "signal", "timeout", "drone"]),
             queued_commands: Gauge::default(),
@@ -132,13 +134,18 @@ impl Metrics {
     pub fn renewed(&self, outcomes: &[RenewOutcome]) {
         let name = |outcome: &RenewOutcome| match outcome {
             RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => "renewed",
-            RenewOutcome::Prevented => "prevented",
+            RenewOutcome::Prevented | RenewOutcome::Stopped => "prevented",
             RenewOutcome::NotHolder => "not_holder",
             RenewOutcome::Unknown => "unknown",
         };
         for run in outcomes.chunk_by(|a, b| name(a) == name(b)) {
             self.renewals.get_or_create(&[("outcome", name(&run[0]))]).inc_by(run.len() as u64);
         }
+    }
+
+    /// A program has given back a lock that it could not renew in time.
+    pub fn lock_lost(&self) {
+        self.lost_locks.inc();
     }
 
     /// A backend has become ready, so long after its key was acquired.
@@ -167,7 +174,16 @@ impl Metrics {
             self.proposals.clone(),
         );
         registry.register("acquisitions", "Keys that were acquired here", self.acquisitions.clone());
-        registry.register("renewals", "Keys whose renewal was answered here", self.renewals.clone());
+        registry.register(
+            "renewals",
+            "Keys of backends and locks whose renewal was answered here",
+            self.renewals.clone(),
+        );
+        registry.register(
+            "locks_lost",
+            "Locks that were given back here because their holder could not renew them in time",
+            self.lost_locks.clone(),
+        );
         registry.register(
             "backend_ready_seconds",
             "Time from the acquisition of a key until its backend is ready",

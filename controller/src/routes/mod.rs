@@ -54,7 +54,16 @@ fn sections() -> [(&'static str, Vec<Route>); 14] {
                 backends::probe::routes,
             ]),
         ),
-        ("Keys", of(&[keys::routes, known_keys::routes, keys::output::routes, keys::watch::routes])),
+        (
+            "Keys",
+            of(&[
+                keys::routes,
+                keys::stop::routes,
+                known_keys::routes,
+                keys::output::routes,
+                keys::watch::routes,
+            ]),
+        ),
         ("Variables and host names", of(&[keys::env::routes, hosts::routes])),
         ("Certificates", certificates::routes()),
         ("Commands in a backend", keys::exec::routes()),

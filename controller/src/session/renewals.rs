@@ -261,7 +261,7 @@ pub fn answers(
                 let deadlines = granted.map(|lease| lease.deadlines(request.local_time_ms + late_ms));
                 let refused = match outcome {
                     RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => None,
-                    RenewOutcome::Prevented => Some(RenewRefusal::RenewalPrevented),
+                    RenewOutcome::Prevented | RenewOutcome::Stopped => Some(RenewRefusal::RenewalPrevented),
                     RenewOutcome::NotHolder => Some(RenewRefusal::NotHolder),
                     RenewOutcome::Unknown => Some(RenewRefusal::Unknown),
                 };

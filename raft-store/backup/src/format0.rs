@@ -213,6 +213,8 @@ impl From<Key> for KeyRecord {
             indexed_at_ms,
             claim: None,
             client: None,
+            is_managed: false,
+            is_stopped: false,
         }
     }
 }

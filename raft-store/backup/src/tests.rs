@@ -34,6 +34,8 @@ fn key_record(n: u64, filler: usize) -> Vec<u8> {
         indexed_at_ms: 2,
         claim: None,
         client: None,
+        is_managed: false,
+        is_stopped: false,
     })
 }
 

@@ -124,8 +124,10 @@ pub const FORMAT_LEVEL_TLS: u32 = 5;
 pub const FORMAT_LEVEL_CODE: u32 = 5;
 /// From this level on, a key waits for its final save before any change of version, not only before a trial.
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
+/// From this level on, a lock can be marked as managed, and can be stopped.
+pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
 /// The newest format level that this program knows.
-pub const FORMAT_LEVEL_MAX: u32 = 5;
+pub const FORMAT_LEVEL_MAX: u32 = 6;
 
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;

@@ -25,8 +25,9 @@ use crate::codec::{
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
     FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
     FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS, FORMAT_LEVEL_TYPED_OPTIONS,
-    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS,
+    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
+    read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{
@@ -346,6 +347,14 @@ pub enum Command {
     },
     /// Concerns the certificates that our proxies serve.
     Tls(Box<TlsCommand>),
+    /// As [`Self::Claim`], and marks the key as [managed](crate::records::KeyRecord::is_managed).
+    ClaimManaged {
+        lock: Lock,
+        claim: u128,
+        attempt: u64,
+    },
+    /// Refuses all further renewals of a lock. It stays held until it is released or expires.
+    StopLock(LockToken),
 }
 
 impl Command {
@@ -404,6 +413,7 @@ impl Command {
             | Self::CreateAccessToken { templates: None, .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
+            Self::ClaimManaged { .. } | Self::StopLock(_) => FORMAT_LEVEL_STOPPED_LOCKS,
             Self::PutTemplate { template, .. } => template.level().max(FORMAT_LEVEL_TEMPLATES),
             Self::DeleteTemplate { .. }
             | Self::Keep { .. }
@@ -470,7 +480,17 @@ impl Command {
     /// The key that it acquires for a program.
     pub fn lock(&self) -> Option<&Lock> {
         match self {
-            Self::Lock(lock) | Self::Claim { lock, .. } => Some(lock),
+            Self::Lock(lock) | Self::Claim { lock, .. } | Self::ClaimManaged { lock, .. } => Some(lock),
+            _ => None,
+        }
+    }
+
+    /// The lock, the claim and the attempt of an acquisition that has a claim.
+    pub fn claim(&self) -> Option<(&Lock, u128, u64)> {
+        match self {
+            Self::Claim { lock, claim, attempt } | Self::ClaimManaged { lock, claim, attempt } => {
+                Some((lock, *claim, *attempt))
+            }
             _ => None,
         }
     }

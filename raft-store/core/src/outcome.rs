@@ -241,6 +241,8 @@ pub enum Refusal {
     TooMuchForKey(String),
     #[error("the code {0} is not stored for this template; upload it with `--code DIR`")]
     NoSuchCode(SaveId),
+    #[error("the holder of this key was told to stop: end the work, and then release the key")]
+    Stopped,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -255,6 +257,8 @@ pub enum RenewOutcome {
     Unknown,
     /// Renewed with this ttl of the key's own.
     RenewedFor(u64),
+    /// As [`Self::Prevented`], but for good: the lock was stopped.
+    Stopped,
 }
 
 impl RenewOutcome {
@@ -263,7 +267,7 @@ impl RenewOutcome {
         match self {
             Self::Renewed => Some(*formed),
             Self::RenewedFor(ttl_ms) => Some(LeaseConfig::of_ttl(ttl_ms)),
-            Self::Prevented | Self::NotHolder | Self::Unknown => None,
+            Self::Prevented | Self::Stopped | Self::NotHolder | Self::Unknown => None,
         }
     }
 }

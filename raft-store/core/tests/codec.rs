@@ -851,6 +851,22 @@ fn lock_rounds(out: &mut String, locked: KeyRecord) {
     line_at(out, "proposal", "renew_locks", &plain(Command::RenewLocks { client, steps }), 5);
 }
 
+fn stopped_locks(out: &mut String, record: KeyRecord) {
+    let lock = Lock { key: key(), holder: "cron on h1".to_owned(), expiry_ms: None };
+    line_at(
+        out,
+        "proposal",
+        "claim_managed",
+        &plain(Command::ClaimManaged { lock, claim: 1 << 100, attempt: 300 }),
+        6,
+    );
+    line_at(out, "proposal", "stop_lock", &plain(Command::StopLock(locked())), 6);
+    line(out, "record", "managed_lock", &KeyRecord { is_managed: true, ..record.clone() });
+    line(out, "record", "stopped_lock", &KeyRecord { allow_renew: false, is_stopped: true, ..record });
+    part(out, "outcome", "stopped", &Outcome::Refused(Refusal::Stopped));
+    part(out, "outcome", "stopped_in_round", &Outcome::Renewed(vec![RenewOutcome::Stopped]));
+}
+
 fn backups(out: &mut String) {
     use holdfast_core::records::{BackupChange, BackupsRecord};
     let mut record = BackupsRecord::default();
@@ -1311,6 +1327,8 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         indexed_at_ms: 61_000,
         claim: None,
         client: None,
+        is_managed: false,
+        is_stopped: false,
     };
     line(&mut out, "record", "key", &key);
     let program = KeyHolder::Program { name: "cron on h1".to_owned(), expiry_ms: 30_000 };
@@ -1482,11 +1500,12 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     for (name, command) in commands_of_level_4_for_operators() {
         line_at(&mut out, "proposal", name, &plain(command), 4);
     }
-    lock_rounds(&mut out, locked);
+    lock_rounds(&mut out, locked.clone());
     backups(&mut out);
     isolation(&mut out);
     template_code(&mut out);
     certificates(&mut out);
+    stopped_locks(&mut out, locked);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -79,6 +79,7 @@ impl Locks {
             Outcome::Locked { lease: LEASE, .. } => RenewOutcome::Renewed,
             Outcome::Locked { lease, .. } => RenewOutcome::RenewedFor(lease.expiry_ms),
             Outcome::Refused(Refusal::RenewalPrevented) => RenewOutcome::Prevented,
+            Outcome::Refused(Refusal::Stopped) => RenewOutcome::Stopped,
             Outcome::Refused(Refusal::NotHolder) => RenewOutcome::NotHolder,
             other => panic!("{other:?}"),
         }
@@ -179,6 +180,7 @@ enum Event {
     DeliverLate,
     RenewAlone(usize),
     Release(usize),
+    Stop(usize),
     Withdraw(usize),
     Allow(usize, bool),
     Pass(u64),
@@ -197,6 +199,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => Just(Event::DeliverLate),
         1 => (0..8_usize).prop_map(Event::RenewAlone),
         1 => (0..8_usize).prop_map(Event::Release),
+        1 => (0..4_usize).prop_map(Event::Stop),
         1 => (0..8_usize).prop_map(Event::Withdraw),
         2 => (0..4_usize, any::<bool>()).prop_map(|(lock, allow)| Event::Allow(lock, allow)),
         6 => (1..4_u64).prop_map(|sixths| Event::Pass(sixths * TTL_MS / 6)),
@@ -255,6 +258,7 @@ impl Compared {
             Event::DeliverLate => self.deliver(),
             Event::RenewAlone(lock) => self.both(lock, Command::RenewLock),
             Event::Release(lock) => self.both(lock, Command::Unlock),
+            Event::Stop(lock) => self.both(lock, Command::StopLock),
             Event::Withdraw(lock) => self.both(lock, |LockToken { namespace, name, .. }| Command::Withdraw {
                 namespace,
                 name,
@@ -285,7 +289,7 @@ proptest! {
 
     #[test]
     fn rounds_of_locks_decide_what_single_renewals_decide(events in prop::collection::vec(event(), 80)) {
-        let [rounds, singles] = [5, 4].map(Locks::at_level);
+        let [rounds, singles] = [6, 6].map(Locks::at_level);
         let mut compared = Compared { rounds, singles, acquired: Vec::new(), planned: Vec::new() };
         for event in events.into_iter().chain([Event::Pass(TTL_MS), Event::Sweep]) {
             compared.run(event);

@@ -12,8 +12,9 @@
 //! [token= data=]` · `ack DRONE ACTION…` · `terminate BACKEND [kind=]` · `drain NAME [deadline=]` · `undrain
 //! NAME` · `lost NAME INCARNATION` · `undo_lost NAME` · `stopping DRONE SESSION` · `enforce_time_limits` ·
 //! `revoke_tokens BACKEND USER` · `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep
-//! [KEY INDEXED_AT TOKEN]` · `sweep_records` · `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY
-//! TOKEN` · `unlock KEY TOKEN` · `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role=
+//! [KEY INDEXED_AT TOKEN]` · `sweep_records` · `lock KEY PROGRAM [expiry= claim= attempt= managed=]` ·
+//! `renew_lock KEY TOKEN` · `unlock KEY TOKEN` · `stop_lock KEY TOKEN` ·
+//! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role=
 //! [ns= drone= expires=]` · `revoke_token NAME` · `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` ·
 //! `certificate CLUSTER PROXY lease ID|txt VALUE|release` · `put TEMPLATE [pool= labels= lifetime= max_idle=
 //! domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` · `start KEY TEMPLATE
@@ -455,9 +456,11 @@ impl World {
                 let expiry_ms = time_arg(args, "expiry")?;
                 let claim = args.lookup_parse("claim")?;
                 let attempt = args.lookup_parse("attempt")?;
+                let is_managed = args.lookup_parse("managed")?.unwrap_or(false);
                 let key = KeyConfig { name: next(args, "the key")?, namespace, tag };
                 let lock = Lock { key, holder: next(args, "the program")?, expiry_ms };
                 match claim.zip(attempt) {
+                    Some((claim, attempt)) if is_managed => Command::ClaimManaged { lock, claim, attempt },
                     Some((claim, attempt)) => Command::Claim { lock, claim, attempt },
                     None => Command::Lock(lock),
                 }
@@ -472,14 +475,18 @@ impl World {
                 };
                 Command::Withdraw { namespace: text_arg(args, "ns"), name: next(args, "the key")?, what }
             }
-            "renew_lock" | "unlock" => {
+            "renew_lock" | "unlock" | "stop_lock" => {
                 let namespace = text_arg(args, "ns");
                 let held = LockToken {
                     namespace,
                     name: next(args, "the key")?,
                     token: next(args, "the token")?.parse()?,
                 };
-                if name == "unlock" { Command::Unlock(held) } else { Command::RenewLock(held) }
+                match name {
+                    "unlock" => Command::Unlock(held),
+                    "stop_lock" => Command::StopLock(held),
+                    _ => Command::RenewLock(held),
+                }
             }
             "create_token" => Command::CreateAccessToken {
                 grant: AccessGrant {

@@ -29,7 +29,12 @@ pub fn show_pair(key: &[u8]) -> String {
 
 pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
     let tag = if key.tag.is_empty() { String::new() } else { format!(" tag={}", key.tag) };
-    let renew = if key.allow_renew { "" } else { " renewal=prevented" };
+    let renew = match (key.is_stopped, key.allow_renew) {
+        (true, _) => " stopped",
+        (false, true) => "",
+        (false, false) => " renewal=prevented",
+    };
+    let managed = if key.is_managed { " managed" } else { "" };
     let holder = match &key.holder {
         KeyHolder::Backend { id, drone_id } => format!("backend={id} drone={drone_id}"),
         KeyHolder::Program { name, .. } => format!("program={name}"),
@@ -37,7 +42,7 @@ pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
     let filed =
         if key.is_paged() { "paged".to_owned() } else { format!("indexed={}", seconds(key.indexed_at_ms)) };
     format!(
-        "{}{tag} {holder} token={} expires={} {filed}{renew}",
+        "{}{tag} {holder} token={} expires={} {filed}{managed}{renew}",
         show_pair(name),
         key.token,
         seconds(key.expires_at_ms)

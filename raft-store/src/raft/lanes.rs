@@ -47,6 +47,8 @@ impl Lane {
             )
             | Command::Lock(_)
             | Command::Claim { .. }
+            | Command::ClaimManaged { .. }
+            | Command::StopLock(_)
             | Command::Withdraw { .. }
             | Command::Unlock(_)
             | Command::Machine(_)

@@ -24,6 +24,8 @@ fn key(n: u64, expires_at_ms: u64) -> ((Table, Vec<u8>), Option<Vec<u8>>) {
         indexed_at_ms: 1_700_000_060_000,
         claim: None,
         client: None,
+        is_managed: false,
+        is_stopped: false,
     };
     ((Table::Keys, keys::pair("", &format!("key-{n:012}"))), Some(encode(&record)))
 }

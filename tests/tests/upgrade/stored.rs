@@ -273,7 +273,7 @@ async fn the_data_directories_of_b5cf8d44_continue_with_their_alarm_versions_and
     assert_eq!(cluster.info().await.format_level, 5);
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
     assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_6).await;
-    crate::members::assert_equal_checksums(&cluster).await;
+    raise_level(&cluster, 6).await;
     assert_keys_wake(cluster).await;
 }
 

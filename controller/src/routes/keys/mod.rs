@@ -5,6 +5,7 @@ pub mod env;
 pub mod exec;
 pub mod output;
 pub mod rules;
+pub mod stop;
 pub mod watch;
 
 use crate::app::App;
@@ -73,6 +74,8 @@ fn info<R: ReadState>(
         holder,
         token: record.token,
         allow_renew: record.allow_renew,
+        managed: record.is_managed,
+        stopping: record.is_stopped,
         acquired_at: record.acquired_at_ms,
         expires_at: record.expires_at_ms,
         expires_in_ms: remaining_ms(record.expires_at_ms, now_ms),

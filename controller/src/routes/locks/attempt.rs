@@ -6,7 +6,7 @@ use crate::limits::client_limits::ClientSlot;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
-use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
+use holdfast_core::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_STOPPED_LOCKS};
 use holdfast_core::command::{Command, Idempotency, Lock, Withdrawal};
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
@@ -43,9 +43,11 @@ impl Attempt {
         slots: Vec<ClientSlot>,
         lock: Lock,
         claim: Option<&str>,
+        is_managed: bool,
         mut idempotency: Option<Idempotency>,
     ) -> Result<Self, Failure> {
-        let command = if app.store.local().view.format_level()? < FORMAT_LEVEL_CLAIMS {
+        let level = app.store.local().view.format_level()?;
+        let command = if level < FORMAT_LEVEL_CLAIMS {
             Command::Lock(lock)
         } else {
             let id = |id: &[u8]| claim_id(&lock.key.namespace, &lock.key.name, id);
@@ -57,7 +59,12 @@ impl Attempt {
                 (None, Some(Idempotency { key, body_digest })) => id(&[key.as_bytes(), body_digest].join(&0)),
                 (None, None) => rand::random(),
             };
-            Command::Claim { lock, claim, attempt: rand::random() }
+            let attempt = rand::random();
+            if is_managed && level >= FORMAT_LEVEL_STOPPED_LOCKS {
+                Command::ClaimManaged { lock, claim, attempt }
+            } else {
+                Command::Claim { lock, claim, attempt }
+            }
         };
         Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, slots })
     }
@@ -93,8 +100,8 @@ impl Attempt {
 
 fn has_acquired(app: &App, command: &Command, idempotency: Option<&Idempotency>) -> bool {
     let local = app.store.local();
-    let is_claimed = matches!(command, Command::Claim { lock: Lock { key, .. }, claim, .. }
-        if matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.is_claimed_by(*claim, local.now_ms)));
+    let is_claimed = matches!(command.claim(), Some((Lock { key, .. }, claim, _))
+        if matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.is_claimed_by(claim, local.now_ms)));
     is_claimed
         || idempotency.is_some_and(|idempotency| {
             let recorded =
@@ -112,14 +119,14 @@ fn may_have_acquired(answer: &Result<Answer, Failure>) -> bool {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let Command::Claim { lock: Lock { key, .. }, attempt, .. } = &self.command else { return };
+        let Some((Lock { key, .. }, _, attempt)) = self.command.claim() else { return };
         let in_flight = self.in_flight.take();
         let mut may_hold = self.may_hold;
         if in_flight.is_none() && !may_hold {
             return;
         }
         let recorded_as = self.idempotency.take().map(|idempotency| idempotency.key);
-        let what = Withdrawal::Attempt { attempt: *attempt, recorded_as };
+        let what = Withdrawal::Attempt { attempt, recorded_as };
         let command = Command::Withdraw { namespace: key.namespace.clone(), name: key.name.clone(), what };
         let proposer = self.app.proposals.proposer.clone();
         let stopping = self.app.stopping.clone();

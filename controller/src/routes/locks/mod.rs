@@ -18,14 +18,14 @@ use attempt::{Attempt, claim_id};
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use holdfast_api::http::{CLAIM_HEADER, DrainResult};
+use holdfast_api::http::{CLAIM_HEADER, DrainResult, MANAGED_HEADER};
 use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
-use holdfast_api::schemas::matching;
+use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, ReleaseLock, STOPPED_STATUS, WithdrawClaim};
+use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
-use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::ClusterRecord;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -45,6 +45,12 @@ pub fn routes() -> Vec<Route> {
                 "A random id, shared by all attempts of one request and never reused. It replaces the `Idempotency-Key` from \
                  format level 2 on, and is stored only while the key is held.",
             )
+            .header(
+                MANAGED_HEADER,
+                words(&["true"]),
+                "Marks a lock whose program releases it by itself. From format level 6 on, `holdfast lock release` then \
+                 refuses it.",
+            )
             .waits()
             .body::<AcquireLock>()
             .destroys_nothing()
@@ -61,10 +67,11 @@ pub fn routes() -> Vec<Route> {
             .destroys_nothing()
             .answers::<LockLease>("New deadlines, measured from when this request was sent.")
             .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
+            .refuses(STOPPED_STATUS, "`RenewalPrevented`: the key was stopped. End the work gracefully, and then release it.")
             .serve(Users::Connectors, renew),
         round::route(),
         Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
-            .body::<HeldLock>()
+            .body::<ReleaseLock>()
             .answers::<DrainResult>("`updated` indicates whether the token was holding the key.")
             .serve(Users::Connectors, release),
         Operation::post("/ctrl/key/withdraw", "withdrawClaim", "Abandon an acquisition whose token never arrived")
@@ -89,12 +96,18 @@ async fn acquire(
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
     let claim = id_header(&headers, CLAIM_HEADER)?;
+    let is_managed = match headers.get(MANAGED_HEADER) {
+        Some(value) if value != "true" => {
+            return Err(Failure::invalid(MANAGED_HEADER, "must be true, or absent"));
+        }
+        value => value.is_some(),
+    };
     let cluster = app.cluster_for(request.ttl_ms).await?;
     let level = app.store.local().view.format_level()?;
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster, level)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
-    let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), write.idempotency)?;
+    let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), is_managed, write.idempotency)?;
     tokio::select! {
         lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
@@ -198,8 +211,7 @@ fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
     }
 }
 
-fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
-    let HeldLock { name, namespace, token } = write.json()?;
+fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Result<LockToken, Failure> {
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
     Ok(LockToken { namespace, name, token })
@@ -207,16 +219,35 @@ fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
 
 /// POST `/ctrl/key/renew`. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
 async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
-    match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
+    let outcome = app.propose(Command::RenewLock(held(&caller, write.json()?)?), None).await?.outcome;
+    app.metrics.renewed(renewal_of(&outcome).as_slice());
+    match outcome {
         Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
         other => Err(Failure::unexpected(&other)),
     }
 }
 
+/// What the outcome of a single renewal would be in a round.
+fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
+    match outcome {
+        Outcome::Locked { lease, .. } => Some(RenewOutcome::RenewedFor(lease.expiry_ms)),
+        Outcome::Refused(Refusal::RenewalPrevented) => Some(RenewOutcome::Prevented),
+        Outcome::Refused(Refusal::Stopped) => Some(RenewOutcome::Stopped),
+        Outcome::Refused(Refusal::NotHolder) => Some(RenewOutcome::NotHolder),
+        _ => None,
+    }
+}
+
 /// POST `/ctrl/key/release`. Answers whether the token held the key until now.
 async fn release(State(app): State<App>, caller: Caller, write: Write) -> Updated {
-    let command = Command::Unlock(held(&caller, &write)?);
-    update(&app, command, Write { idempotency: None, ..write }).await
+    let ReleaseLock { name, namespace, token, lost } = write.json()?;
+    let command = Command::Unlock(held(&caller, HeldLock { name, namespace, token })?);
+    let released = update(&app, command, Write { idempotency: None, ..write }).await?;
+    // A lock that is no longer held was counted when it expired.
+    if lost && released.body.updated {
+        app.metrics.lock_lost();
+    }
+    Ok(released)
 }
 
 /// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.

@@ -1,6 +1,7 @@
 //! Renews many locks by one request, in the [rounds](holdfast_core::renewal) that drones have too.
 
 use super::attempt::claim_id;
+use super::renewal_of;
 use crate::app::App;
 use crate::error::Failure;
 use crate::http::args::Write;
@@ -16,7 +17,7 @@ use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
 use holdfast_core::codec::FORMAT_LEVEL_LOCK_ROUNDS;
 use holdfast_core::command::{Command, LockClient, LockToken, RenewKey};
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
+use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::renewal::RenewalPlan;
 use std::collections::BTreeMap;
 
@@ -68,6 +69,7 @@ async fn renew_round(
             outcomes[*at] = outcome;
         }
     }
+    app.metrics.renewed(&outcomes);
     Ok(Json(response(&tokens, &outcomes, &formed)))
 }
 
@@ -110,10 +112,7 @@ async fn renew_together(
 async fn renew_alone(app: &App, lock: LockToken, formed: LeaseConfig) -> Result<RenewOutcome, Failure> {
     match app.propose(Command::RenewLock(lock), None).await?.outcome {
         Outcome::Locked { lease, .. } if lease == formed => Ok(RenewOutcome::Renewed),
-        Outcome::Locked { lease, .. } => Ok(RenewOutcome::RenewedFor(lease.expiry_ms)),
-        Outcome::Refused(Refusal::RenewalPrevented) => Ok(RenewOutcome::Prevented),
-        Outcome::Refused(Refusal::NotHolder) => Ok(RenewOutcome::NotHolder),
-        other => Err(Failure::unexpected(&other)),
+        other => renewal_of(&other).ok_or_else(|| Failure::unexpected(&other)),
     }
 }
 
@@ -125,6 +124,10 @@ fn response(tokens: &[u64], outcomes: &[RenewOutcome], formed: &LeaseConfig) -> 
             RenewOutcome::Renewed => by_ttl.entry(None).or_default(),
             RenewOutcome::RenewedFor(ttl_ms) => by_ttl.entry(Some(*ttl_ms)).or_default(),
             RenewOutcome::Prevented => &mut response.prevented,
+            RenewOutcome::Stopped => {
+                response.stopped.push(*token);
+                &mut response.prevented
+            }
             RenewOutcome::NotHolder | RenewOutcome::Unknown => &mut response.lost,
         };
         list.push(*token);

@@ -52,6 +52,8 @@ fn introduction() -> String {
          - A token with `templates` can connect only with those templates, and can terminate and read only their backends. \
          A page of its listings may be empty even if more follow.\n\
          - Responses carry the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
+         - Responses carry the cluster's id in `x-holdfast-cluster`. Send that header back: another cluster then refuses \
+         the request with 421, and does nothing. If it is a restored cluster, `x-holdfast-restored-from` names its origin.\n\
          - An unknown path returns 404, and an unsupported method returns 405.\n\
          - \"Ours\" marks Holdfast's extensions to a type in Plane's API."
     )

@@ -28,6 +28,13 @@ pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, 
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
 /// Response header beside [`LEADER_HEADER`]: a number that grows when a member comes, goes or moves.
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
+/// Header with a cluster's id. A response names the controller's cluster. A request that names another one is refused
+/// with status 421.
+pub const CLUSTER_HEADER: &str = "x-holdfast-cluster";
+/// Header of that refusal: the ids of the clusters whose backups this one was restored from, separated by commas.
+pub const RESTORED_FROM_HEADER: &str = "x-holdfast-restored-from";
+/// Request header of a lock's acquisition: `true` marks the key as [managed](KeyInfo::managed).
+pub const MANAGED_HEADER: &str = "x-holdfast-managed";
 /// Request header that makes any request safe to repeat.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 /// Request header of a lock's acquisition: a unique random id that all attempts of one request share.
@@ -227,6 +234,13 @@ pub struct KeyInfo {
     pub token: u64,
     /// Whether it may be renewed.
     pub allow_renew: bool,
+    /// Whether the program releases the key by itself once its work has ended, as `holdfast run` and `hold` do. To
+    /// take such a key away, stop it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub managed: bool,
+    /// Whether the program was told to stop, and has not released the key yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopping: bool,
     /// Cluster time in milliseconds.
     pub acquired_at: u64,
     /// Cluster time in milliseconds.

@@ -1,5 +1,5 @@
 //! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew`,
-//! `/ctrl/key/renew-round`, `/ctrl/key/release` and `/ctrl/key/withdraw`.
+//! `/ctrl/key/renew-round`, `/ctrl/key/release`, `/ctrl/key/withdraw` and `/ctrl/key/stop`.
 //!
 //! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from the moment when it *first* sent the request. So a slow
 //! network can only make them early.
@@ -58,7 +58,7 @@ impl AcquireLock {
     }
 }
 
-/// POST `/ctrl/key/renew` and `/ctrl/key/release`. Each request is checked against the token; responses are never replayed.
+/// A key and the token that holds it, as in POST `/ctrl/key/renew`. Each request is checked against the token; responses are never replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeldLock {
     /// Name of the key.
@@ -70,6 +70,45 @@ pub struct HeldLock {
     pub namespace: String,
     /// The fencing token under which it is held.
     pub token: u64,
+}
+
+/// The status with which the renewal of a stopped lock is refused. Its code is `RenewalPrevented`, which earlier
+/// clients understand.
+pub const STOPPED_STATUS: u16 = 410;
+
+/// POST `/ctrl/key/release`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReleaseLock {
+    /// Name of the key.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The fencing token under which it is held.
+    pub token: u64,
+    /// Whether the work was ended because the key could not be renewed in time. It is only counted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
+}
+
+/// POST `/ctrl/key/stop`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StopKey {
+    /// Name of the key.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The fencing token of the holder that is to end.
+    pub token: u64,
+    /// How long to wait for its end, in milliseconds; by default no wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::WaitMs>)]
+    pub wait_ms: Option<u64>,
 }
 
 /// POST `/ctrl/key/withdraw`: abandons an acquisition whose token the caller never received.
@@ -131,6 +170,9 @@ pub struct RenewedLocks {
     pub renewed: Vec<SharedLease>,
     /// Their renewal is prevented, and the old deadlines still apply.
     pub prevented: Vec<u64>,
+    /// Those of `prevented` that were stopped: end the work gracefully, and then release them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<u64>,
     /// They do not hold their keys: stop the work immediately.
     pub lost: Vec<u64>,
 }

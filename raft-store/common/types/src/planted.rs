@@ -46,6 +46,8 @@ bugs! {
     NoQuarantineAfterRestore,
     /// An attempt that was given up frees its key although another attempt has handed it out.
     ReceivedLockIsWithdrawn,
+    /// Stopping a lock frees its key before the program has ended.
+    StopFreesTheKey,
     /// A round goes on renewing a key that its drone has stopped naming.
     RoundKeepsUnnamedKeys,
     /// A round is renewed although a key has joined or left since its proposer looked.

@@ -161,6 +161,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             indexed_at_ms: expires_at_ms,
             claim,
             client: None,
+            is_managed: false,
+            is_stopped: false,
         };
         self.put_key(&key.namespace, &key.name, &record);
         self.file_key(&key.namespace, &key.name, &record);

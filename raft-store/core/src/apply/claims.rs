@@ -11,6 +11,7 @@ use crate::limits::IDEMPOTENCY_RECORDS_MAX;
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{Claim, KeyHolder, KeyRecord};
 use crate::view::record_name;
+use holdfast_types::KeyConfig;
 
 /// The idempotency record that marks a claim as withdrawn. No caller's `Idempotency-Key` contains a space.
 fn tombstone(claim: u128) -> String {
@@ -33,6 +34,23 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Ok(lease) => Outcome::Locked { token, lease },
             Err(error) => Outcome::Refused(Refusal::Lease(error.to_string())),
         })
+    }
+
+    pub(super) fn claim_managed(
+        &mut self,
+        lock: &Lock,
+        id: u128,
+        attempt: u64,
+    ) -> Result<Outcome, StateError> {
+        let outcome = self.claim(lock, id, attempt)?;
+        let KeyConfig { namespace, name, .. } = &lock.key;
+        // A replay marks the key too, since the first attempt may have come before the level was raised.
+        if matches!(outcome, Outcome::Locked { .. })
+            && let Some(key) = self.view().key_row(namespace, name)?
+        {
+            self.put_key(namespace, name, &KeyRecord { is_managed: true, ..key });
+        }
+        Ok(outcome)
     }
 
     /// Answers whether it freed the key.

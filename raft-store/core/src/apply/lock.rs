@@ -66,6 +66,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if key.expires_at_ms <= self.now_ms {
             return refused(Refusal::NotHolder);
         }
+        if key.is_stopped {
+            return refused(Refusal::Stopped);
+        }
         if !key.allow_renew {
             return refused(Refusal::RenewalPrevented);
         }
@@ -105,6 +108,21 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn unlock(&mut self, held: &LockToken) -> Result<Outcome, StateError> {
         let Some((key, _)) = self.locked(held)? else { return Ok(Outcome::Updated(false)) };
         self.free_key(&held.namespace, &held.name, &key, None)?;
+        Ok(Outcome::Updated(true))
+    }
+
+    /// Answers whether the token holds the key. It frees nothing: the program may be at work until it learns of
+    /// the stop, or until its lease ends (invariant 1).
+    pub(super) fn stop_lock(&mut self, held: &LockToken) -> Result<Outcome, StateError> {
+        let Some((key, _)) = self.locked(held)? else { return Ok(Outcome::Updated(false)) };
+        if planted(Bug::StopFreesTheKey) {
+            return self.unlock(held);
+        }
+        self.put_renewability(
+            &held.namespace,
+            &held.name,
+            &KeyRecord { allow_renew: false, is_stopped: true, ..key },
+        )?;
         Ok(Outcome::Updated(true))
     }
 

@@ -231,10 +231,12 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::Certificate { cluster, proxy, request } => self.certificate(cluster, proxy, request),
             Command::Lock(lock) => self.lock(lock, None),
             Command::Claim { lock, claim, attempt } => self.claim(lock, *claim, *attempt),
+            Command::ClaimManaged { lock, claim, attempt } => self.claim_managed(lock, *claim, *attempt),
             Command::Withdraw { namespace, name, what } => self.withdraw(namespace, name, what),
             Command::RenewLock(held) => self.renew_lock(held),
             Command::RenewLocks { client, steps } => self.renew_locks(client, steps),
             Command::Unlock(held) => self.unlock(held),
+            Command::StopLock(held) => self.stop_lock(held),
             Command::DeclareDroneLost { cluster, drone, incarnation } => {
                 self.declare_drone_lost(cluster, drone, incarnation)
             }

@@ -165,6 +165,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if !self.is_held_by(item, key.token, expires_at_ms) {
             return Ok(RenewOutcome::NotHolder);
         }
+        if key.is_stopped {
+            return Ok(RenewOutcome::Stopped);
+        }
         if !key.allow_renew && !planted(Bug::RenewalIgnoresPrevention) {
             return Ok(RenewOutcome::Prevented);
         }
@@ -206,14 +209,22 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
             _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
         };
-        let changed = key.allow_renew != allow;
+        let changed = key.allow_renew != allow && !key.is_stopped;
         if changed {
             key.allow_renew = allow;
-            self.put_key(namespace, name, &key);
-            if let Some((renewer, id)) = key.paged(namespace, name) {
-                self.doubt_renewals(renewer, id)?;
-            }
+            self.put_renewability(namespace, name, &key)?;
         }
         Ok(Outcome::Updated(changed || suspension == Some(Outcome::Updated(true))))
+    }
+
+    /// Writes a key whose `allow_renew` has changed, and makes its next renewal read it.
+    pub(super) fn put_renewability(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        key: &KeyRecord,
+    ) -> Result<(), StateError> {
+        self.put_key(namespace, name, key);
+        key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| self.doubt_renewals(renewer, id))
     }
 }

@@ -6,7 +6,7 @@ use crate::limits::IDEMPOTENCY_KEEP_MS;
 use bincode::{Decode, Encode};
 use holdfast_types::planted::{Bug, planted};
 
-appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>);
+appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
 /// `keys/{namespace}\0{name}`: a held key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -26,6 +26,10 @@ pub struct KeyRecord {
     pub claim: Option<Claim>,
     /// The id of the [`crate::command::LockClient`] whose page has this lock.
     pub client: Option<u128>,
+    /// The program releases this lock by itself once its work has ended, so an operator should not.
+    pub is_managed: bool,
+    /// The program was told to end its work. `allow_renew` is false, and stays so.
+    pub is_stopped: bool,
 }
 
 /// The request that acquired a key for a program.

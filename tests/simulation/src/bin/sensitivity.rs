@@ -60,7 +60,7 @@ fn look_for(bug: Bug, seeds: u64) -> Found {
         bug,
         Bug::CommitOnOneCopy | Bug::ManifestBeforePacks | Bug::EmptyDiskIsComplete | Bug::RemovalDoesNotWait
     );
-    let has_lock_rounds = bug == Bug::LockIgnoresHolder;
+    let has_lock_rounds = matches!(bug, Bug::LockIgnoresHolder | Bug::StopFreesTheKey);
     let needs_files = has_built_in_store || bug == Bug::AlarmEndsUnsaved;
     let run_with = |bug, seed| {
         plant(bug);

@@ -23,6 +23,7 @@ pub struct Held {
     /// When its leader appended the entry that acquired or renewed it last, in real time.
     pub extended_ns: u64,
     pub allow_renew: bool,
+    pub is_stopped: bool,
     /// Its last renewal was refused as prevented. Its drone may not ask again, even if renewals are allowed by now.
     pub was_refused: bool,
 }
@@ -166,8 +167,9 @@ impl Keys {
         let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return events };
         let now_ms = committed.cluster_time_ms;
         match (&proposal.command, outcome) {
-            (Command::Lock(lock) | Command::Claim { lock, .. }, Outcome::Locked { token, .. })
-                if committed.is_replayed =>
+            (command, Outcome::Locked { token, .. })
+                if committed.is_replayed
+                    && let Some(lock) = command.lock() =>
             {
                 return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
             }
@@ -190,7 +192,13 @@ impl Keys {
             }
             (Command::SetAllowRenew { name, allow, .. }, Outcome::Updated(_)) => {
                 if let Some(held) = self.held.get_mut(name) {
-                    held.allow_renew = *allow;
+                    held.allow_renew = *allow && !held.is_stopped;
+                }
+            }
+            (Command::StopLock(lock), Outcome::Updated(_)) => {
+                if let Some(held) = self.held.get_mut(&lock.name).filter(|held| held.token == lock.token) {
+                    held.allow_renew = false;
+                    held.is_stopped = true;
                 }
             }
             (Command::Batch(commands), Outcome::Batch(outcomes)) => {
@@ -219,7 +227,7 @@ impl Keys {
             (_, Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. }) => {
                 Some((holder.key.name.clone(), holder.backend_id.clone()))
             }
-            (Command::Lock(lock) | Command::Claim { lock, .. }, Outcome::Locked { token, .. }) => {
+            (command, Outcome::Locked { token, .. }) if let Some(lock) = command.lock() => {
                 Some((lock.key.name.clone(), program_name(*token)))
             }
             _ => None,
@@ -238,6 +246,7 @@ impl Keys {
                 expires_at_ms: now_ms + ttl_ms,
                 extended_ns: committed.appended_ns,
                 allow_renew: true,
+                is_stopped: false,
                 was_refused: false,
             };
             self.taken_over += u64::from(self.lapsed.remove(&key));

@@ -60,7 +60,7 @@ impl World {
             }
             spawn_in(process, keep_renewing(Dice::new(self.dice.roll()), held));
         }
-        spawn_in(new_process(self.random_clock()), prevent_renewals(Dice::new(self.dice.roll())));
+        spawn_in(new_process(self.random_clock()), prevent_and_stop(Dice::new(self.dice.roll())));
     }
 }
 
@@ -68,10 +68,18 @@ fn draw_name(dice: &mut Dice) -> String {
     format!("lock-{}", dice.below(NAMES))
 }
 
-async fn prevent_renewals(mut dice: Dice) {
+async fn prevent_and_stop(mut dice: Dice) {
     loop {
         SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
         let name = draw_name(&mut dice);
+        if dice.chance(200)
+            && let Some(token) = observe(|it| it.keys.held(&name).map(|held| held.token))
+        {
+            // The key may have another holder by then.
+            SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
+            ask(Command::StopLock(LockToken { namespace: String::new(), name, token }), None).await;
+            continue;
+        }
         ask(Command::SetAllowRenew { namespace: String::new(), name, allow: dice.chance(700) }, None).await;
     }
 }

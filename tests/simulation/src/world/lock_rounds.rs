@@ -30,7 +30,7 @@ impl LockRenewal {
     pub fn of(outcome: Outcome) -> Option<Self> {
         match outcome {
             Outcome::Locked { lease, .. } => Some(Self::Granted(lease)),
-            Outcome::Refused(Refusal::RenewalPrevented) => Some(Self::Prevented),
+            Outcome::Refused(Refusal::RenewalPrevented | Refusal::Stopped) => Some(Self::Prevented),
             Outcome::Refused(Refusal::NotHolder) => Some(Self::Lost),
             _ => None,
         }
@@ -78,7 +78,7 @@ async fn serve(controller: &Controller, client: &LockClient, locks: &[LockToken]
                 later(|world| world.counts.locks_of_other_rounds += 1);
                 LockRenewal::of(commit(controller, Command::RenewLock(lock.clone())).await?)?
             }
-            RenewOutcome::Prevented => {
+            RenewOutcome::Prevented | RenewOutcome::Stopped => {
                 later(|world| world.counts.locks_prevented += 1);
                 LockRenewal::Prevented
             }

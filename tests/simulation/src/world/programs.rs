@@ -7,7 +7,7 @@ use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
 use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
 use holdfast_api::{KeyConfig, LeaseConfig};
-use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
+use holdfast_core::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_STOPPED_LOCKS};
 use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal, Withdrawal};
 use holdfast_core::outcome::Outcome;
 use openraft::async_runtime::{AsyncRuntime, Instant};
@@ -62,6 +62,11 @@ pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> O
             Command::Claim { lock, .. } if controller.format_level() < FORMAT_LEVEL_CLAIMS => {
                 Command::Lock(lock)
             }
+            Command::Claim { lock, claim, attempt }
+                if claim % 2 == 0 && controller.format_level() >= FORMAT_LEVEL_STOPPED_LOCKS =>
+            {
+                Command::ClaimManaged { lock, claim, attempt }
+            }
             command => command,
         };
         spawn_in(running.process, async move {
@@ -77,7 +82,7 @@ pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> O
                 answer = propose(Command::RenewLock(held), None).await;
             }
             let _ = reply.send(answer.filter(|_| !is_lost));
-            if let (Command::Claim { lock, attempt, .. }, Some(after_ms)) = (command, withdraw_after) {
+            if let (Some((lock, _, attempt)), Some(after_ms)) = (command.claim(), withdraw_after) {
                 SimRuntime::sleep(Duration::from_millis(after_ms)).await;
                 propose(withdraw(&lock.key.name, Withdrawal::Attempt { attempt, recorded_as }), None).await;
             }

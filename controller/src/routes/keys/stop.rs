@@ -1,0 +1,108 @@
+//! POST `/ctrl/key/stop`: ends the holder of a token, and waits until it no longer has its key.
+
+use super::check_key;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{Clients, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::waited::Waited;
+use crate::wakeups::Topic;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::DrainResult;
+use holdfast_api::lock::StopKey;
+use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
+use holdfast_core::command::{Command, LockToken};
+use holdfast_core::outcome::{Outcome, Refusal};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::post("/ctrl/key/stop", "stopKey", "End the holder of a key")
+            .about(
+                "Terminates a backend gracefully, or refuses all further renewals of a lock. The key stays held \
+                 until its holder has ended or its lease has expired. Only this token is affected, so the \
+                 request is safe to repeat.",
+            )
+            .waits()
+            .body::<StopKey>()
+            .answers::<DrainResult>("The token does not hold the key. `updated` indicates whether it did.")
+            .refuses(
+                409,
+                "`KeyHeld`: the holder has not ended within the wait, and the stop stays in force. \
+                 `ChangeUnsafe`: a program holds the key, and the cluster is below format level 6.",
+            )
+            .checks_templates()
+            .serve(Users::AuditedConnectors, stop),
+    ]
+}
+
+async fn stop(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(clients): Clients,
+    waited: Waited,
+    write: Write,
+) -> Result<Json<DrainResult>, Failure> {
+    let _slots = app.connects.begin(clients)?;
+    let _waiting = app.open.waiting_connects.take()?;
+    let StopKey { name, namespace, token, wait_ms } = write.json()?;
+    check_key(&name, &namespace)?;
+    caller.check_namespace(&namespace)?;
+    let deadline = Instant::now() + Duration::from_millis(waited.share_of(wait_ms.unwrap_or(0)));
+    let held = LockToken { namespace, name, token };
+    let updated = ask_to_end(&app, &caller, &held).await?;
+    if updated {
+        // These refusals would say that nothing was done.
+        let unknown = |message| Failure::new(ApiErrorKind::OutcomeUnknown, message);
+        tokio::select! {
+            ended = until_ended(&app, &held, deadline) => ended?,
+            _ = app.interrupted() => {
+                return Err(unknown("the holder was told to stop, but this controller cannot wait for its end"));
+            }
+            () = caller.withdrawn(&app) => return Err(Failure::withdrawn()),
+        }
+    }
+    Ok(Json(DrainResult { updated, remaining: None }))
+}
+
+/// Returns whether the token holds the key.
+async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
+    let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
+    let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
+    let command = match key.backend_id() {
+        Some(id) => {
+            caller.check_backend(app, id).await?;
+            let kind = TerminationKind::Soft;
+            Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External }
+        }
+        None => {
+            caller.check_template(None)?;
+            Command::StopLock(held.clone())
+        }
+    };
+    app.require_level(command.level()).await?;
+    match app.propose(command, None).await?.outcome {
+        Outcome::Updated(_) | Outcome::Refused(Refusal::NoSuchBackend(_)) => Ok(true),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+/// This replica has seen the token hold the key, so its absence here is not a stale read.
+async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
+    let LockToken { namespace, name, token } = held;
+    let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
+    while app.store.local().view.key(namespace, name)?.is_some_and(|key| key.token == *token) {
+        tokio::select! {
+            () = freed.changed() => {}
+            () = sleep_until(deadline) => {
+                let message = "the holder was told to stop, and still holds the key";
+                return Err(Failure::new(ApiErrorKind::KeyHeld, message));
+            }
+        }
+    }
+    Ok(())
+}
