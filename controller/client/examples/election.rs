@@ -1,57 +1,72 @@
-//! Workers of which one leads. The others wait for its key, and one of them continues when the leader ends, dies or is cut off.
-//! Start it several times, and end the one that leads:
+//! Workers of which one leads, and publishes its address. Another one leads when it ends, dies or is cut off. Start it
+//! several times, and end the leader with SIGTERM:
 //!
 //! ```text
-//! cargo run -p holdfast-client --example election -- a
+//! cargo run -p holdfast-client --example election -- 10.0.0.1:8080
 //! ```
 
-use holdfast_client::types::{AcquireLock, ApiErrorKind};
-use holdfast_client::{Client, ClientError, Lease};
+#![allow(clippy::print_stdout, reason = "it tells who leads")]
+
+use futures::TryStreamExt;
+use holdfast_client::types::AcquireLock;
+use holdfast_client::{Client, Lease};
 use std::error::Error;
-use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
 
-/// How long a request waits for its turn, in milliseconds. Then it is repeated.
-const WAIT_MS: u64 = 60_000;
-
-/// What only the leader does. It ends when the lease is lost, so nothing in here may block the thread.
+/// What only the leader does. It ends by being dropped, so it must not block its thread.
 async fn lead(_token: u64) {
-    loop {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    std::future::pending().await
 }
 
-/// Waits until this worker leads.
-async fn elected(client: &Client, worker: &str) -> Result<Lease, ClientError> {
+async fn campaign(client: &Client, address: &str) -> Result<(), Box<dyn Error>> {
+    let mut sigterm = signal(SignalKind::terminate())?;
     let request = AcquireLock {
         name: "leader".to_owned(),
-        holder: worker.to_owned(),
-        wait_ms: Some(WAIT_MS),
+        holder: address.to_owned(),
+        ttl_ms: Some(6_000),
+        wait_ms: Some(u64::MAX),
         ..AcquireLock::default()
     };
     loop {
-        match Lease::acquire(client, &request).await {
-            Err(error) if matches!(error.kind(), Some(ApiErrorKind::KeyHeld | ApiErrorKind::NotHolder)) => {}
-            Err(ClientError::OutcomeUnknown { .. }) => {}
-            elected => return elected,
+        let lease = tokio::select! {
+            lease = Lease::acquire(client, &request) => lease?,
+            _ = sigterm.recv() => return Ok(()),
+        };
+        println!("{address} leads with token {}", lease.token());
+        let steps_down = tokio::select! {
+            () = lead(lease.token()) => true,
+            _ = lease.lost() => false,
+            _ = sigterm.recv() => true,
+        };
+        println!("{address} leads no more");
+        // If the cluster is down, the client keeps trying in the background.
+        let _ = tokio::time::timeout(lease.left(), lease.release()).await;
+        if steps_down {
+            return Ok(());
         }
     }
 }
 
+async fn follow(client: &Client) -> Result<(), Box<dyn Error>> {
+    let mut leaders = std::pin::pin!(client.watch_holder("leader", ""));
+    while let Some(leader) = leaders.try_next().await? {
+        match leader.and_then(|leader| leader.holder) {
+            Some(address) => println!("the leader is {address}"),
+            None => println!("there is no leader"),
+        }
+    }
+    Ok(())
+}
+
 #[tokio::main]
-#[allow(clippy::print_stdout, reason = "it tells who leads")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let worker = std::env::args().nth(1).ok_or("usage: election NAME")?;
+    let address = std::env::args().nth(1).ok_or("usage: election ADDRESS")?;
     let urls = std::env::var("HOLDFAST_CONTROLLER").unwrap_or_else(|_| "http://127.0.0.1:7101".to_owned());
     let client = Client::new(urls.split(',').map(str::to_owned).collect())?;
-    loop {
-        let lease = elected(&client, &worker).await?;
-        println!("{worker} leads with token {}", lease.token());
-        tokio::select! {
-            () = lead(lease.token()) => {}
-            why = lease.lost() => println!("{worker} leads no more: {why:?}"),
-        }
-        // The work has stopped, so the next leader need not wait until the key expires. If the cluster is
-        // down, the client keeps trying in the background.
-        let _ = lease.release().await;
-    }
+    let ended = tokio::select! {
+        ended = campaign(&client, &address) => ended,
+        failed = follow(&client) => failed,
+    };
+    client.finish_withdrawals().await;
+    ended
 }

@@ -1,15 +1,16 @@
 //! The state that a client and its clones share with their tasks: lock rounds, retried releases, and watches
 //! that are starting.
 
-use crate::lease_state::{LeaseId, LeaseState};
+use crate::lease_state::{LeaseId, LeaseSender};
 use futures::FutureExt;
 use futures::future::Shared;
+use holdfast_members::ClusterRef;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::runtime;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Most retried releases in flight while they succeed.
 const RELEASE_SLOTS: usize = 4;
@@ -29,8 +30,9 @@ pub(crate) struct LockRounds {
 }
 
 /// What the locks of a round have in common, besides their namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseClass {
+    pub(crate) cluster: ClusterRef,
     /// A lease is renewed by the runtime that acquired it, since any other may be idle or shut down.
     pub(crate) runtime: runtime::Id,
     /// The requested ttl. It is unknown for an adopted lock, and the cluster may have lowered it.
@@ -56,7 +58,7 @@ pub(crate) struct RunningRound {
 /// What a lease tells its round. It sends each of these once, which bounds the queue.
 #[derive(Debug)]
 pub(crate) enum RoundChange {
-    Add { id: LeaseId, name: String, state: watch::Sender<LeaseState> },
+    Add { id: LeaseId, name: String, sender: LeaseSender },
     Remove(LeaseId),
 }
 

@@ -4,8 +4,12 @@ use crate::background::BackgroundWork;
 use crate::error::ClientError;
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
+use crate::released::lock::RenewedLocks;
 use crate::targets::normal_url;
-use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
+use crate::token_file::TokenFile;
+use crate::transport::{
+    Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key, with_causes,
+};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
@@ -18,13 +22,15 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease, RenewLocks, RenewedLocks};
+use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, RenewLocks};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
+use holdfast_members::ClusterRef;
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,11 +38,15 @@ use std::time::Duration;
 pub(crate) const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
+///
+/// A client stays with the cluster that responds first. It moves only to a restore of that cluster, or to one that has
+/// replaced it at all of the client's URLs.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
     pub(crate) background: Arc<BackgroundWork>,
     options: Arc<RequestOptions>,
+    destination: Destination,
 }
 
 impl Client {
@@ -51,8 +61,38 @@ impl Client {
 
     /// As [`Client::new`], with other CAs, or with a certificate of its own.
     pub fn with_tls(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
-        let transport = Arc::new(Transport::new(urls, tls)?);
-        Ok(Self { transport, background: Arc::default(), options: Arc::new(RequestOptions::default()) })
+        Transport::new(urls, tls, None).map(Self::over)
+    }
+
+    /// As [`Client::with_tls`], with the access token in this file for the URLs that have none. The file is read again
+    /// whenever the token is refused, so write the new token before you revoke the old one.
+    pub fn with_token_file(
+        urls: &[ControllerUrl],
+        tls: &ClientTls,
+        path: &Path,
+    ) -> Result<Self, ClientError> {
+        let file = TokenFile::open(path)?;
+        let urls = Vec::from_iter(urls.iter().map(|url| url.clone().or_token(Some(&file.token.lock()))));
+        Transport::new(&urls, tls, Some(file)).map(Self::over)
+    }
+
+    fn over(transport: Transport) -> Self {
+        Self {
+            transport: Arc::new(transport),
+            background: Arc::default(),
+            options: Arc::default(),
+            destination: Destination::Current,
+        }
+    }
+
+    /// Returns a clone that keeps this cluster even if the client moves.
+    pub(crate) fn pinned_to(&self, cluster: ClusterRef) -> Self {
+        Self { destination: Destination::Pinned(cluster), ..self.clone() }
+    }
+
+    /// The cluster that a request would go to now.
+    pub(crate) fn cluster(&self) -> ClusterRef {
+        self.transport.cluster_of(&self.destination)
     }
 
     /// Returns the same client with other options.
@@ -241,7 +281,13 @@ impl Client {
 
     /// Frees a key that this program holds. Returns whether it was held until now.
     pub async fn release_lock(&self, held: &HeldLock) -> Result<bool, ClientError> {
-        let done: DrainResult = self.run(&self.post(["ctrl", "key", "release"], held)?).await?.json()?;
+        let HeldLock { name, namespace, token } = held.clone();
+        self.release_lock_with(&ReleaseLock { name, namespace, token, lost: false }).await
+    }
+
+    /// As [`Self::release_lock`], and can tell the cluster's metrics that the lock was lost.
+    pub async fn release_lock_with(&self, request: &ReleaseLock) -> Result<bool, ClientError> {
+        let done: DrainResult = self.run(&self.post(["ctrl", "key", "release"], request)?).await?.json()?;
         Ok(done.updated)
     }
 
@@ -318,7 +364,7 @@ impl Client {
     /// Streams a backup of the state at one instant, which includes everything acknowledged before. A stream that breaks is not
     /// resumed: the backup is incomplete, readers refuse it, and the caller has to start again.
     pub async fn snapshot(&self) -> Result<SnapshotStream, ClientError> {
-        let (url, response) = self.open_stream(self.get(["ctrl", "snapshot"])).await?;
+        let (url, response, _) = self.open_stream(self.get(["ctrl", "snapshot"])).await?;
         Ok(SnapshotStream { url, response })
     }
 
@@ -331,7 +377,7 @@ impl Client {
 
     pub(crate) async fn open_output(&self, mut call: Call) -> Result<OutputStream, ClientError> {
         call.accept = Some(OUTPUT_WITH_KEEP_ALIVES);
-        let (url, response) = self.open_stream(call).await?;
+        let (url, response, _) = self.open_stream(call).await?;
         Ok(OutputStream { url, response })
     }
 
@@ -478,11 +524,15 @@ impl Client {
         self.run(&call).await?.json()
     }
 
-    /// Returns the URL of the controller that responds, and its response with the body unread.
-    pub(crate) async fn open_stream(&self, call: Call) -> Result<(String, reqwest::Response), ClientError> {
-        let Reply { url, body } = self.transport.run(&Call { stream: true, ..call }, &self.options).await?;
+    /// Returns the URL of the controller that responds, its response with the body unread, and its cluster.
+    pub(crate) async fn open_stream(
+        &self,
+        call: Call,
+    ) -> Result<(String, reqwest::Response, ClusterRef), ClientError> {
+        let Reply { url, body, cluster } =
+            self.transport.run(&Call { stream: true, ..call }, &self.options).await?;
         match body {
-            Body::Stream(response) => Ok((url, response)),
+            Body::Stream(response) => Ok((url, response, cluster)),
             Body::Whole(_) => Err(ClientError::BadResponse { url, detail: "is no stream".to_owned() }),
         }
     }
@@ -526,6 +576,7 @@ impl Client {
             is_repeatable: true,
             request_id: self.options.request_id.clone(),
             attempt_ms: self.options.attempt_ms,
+            destination: self.destination.clone(),
             ..Call::default()
         }
     }

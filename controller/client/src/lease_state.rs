@@ -1,6 +1,9 @@
 //! What is known of a lease.
 
 use holdfast_api::lock::LockLease;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use tokio::sync::watch;
 
 /// A lease's deadlines, in milliseconds of `CLOCK_BOOTTIME`: the time since boot, including suspensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +31,7 @@ impl Deadlines {
 /// Why a [`Lease`](crate::Lease) is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// No renewal came in time. The work must have ended within [`Lease::left`](crate::Lease::left).
+    /// No renewal came in time, or the lease [was stopped](crate::Lease::was_stopped). The work must have ended within [`Lease::left`](crate::Lease::left).
     Deadline,
     /// The controllers say that the token does not hold the key any more. The work must end at once.
     NotHolder,
@@ -41,6 +44,20 @@ pub enum LeaseState {
     Held(Deadlines),
     /// The lease is lost for good. These were its last deadlines.
     Lost(Lost, Deadlines),
+}
+
+/// How a round tells a lease of its state.
+#[derive(Debug)]
+pub(crate) struct LeaseSender {
+    pub(crate) state: watch::Sender<LeaseState>,
+    /// Set together with the state. [`Lost`] is released, so it cannot gain a variant.
+    pub(crate) was_stopped: Arc<AtomicBool>,
+}
+
+impl LeaseSender {
+    pub(crate) fn new(deadlines: Deadlines) -> Self {
+        Self { state: watch::Sender::new(LeaseState::Held(deadlines)), was_stopped: Arc::default() }
+    }
 }
 
 /// Identifies a lease within its client. The token is not enough, because a lock can be adopted twice.

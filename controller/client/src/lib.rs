@@ -57,6 +57,8 @@
 //!    is the exception: it is paced by the time that the lease has left.
 //! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
 //! 6. Status streams and watches yield each event once and in order, however often they reconnect.
+//! 7. No request takes effect in another cluster than the client's. A [`Lease`] and a watch keep their cluster even if the
+//!    client moves to a new one.
 #![warn(missing_docs)]
 
 mod background;
@@ -68,6 +70,7 @@ mod error;
 mod exec;
 mod files;
 mod health;
+mod holder;
 mod key_settings;
 mod lease;
 mod lease_state;
@@ -82,6 +85,7 @@ mod sse;
 mod stream;
 mod targets;
 mod templates;
+mod token_file;
 mod transport;
 pub mod types;
 mod watch;
@@ -89,6 +93,7 @@ mod watch;
 pub use client::{Client, OutputStream, SnapshotStream};
 pub use error::ClientError;
 pub use exec::Execution;
+pub use holder::Holder;
 pub use lease::Lease;
 pub use lease_state::{Deadlines, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};

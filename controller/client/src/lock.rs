@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::RequestOptions;
-use crate::transport::{Attempts, Reply, Wait, random_idempotency_key};
+use crate::transport::{Attempts, Call, Reply, Wait, random_idempotency_key};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
@@ -15,9 +15,9 @@ use tokio::time::{sleep, timeout};
 /// Most renewals by which an acquisition whose response came late tries to get deadlines that lie ahead.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between rounds of attempts during a wait. It equals the controllers' `Retry-After`.
-const ROUND_MS_MIN: u64 = 1_000;
+pub(crate) const ROUND_MS_MIN: u64 = 1_000;
 /// Shortest time between two warnings that a wait gets no response.
-const WARN_EVERY_MS: u64 = 60_000;
+pub(crate) const WARN_EVERY_MS: u64 = 60_000;
 /// How long a withdrawal is tried. If it fails, the key expires.
 const WITHDRAW_MS: u64 = 2_000;
 
@@ -42,15 +42,16 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
 }
 
 /// An acquisition that may hold a key unknown to its caller. Dropping it frees the key in the background.
-struct Unsettled<'a> {
-    client: &'a Client,
+struct Unsettled {
+    /// Once the token is known, a client of the cluster that has granted it.
+    client: Client,
     /// `None` if there is nothing to take back.
     claim: Option<WithdrawClaim>,
     /// Once it is known the key is released by it, which released controllers and format level 1 can do too.
     token: Option<u64>,
 }
 
-impl Unsettled<'_> {
+impl Unsettled {
     fn withdrawal(&mut self) -> Option<impl Future<Output = ()> + use<>> {
         let (claim, token) = (self.claim.take()?, self.token);
         let client = self
@@ -78,7 +79,7 @@ impl Unsettled<'_> {
     }
 }
 
-impl Drop for Unsettled<'_> {
+impl Drop for Unsettled {
     fn drop(&mut self) {
         self.withdraw();
     }
@@ -93,6 +94,16 @@ impl Client {
     /// If it fails, or its future is dropped ([`Self::finish_withdrawals`]), a key that was acquired meanwhile is freed. Not so if
     /// the options have an `Idempotency-Key`, under which an earlier call may be at work.
     pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
+        let call = self.post(["ctrl", "key", "acquire"], request)?;
+        self.acquire_by(request, &call).await.map(|(lease, _)| lease)
+    }
+
+    /// Also returns a client of the cluster that has granted the key.
+    pub(crate) async fn acquire_by(
+        &self,
+        request: &AcquireLock,
+        call: &Call,
+    ) -> Result<(LockLease, Self), ClientError> {
         let wait = Wait::from_now(request.wait_ms.unwrap_or(0));
         self.after_starting_watches().await;
         let has_own_key = self.options().idempotency_key.is_some();
@@ -103,17 +114,19 @@ impl Client {
                 claim: random_idempotency_key(),
             });
             let id = claim.as_ref().map(|claim| claim.claim.clone());
-            let (mut unsettled, mut attempts) =
-                (Unsettled { client: self, claim, token: None }, Attempts::default());
+            let mut unsettled = Unsettled { client: self.clone(), claim, token: None };
+            let mut attempts = Attempts::default();
             let acquired = async {
-                let lease: LockLease = self.ask_for_lock(request, id, wait, &mut attempts).await?.json()?;
+                let reply = self.ask_for_lock(request, call.clone(), id, wait, &mut attempts).await?;
+                let lease: LockLease = reply.json()?;
+                unsettled.client = self.pinned_to(reply.cluster);
                 unsettled.token = Some(lease.token);
-                self.confirm(request, lease, &attempts, wait.began_ms).await
+                unsettled.client.confirm(request, lease, &attempts, wait.began_ms).await
             };
             let error = match acquired.await {
                 Ok(lease) => {
                     unsettled.claim = None;
-                    return Ok(lease);
+                    return Ok((lease, unsettled.client.clone()));
                 }
                 Err(error) => error,
             };
@@ -140,11 +153,11 @@ impl Client {
     async fn ask_for_lock(
         &self,
         request: &AcquireLock,
+        mut call: Call,
         claim: Option<String>,
         wait: Wait,
         attempts: &mut Attempts,
     ) -> Result<Reply, ClientError> {
-        let mut call = self.post(["ctrl", "key", "acquire"], request)?;
         // Released controllers, and format level 1, know only the `Idempotency-Key`.
         call.idempotency_key = call.idempotency_key.or(claim.clone());
         call.claim = claim;

@@ -4,13 +4,14 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
-use crate::transport::{Call, Wait, with_causes};
+use crate::transport::{Call, MISDIRECTED_STATUS, Wait, with_causes};
 use crate::watch::KeyWatch;
 use futures::future::join_all;
 use futures::{Stream, stream};
-use holdfast_api::BackendStatus;
 use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
+use holdfast_api::{ApiError, ApiErrorKind, BackendStatus};
+use holdfast_members::ClusterRef;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -25,13 +26,14 @@ const SILENCE: Duration = Duration::from_secs(30);
 struct Events {
     url: String,
     response: Response,
+    cluster: ClusterRef,
     parser: Parser,
 }
 
 impl Events {
     async fn open(client: &Client, call: Call) -> Result<Self, ClientError> {
-        let (url, response) = client.open_stream(call).await?;
-        Ok(Self { url, response, parser: Parser::default() })
+        let (url, response, cluster) = client.open_stream(call).await?;
+        Ok(Self { url, response, cluster, parser: Parser::default() })
     }
 
     /// The next event; `None` once the connection has ended or must be replaced.
@@ -133,7 +135,8 @@ impl Client {
     /// error.
     ///
     /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
-    /// `Gone` stays: the watch was interrupted for so long that events are missing. Then list the keys again.
+    /// `Gone` stays: the watch was interrupted for so long that events are missing, or the client has moved to another
+    /// cluster. Then list the keys again.
     pub fn watch_keys(
         &self,
         watch: KeyWatch,
@@ -236,18 +239,35 @@ struct Watching {
     pauses: Pauses,
 }
 
+fn gone_if_moved(error: ClientError) -> ClientError {
+    match error {
+        ClientError::Refused(error, MISDIRECTED_STATUS) => {
+            let kind = ApiErrorKind::Gone;
+            ClientError::Refused(ApiError { kind, ..error }, kind.http_status())
+        }
+        error => error,
+    }
+}
+
 impl Watching {
+    /// Its positions mean nothing in another cluster.
+    fn continue_on(&mut self, events: Events) {
+        self.client = self.client.pinned_to(events.cluster.clone());
+        self.open = Some(events);
+    }
+
     async fn next(&mut self) -> Result<KeyEvent, ClientError> {
         if let Some(starting) = self.starting.take()
             && let Ok(opened) = starting.await
         {
-            self.open = Some(opened?);
+            self.continue_on(opened?);
         }
         loop {
             let Some(open) = &mut self.open else {
                 self.pauses.before_connection().await;
                 let call = self.client.watch_call(&self.watch);
-                self.open = Some(Events::open(&self.client, call).await?);
+                let events = Events::open(&self.client, call).await.map_err(gone_if_moved)?;
+                self.continue_on(events);
                 continue;
             };
             if let Some(event) = open.next(&self.client).await? {

@@ -3,15 +3,17 @@
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
 use crate::targets;
+use crate::token_file::TokenFile;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::{
-    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, REQUEST_ID_HEADER, WAITED_HEADER,
+    CLAIM_HEADER, CLUSTER_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MANAGED_HEADER,
+    REQUEST_ID_HEADER, RESTORED_FROM_HEADER, WAITED_HEADER,
 };
 use holdfast_api::limits::WAIT_MS_MAX;
-use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
-use holdfast_members::{HEALTHY_MS, Members};
+use holdfast_api::{AccessToken, ApiError, ApiErrorKind, ControllerUrl};
+use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
 use holdfast_resolver::http::awaits_first_lookup;
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
@@ -27,6 +29,10 @@ use tokio::time::{sleep, timeout};
 
 /// Time-out of a TCP connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a call that [connects patiently](Call::connects_patiently). The timeout of its attempt still applies.
+const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The status with which a call fails once the client has left the cluster that the call is pinned to.
+pub(crate) const MISDIRECTED_STATUS: u16 = 421;
 /// Idle time before a keep-alive probe, which detects a lost machine before a long attempt times out.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between probes.
@@ -83,6 +89,17 @@ pub(crate) struct Attempts {
     pub(crate) any_unknown: bool,
 }
 
+/// The cluster that a call is for.
+#[derive(Debug, Clone, Default)]
+pub(crate) enum Destination {
+    /// The client's cluster at the time of each attempt.
+    #[default]
+    Current,
+    Pinned(ClusterRef),
+    /// Whichever responds at the URL that the caller has chosen.
+    Any,
+}
+
 /// One request, without the controller that it goes to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Call {
@@ -103,6 +120,11 @@ pub(crate) struct Call {
     pub(crate) retries_overloaded: bool,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) claim: Option<String>,
+    /// Whether to mark the lock that it acquires.
+    pub(crate) is_managed: bool,
+    pub(crate) destination: Destination,
+    /// Whether a new connection may take as long as the attempt. A busy runtime needs seconds for a handshake.
+    pub(crate) connects_patiently: bool,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
     /// Timeout of an attempt without a wait. It covers the whole response, or the headers of a stream.
@@ -117,6 +139,7 @@ pub(crate) struct Reply {
     /// The controller that gave it.
     pub(crate) url: String,
     pub(crate) body: Body,
+    pub(crate) cluster: ClusterRef,
 }
 
 #[derive(Debug)]
@@ -148,6 +171,7 @@ enum Attempt {
     Answered(Reply),
     Refused(ApiError, u16, Option<u64>),
     NotConnected(String),
+    OtherCluster(String),
     Lost(String),
     Garbled(String),
 }
@@ -159,7 +183,7 @@ impl Attempt {
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
             }
-            Self::NotConnected(_) => AttemptOutcome::NotConnected,
+            Self::NotConnected(_) | Self::OtherCluster(_) => AttemptOutcome::NotConnected,
             Self::Lost(_) => AttemptOutcome::Lost,
             Self::Garbled(_) => AttemptOutcome::Garbled,
         }
@@ -170,8 +194,19 @@ impl Attempt {
             Self::Answered(reply) => Ok(reply),
             Self::Refused(error, status, _) => Err(ClientError::Refused(error, status)),
             Self::Lost(detail) if call.changes_state => Err(ClientError::OutcomeUnknown { detail }),
-            Self::NotConnected(detail) | Self::Lost(detail) => Err(ClientError::Unreachable { detail }),
+            Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
+                Err(ClientError::Unreachable { detail })
+            }
             Self::Garbled(detail) => Err(ClientError::BadResponse { url: url.to_owned(), detail }),
+        }
+    }
+
+    /// Whether a controller or a gateway has refused the access token.
+    fn is_denied(&self) -> bool {
+        match self {
+            Self::Refused(_, status, _) => matches!(status, 401 | 403),
+            Self::Garbled(detail) => detail.starts_with("status 401") || detail.starts_with("status 403"),
+            _ => false,
         }
     }
 
@@ -179,7 +214,10 @@ impl Attempt {
         match self {
             Self::Answered(_) => "it was answered".to_owned(),
             Self::Refused(error, ..) => error.message.clone(),
-            Self::NotConnected(detail) | Self::Lost(detail) | Self::Garbled(detail) => detail.clone(),
+            Self::NotConnected(detail)
+            | Self::OtherCluster(detail)
+            | Self::Lost(detail)
+            | Self::Garbled(detail) => detail.clone(),
         }
     }
 }
@@ -193,7 +231,9 @@ pub(crate) fn random_idempotency_key() -> String {
 #[derive(Debug)]
 pub(crate) struct Transport {
     http: reqwest::Client,
+    patient_http: reqwest::Client,
     members: Members,
+    token_file: Option<TokenFile>,
     /// One call at a time probes a controller. The others wait for what it finds.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Each withdrawal that runs in the background holds a receiver.
@@ -201,22 +241,28 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    pub(crate) fn new(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
+    pub(crate) fn new(
+        urls: &[ControllerUrl],
+        tls: &ClientTls,
+        token_file: Option<TokenFile>,
+    ) -> Result<Self, ClientError> {
         let members = targets::given(urls)?;
-        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
-            .use_preconfigured_tls(tls.config())
-            // A proxy would turn every failed connection into an answer of its own.
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .tcp_nodelay(true)
-            .tcp_keepalive(KEEPALIVE_IDLE)
-            .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
-            .tcp_keepalive_retries(KEEPALIVE_PROBES)
-            .tcp_user_timeout(TCP_USER_TIMEOUT)
-            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build()
-            .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?;
-        Ok(Self { http, members, probing: Mutex::default(), withdrawals: watch::Sender::new(()) })
+        Ok(Self {
+            http: http_client(tls, CONNECT_TIMEOUT)?,
+            patient_http: http_client(tls, PATIENT_CONNECT_TIMEOUT)?,
+            members,
+            token_file,
+            probing: Mutex::default(),
+            withdrawals: watch::Sender::new(()),
+        })
+    }
+
+    pub(crate) fn cluster_of(&self, destination: &Destination) -> ClusterRef {
+        match destination {
+            Destination::Current => self.members.list().cluster().clone(),
+            Destination::Pinned(cluster) => cluster.clone(),
+            Destination::Any => ClusterRef::default(),
+        }
     }
 
     /// Sends `call` until the outcome is definite or `options` allow no further attempt.
@@ -302,12 +348,13 @@ impl Transport {
         }
     }
 
-    /// Sends `call` once, to `url`.
+    /// Sends `call` once, to `url`, whichever cluster responds there.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
-        self.attempt(call, url).await.0.into_result(call, url)
+        let call = Call { destination: Destination::Any, ..call.clone() };
+        self.attempt(&call, url).await.0.into_result(&call, url)
     }
 
-    /// As [`Self::once`], but later requests choose their controller by what it has shown.
+    /// Sends `call` once, to `url`. Later requests choose their controller by what it has shown.
     pub(crate) async fn once_recorded(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
         let (attempt, leader) = self.attempt(call, url).await;
         self.record(url, &attempt, leader.as_deref());
@@ -356,8 +403,11 @@ impl Transport {
         let poll = async {
             let _turn = turn.lock().await;
             while !self.members.list().is_healthy(url, self.now_ms()) {
-                match self.http.get(format!("{url}/pub/health")).send().await {
-                    Ok(response) if response.headers().contains_key(LEADER_HEADER) => {
+                let response = self.http.get(format!("{url}/pub/health")).send().await.ok();
+                // A client whose first request is still waiting learns its cluster here.
+                let cluster = self.cluster_of(&Destination::Current);
+                match response.filter(|it| header(it, CLUSTER_HEADER).is_none_or(|id| cluster.accepts(&id))) {
+                    Some(response) if response.headers().contains_key(LEADER_HEADER) => {
                         self.members.observe(&self.http, url, &response);
                         // Only a response that was read leaves its connection in the pool.
                         let _ = read_bounded(response).await;
@@ -376,14 +426,67 @@ impl Transport {
     fn record(&self, url: &str, attempt: &Attempt, leader: Option<&str>) {
         let mut targets = self.members.list();
         match attempt {
-            Attempt::NotConnected(_) | Attempt::Lost(_) => targets.failed(url, self.now_ms()),
+            Attempt::NotConnected(_) | Attempt::Lost(_) => targets.found_nothing(url, self.now_ms()),
+            Attempt::OtherCluster(_) => {}
             Attempt::Refused(error, ..) if error.kind == ApiErrorKind::NoLeader => targets.leaderless(url),
             _ => targets.answered(url, leader),
         }
     }
 
+    /// Makes one exchange, and a second one if the first had an outdated access token.
     async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
-        let request = match self.request(call, url) {
+        let mut sent = self.token_file.as_ref().and_then(|_| self.members.list().token(url).cloned());
+        loop {
+            let ended = self.exchange(call, url).await;
+            match sent.take() {
+                Some(sent) if ended.0.is_denied() && self.has_other_token(url, &sent).await => {}
+                _ => return ended,
+            }
+        }
+    }
+
+    /// Reads the token file again. Returns whether `url` now has another token than the one that was refused.
+    async fn has_other_token(&self, url: &str, refused: &AccessToken) -> bool {
+        let Some(file) = &self.token_file else { return false };
+        if let Ok(Some(new)) = timeout(PROBE_EVERY, file.read_again()).await {
+            let mut last = file.token.lock();
+            self.members.list().replace_token(&last, &new);
+            *last = new;
+        }
+        self.members.list().token(url) != Some(refused)
+    }
+
+    /// Returns the end of an attempt for `cluster` that another cluster has responded to.
+    fn check_cluster(
+        &self,
+        call: &Call,
+        cluster: &ClusterRef,
+        url: &str,
+        response: &Response,
+    ) -> Option<Attempt> {
+        let id = response.headers().get(CLUSTER_HEADER)?.to_str().ok().filter(|id| !cluster.accepts(id))?;
+        let message = format!("it belongs to another cluster ({id})");
+        let mut list = self.members.list();
+        if list.cluster() == cluster {
+            let restored_from = header(response, RESTORED_FROM_HEADER).unwrap_or_default();
+            list.found_other(
+                url,
+                id,
+                &Vec::from_iter(restored_from.split(',').map(str::trim)),
+                self.now_ms(),
+            );
+        } else if matches!(call.destination, Destination::Pinned(_)) {
+            let message = format!("{url}: {message}, which has replaced the one that this request is for");
+            let error = ApiError { id: String::new(), kind: ApiErrorKind::InvalidRequest, message };
+            return Some(Attempt::Refused(error, MISDIRECTED_STATUS, None));
+        }
+        Some(Attempt::OtherCluster(message))
+    }
+
+    async fn exchange(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
+        let cluster = self.cluster_of(&call.destination);
+        let http = if call.connects_patiently { &self.patient_http } else { &self.http };
+        let request = match self.request(call, &cluster, url) {
             Ok(request) => request,
             Err(detail) => return (Attempt::Garbled(detail), None),
         };
@@ -391,7 +494,7 @@ impl Transport {
             call.wait.map_or(call.attempt_ms, |wait| wait.left_ms().min(WAIT_MS_MAX) + AFTER_WAIT_MS);
         let mut leader = None;
         let exchange = async {
-            let response = match self.http.execute(request).await {
+            let response = match http.execute(request).await {
                 Ok(response) => response,
                 Err(error) if error.is_connect() && awaits_first_lookup(url) => {
                     return Attempt::NotConnected("the name server has not responded yet".to_owned());
@@ -399,10 +502,20 @@ impl Transport {
                 Err(error) if error.is_connect() => return Attempt::NotConnected(with_causes(&error)),
                 Err(error) => return Attempt::Lost(with_causes(&error)),
             };
+            if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
+                return misdirected;
+            }
             self.members.observe(&self.http, url, &response);
-            leader = header(&response, LEADER_HEADER);
-            match read(response, call.stream).await {
-                Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body }),
+            if !self.members.is_foreign(&response) {
+                leader = header(&response, LEADER_HEADER);
+            }
+            let body = read(response, call.stream).await;
+            let mut list = self.members.list();
+            if matches!(body, Ok(_) | Err(Attempt::Refused(..))) && *list.cluster() == cluster {
+                list.found_cluster();
+            }
+            match body {
+                Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body, cluster }),
                 Err(attempt) => attempt,
             }
         };
@@ -415,7 +528,7 @@ impl Transport {
         self.members.list().follow(from, &member_urls(info));
     }
 
-    fn request(&self, call: &Call, url: &str) -> Result<reqwest::Request, String> {
+    fn request(&self, call: &Call, cluster: &ClusterRef, url: &str) -> Result<reqwest::Request, String> {
         let mut full = Url::parse(url).map_err(|error| error.to_string())?;
         full.path_segments_mut()
             .map_err(|()| "the URL cannot have a path")?
@@ -434,6 +547,8 @@ impl Transport {
         for (name, value) in [
             (IDEMPOTENCY_HEADER, call.idempotency_key.as_deref()),
             (CLAIM_HEADER, call.claim.as_deref()),
+            (CLUSTER_HEADER, cluster.id()),
+            (MANAGED_HEADER, call.is_managed.then_some("true")),
             (WAITED_HEADER, waited_ms.as_deref()),
             (REQUEST_ID_HEADER, call.request_id.as_deref()),
             ("accept", call.accept),
@@ -445,6 +560,22 @@ impl Transport {
         }
         request.build().map_err(|error| with_causes(&error))
     }
+}
+
+fn http_client(tls: &ClientTls, connect_timeout: Duration) -> Result<reqwest::Client, ClientError> {
+    holdfast_resolver::http::client(connect_timeout)
+        .use_preconfigured_tls(tls.config())
+        // A proxy would turn every failed connection into an answer of its own.
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .tcp_nodelay(true)
+        .tcp_keepalive(KEEPALIVE_IDLE)
+        .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
+        .tcp_keepalive_retries(KEEPALIVE_PROBES)
+        .tcp_user_timeout(TCP_USER_TIMEOUT)
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        .build()
+        .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })
 }
 
 async fn read(response: Response, stream: bool) -> Result<Body, Attempt> {

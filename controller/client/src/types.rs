@@ -4,6 +4,7 @@
 //! assign to its fields.
 
 pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
+pub use crate::released::lock::RenewedLocks;
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
 pub use holdfast_api::certificates::{
@@ -29,7 +30,7 @@ pub use holdfast_api::http::{
 };
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
 pub use holdfast_api::lock::{
-    AcquireLock, HeldLock, LockLease, NamedLock, RenewLocks, RenewedLocks, SharedLease,
+    AcquireLock, HeldLock, LockLease, NamedLock, ReleaseLock, RenewLocks, SharedLease,
 };
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};

@@ -10,10 +10,13 @@ mod schedule;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::lease_state::{Deadlines, LeaseState, Lost};
+use crate::lease_state::{Deadlines, LeaseSender, LeaseState, Lost};
+use crate::transport::Call;
 use holdfast_api::boot_clock::boot_ms;
-use holdfast_api::lock::{AcquireLock, HeldLock};
+use holdfast_api::lock::{AcquireLock, HeldLock, ReleaseLock};
 use rounds::RoundMember;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -67,6 +70,7 @@ pub struct Lease {
     client: Client,
     held: HeldLock,
     state: watch::Receiver<LeaseState>,
+    was_stopped: Arc<AtomicBool>,
     member: RoundMember,
 }
 
@@ -74,7 +78,8 @@ impl Lease {
     /// Acquires a key, and waits for it as long as the request says. Needs a tokio runtime with time and IO.
     pub async fn acquire(client: &Client, request: &AcquireLock) -> Result<Self, ClientError> {
         let asked_ms = boot_ms();
-        let lease = client.acquire_lock(request).await?;
+        let call = Call { is_managed: true, ..client.post(["ctrl", "key", "acquire"], request)? };
+        let (lease, client) = client.acquire_by(request, &call).await?;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
         Ok(Self::start(client, held, request.ttl_ms, Deadlines::new(asked_ms, &lease)))
@@ -83,13 +88,22 @@ impl Lease {
     /// Renews a lock that this program already holds, as after [`Client::begin_files_import`], from now on.
     pub async fn adopt(client: &Client, held: HeldLock) -> Result<Self, ClientError> {
         let asked_ms = boot_ms();
+        let client = client.pinned_to(client.cluster());
         let lease = client.renew_lock(&held).await?;
         Ok(Self::start(client, held, None, Deadlines::new(asked_ms, &lease)))
     }
 
-    fn start(client: &Client, held: HeldLock, ttl_ms: Option<u64>, deadlines: Deadlines) -> Self {
-        let (member, state) = rounds::join(client, &held, ttl_ms, deadlines);
-        Self { client: client.clone(), held, state, member }
+    fn start(client: Client, held: HeldLock, ttl_ms: Option<u64>, deadlines: Deadlines) -> Self {
+        let sender = LeaseSender::new(deadlines);
+        let state = sender.state.subscribe();
+        let was_stopped = Arc::clone(&sender.was_stopped);
+        let member = rounds::join(&client, &held, ttl_ms, deadlines, sender);
+        Self { client, held, state, was_stopped, member }
+    }
+
+    /// A client of the cluster that has granted this lease. Unlike others, it never moves to another cluster.
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     /// The fencing token: larger than that of every earlier holder of the key.
@@ -100,6 +114,12 @@ impl Lease {
     /// Whether the key is still held. Once it is not, it never is again.
     pub fn is_held(&self) -> bool {
         matches!(*self.state.borrow(), LeaseState::Held(deadlines) if boot_ms() < deadlines.soft_at_ms)
+    }
+
+    /// Whether it was lost to [`Client::stop_key`] or `holdfast keys stop`. That moves the soft deadline to the moment
+    /// when the lease learns of it, so [`Self::lost`] returns [`Lost::Deadline`].
+    pub fn was_stopped(&self) -> bool {
+        self.was_stopped.load(Ordering::Relaxed)
     }
 
     /// The state of the lease, which changes with each renewal and when the lease is lost: for a program that has another
@@ -146,7 +166,9 @@ impl Lease {
     /// If the cluster is unavailable, or this future is dropped while it waits, the release is retried in the
     /// background for ten minutes, or until the runtime shuts down.
     pub async fn release(self) -> Result<bool, ClientError> {
+        let lost = !self.is_held() && !self.was_stopped();
         drop(self.member);
-        release::release(self.client, self.held).await
+        let HeldLock { name, namespace, token } = self.held;
+        release::release(self.client, ReleaseLock { name, namespace, token, lost }).await
     }
 }

@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::lock::is_rejection;
 use crate::policy::{BACKOFF_MS_MAX, RequestOptions};
-use holdfast_api::lock::HeldLock;
+use holdfast_api::lock::ReleaseLock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -18,7 +18,7 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 /// A release that continues in the background if it is dropped before it is settled.
 struct PendingRelease {
     client: Client,
-    held: HeldLock,
+    held: ReleaseLock,
     is_settled: bool,
 }
 
@@ -41,9 +41,9 @@ impl Drop for PendingRelease {
     }
 }
 
-pub(super) async fn release(client: Client, held: HeldLock) -> Result<bool, ClientError> {
+pub(super) async fn release(client: Client, held: ReleaseLock) -> Result<bool, ClientError> {
     let mut pending = PendingRelease { client, held, is_settled: false };
-    let released = pending.client.release_lock(&pending.held).await;
+    let released = pending.client.release_lock_with(&pending.held).await;
     pending.is_settled = is_settled(&released);
     released
 }
@@ -52,14 +52,14 @@ fn is_settled(released: &Result<bool, ClientError>) -> bool {
     released.as_ref().err().is_none_or(is_rejection)
 }
 
-async fn retry(client: &Client, held: &HeldLock) {
+async fn retry(client: &Client, held: &ReleaseLock) {
     let ReleaseRetries { is_failing, queue, slots } = &client.background.releases;
     loop {
         let head = queue.lock().await;
         let _slot = slots.acquire().await;
         let _head = is_failing.load(Ordering::Relaxed).then_some(head);
         // Boxed, so that the releases that wait in the queue stay small.
-        let has_failed = !is_settled(&Box::pin(client.release_lock(held)).await);
+        let has_failed = !is_settled(&Box::pin(client.release_lock_with(held)).await);
         is_failing.store(has_failed, Ordering::Relaxed);
         if !has_failed {
             return;

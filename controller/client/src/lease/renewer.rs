@@ -9,13 +9,14 @@ use crate::lease_state::{Deadlines, LeaseId};
 use crate::lock::{is_rejection, is_transient};
 use crate::policy::{RequestOptions, renewal_overdue_ms, renewal_pause_ms};
 use crate::transport::{Call, random_idempotency_key};
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
-use holdfast_api::lock::{HeldLock, LockLease, RenewLocks, RenewedLocks, SharedLease};
+use holdfast_api::lock::{HeldLock, LockLease, RenewLocks, RenewedLocks, STOPPED_STATUS, SharedLease};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
@@ -23,6 +24,12 @@ use tokio::time::{sleep, timeout};
 
 /// Most single renewals of one round that are in flight or wait for a slot.
 const SINGLES_MAX: usize = 16;
+
+/// The fields of a [`Call`] that differ between the attempts of a renewal.
+struct Timeouts {
+    attempt_ms: u64,
+    connects_patiently: bool,
+}
 
 pub(super) struct Renewer {
     client: Client,
@@ -65,8 +72,8 @@ impl Renewer {
                 // Changes come first, so that no request names a lease that was dropped.
                 biased;
                 change = changes.recv() => match change {
-                    Some(RoundChange::Add { id, name, state }) => {
-                        self.schedule.lock().add(id, name, state, boot_ms());
+                    Some(RoundChange::Add { id, name, sender }) => {
+                        self.schedule.lock().add(id, name, sender, boot_ms());
                     }
                     Some(RoundChange::Remove(id)) => self.schedule.lock().remove(id),
                     None => return,
@@ -89,26 +96,36 @@ impl Renewer {
         let time_left = || self.schedule.lock().left_ms(renewal, boot_ms());
         let mut in_flight = FuturesUnordered::new();
         let mut asked = Vec::new();
+        let mut is_first = true;
+        // The controllers at which a patient attempt is in flight.
+        let mut awaited = Vec::new();
         while let Some(left_ms) = time_left() {
             let url = self.client.transport.next_in_turn(&mut asked);
-            // Only one attempt waits as long as the lease allows, so that they do not pile up in an outage.
-            let attempt_ms = if in_flight.is_empty() { left_ms } else { self.client.options().attempt_ms };
-            in_flight.push(self.attempt(renewal, url.clone(), attempt_ms));
+            // The first attempt can use the connection that the client has. Only few wait as long as the lease
+            // allows, so that they do not pile up in an outage.
+            let connects_patiently = !take(&mut is_first) && !awaited.contains(&url);
+            let is_long = connects_patiently || in_flight.is_empty();
+            let attempt_ms = if is_long { left_ms } else { self.client.options().attempt_ms };
+            let patient_at = connects_patiently.then(|| url.clone());
+            awaited.extend(patient_at.clone());
+            let attempt = self.attempt(renewal, url.clone(), Timeouts { attempt_ms, connects_patiently });
+            in_flight.push(attempt.map(|ended| (ended, patient_at)));
             let overdue = Duration::from_millis(renewal_overdue_ms(left_ms));
-            let Ok(Some(ended)) = timeout(overdue, in_flight.next()).await else {
+            let Ok(Some((ended, patient_at))) = timeout(overdue, in_flight.next()).await else {
                 self.client.transport.avoid(&url);
                 continue;
             };
             if ended.is_ok() {
                 break;
             }
+            awaited.retain(|url| patient_at.as_ref() != Some(url));
             sleep(Duration::from_millis(renewal_pause_ms(left_ms))).await;
         }
         renewal
     }
 
     /// Makes one attempt for the locks now held, and applies the response. The caller retries on error.
-    async fn attempt(&self, renewal: Renewal, url: String, attempt_ms: u64) -> Result<(), ClientError> {
+    async fn attempt(&self, renewal: Renewal, url: String, timeouts: Timeouts) -> Result<(), ClientError> {
         let (ids, mut keys) = self.schedule.lock().named(renewal);
         keys.dedup();
         let Some(key) = keys.first().map(|key| key.name.clone()) else { return Ok(()) };
@@ -116,11 +133,11 @@ impl Renewer {
         let outcomes = match renewal {
             Renewal::Single(LeaseId { token, .. }) => {
                 let held = HeldLock { name: key.clone(), namespace, token };
-                self.send_single(&held, &url, attempt_ms).await.map(|outcome| [(token, outcome)].into())
+                self.send_single(&held, &url, timeouts).await.map(|outcome| [(token, outcome)].into())
             }
             Renewal::Round => {
                 let request = RenewLocks { round: self.round.clone(), namespace, keys };
-                self.send_round(&request, &url, attempt_ms).await
+                self.send_round(&request, &url, timeouts).await
             }
         };
         let locks = ids.len();
@@ -153,13 +170,19 @@ impl Renewer {
         &self,
         held: &HeldLock,
         url: &str,
-        attempt_ms: u64,
+        Timeouts { attempt_ms, connects_patiently }: Timeouts,
     ) -> Result<LockOutcome, ClientError> {
-        let call = Call { attempt_ms, ..self.client.post(["ctrl", "key", "renew"], held)? };
+        let call =
+            Call { attempt_ms, connects_patiently, ..self.client.post(["ctrl", "key", "renew"], held)? };
         let sent_ms = boot_ms();
         match self.client.transport.once_recorded(&call, url).await {
             Ok(reply) => Ok(LockOutcome::Renewed(Deadlines::new(sent_ms, &reply.json()?))),
             Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => Ok(LockOutcome::NotHolder),
+            Err(ClientError::Refused(error, STOPPED_STATUS))
+                if error.kind == ApiErrorKind::RenewalPrevented =>
+            {
+                Ok(LockOutcome::Stopped)
+            }
             Err(error) if error.kind() == Some(ApiErrorKind::RenewalPrevented) => {
                 tracing::warn!(key = held.name, %error, "a lease was not renewed");
                 Ok(LockOutcome::Unconfirmed)
@@ -173,11 +196,16 @@ impl Renewer {
         &self,
         request: &RenewLocks,
         url: &str,
-        attempt_ms: u64,
+        Timeouts { attempt_ms, connects_patiently }: Timeouts,
     ) -> Result<HashMap<u64, LockOutcome>, ClientError> {
-        let call = Call { attempt_ms, ..self.client.post(["ctrl", "key", "renew-round"], request)? };
+        let call = Call {
+            attempt_ms,
+            connects_patiently,
+            ..self.client.post(["ctrl", "key", "renew-round"], request)?
+        };
         let sent_ms = boot_ms();
-        let response: RenewedLocks = self.client.transport.once_recorded(&call, url).await?.json()?;
+        let mut response: RenewedLocks = self.client.transport.once_recorded(&call, url).await?.json()?;
+        response.prevented.retain(|token| !response.stopped.contains(token));
         if let Some(first) = request.keys.iter().find(|key| response.prevented.first() == Some(&key.token)) {
             let locks = response.prevented.len();
             tracing::warn!(key = first.name, locks, "a lease was not renewed, because that is prevented");
@@ -189,6 +217,7 @@ impl Renewer {
                 (token, LockOutcome::Renewed(Deadlines::new(sent_ms, &lease)))
             }));
         }
+        outcomes.extend(response.stopped.into_iter().map(|token| (token, LockOutcome::Stopped)));
         outcomes.extend(response.lost.into_iter().map(|token| (token, LockOutcome::NotHolder)));
         Ok(outcomes)
     }

@@ -3,14 +3,14 @@
 use super::renewer::Renewer;
 use crate::background::{LeaseClass, LockRounds, RoundChange, RoundsOfClass, RunningRound};
 use crate::client::Client;
-use crate::lease_state::{Deadlines, LeaseId, LeaseState};
+use crate::lease_state::{Deadlines, LeaseId, LeaseSender};
 use holdfast_api::limits::{BODY_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::HeldLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Most renewals in flight for the locks of one ttl, apart from those that have become urgent.
 const SLOTS: usize = 6;
@@ -50,14 +50,17 @@ pub(super) fn join(
     held: &HeldLock,
     ttl_ms: Option<u64>,
     deadlines: Deadlines,
-) -> (RoundMember, watch::Receiver<LeaseState>) {
+    sender: LeaseSender,
+) -> RoundMember {
     let window_ms = deadlines.soft_at_ms.saturating_sub(deadlines.renew_at_ms);
-    let member =
-        find_or_start(client, held, LeaseClass { runtime: Handle::current().id(), ttl_ms, window_ms });
-    let (sender, state) = watch::channel(LeaseState::Held(deadlines));
+    let member = find_or_start(
+        client,
+        held,
+        LeaseClass { cluster: client.cluster(), runtime: Handle::current().id(), ttl_ms, window_ms },
+    );
     // If the runtime is shutting down, the lease is lost at its deadline.
-    let _ = member.changes.send(RoundChange::Add { id: member.id, name: held.name.clone(), state: sender });
-    (member, state)
+    let _ = member.changes.send(RoundChange::Add { id: member.id, name: held.name.clone(), sender });
+    member
 }
 
 fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMember {
@@ -65,7 +68,7 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     let id = LeaseId { token: held.token, serial: next_serial.fetch_add(1, Ordering::Relaxed) };
     let bytes = room_for(&held.name);
     let mut classes = classes.lock();
-    let of_class = classes.entry(class).or_insert_with(|| RoundsOfClass {
+    let of_class = classes.entry(class.clone()).or_insert_with(|| RoundsOfClass {
         slots: Arc::new(Semaphore::new(SLOTS)),
         by_namespace: HashMap::new(),
     });
@@ -130,7 +133,7 @@ mod tests {
     fn join_many(client: &Client, name: &str, count: usize) -> Vec<RoundMember> {
         let held = HeldLock { name: name.to_owned(), namespace: String::new(), token: 1 };
         let never = Deadlines { renew_at_ms: u64::MAX, soft_at_ms: u64::MAX, hard_at_ms: u64::MAX };
-        (0..count).map(|_| join(client, &held, None, never).0).collect()
+        (0..count).map(|_| join(client, &held, None, never, LeaseSender::new(never))).collect()
     }
 
     fn sizes(members: &[RoundMember]) -> Vec<usize> {

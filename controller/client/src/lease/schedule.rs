@@ -1,11 +1,11 @@
 //! The locks of one round: which request is due, and what a response means for each lock. No IO and no clock
 //! in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
-use crate::lease_state::{Deadlines, LeaseId, LeaseState, Lost};
+use crate::lease_state::{Deadlines, LeaseId, LeaseSender, LeaseState, Lost};
 use crate::policy::renewal_pause_ms;
 use holdfast_api::lock::NamedLock;
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::watch;
+use std::sync::atomic::Ordering;
 
 /// How long the locks are renewed singly after their round was refused.
 const FALLBACK_MS: u64 = 60_000;
@@ -25,13 +25,14 @@ pub(super) enum LockOutcome {
     Renewed(Deadlines),
     /// The renewal is prevented, or the response omits the lock. Its deadlines stand.
     Unconfirmed,
+    Stopped,
     NotHolder,
 }
 
 #[derive(Debug)]
 struct ScheduledLock {
     name: String,
-    state: watch::Sender<LeaseState>,
+    sender: LeaseSender,
     deadlines: Deadlines,
     due_ms: u64,
 }
@@ -53,15 +54,15 @@ impl RenewalSchedule {
         Self { window_ms, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, id: LeaseId, name: String, state: watch::Sender<LeaseState>, now_ms: u64) {
-        let LeaseState::Held(deadlines) = *state.borrow() else { return };
+    pub(super) fn add(&mut self, id: LeaseId, name: String, sender: LeaseSender, now_ms: u64) {
+        let LeaseState::Held(deadlines) = *sender.state.borrow() else { return };
         let mut due_ms = deadlines.renew_at_ms;
         // Otherwise each of many slow acquisitions would repeat the whole round.
         if !self.locks.is_empty() {
             let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
             due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
         }
-        self.insert(id, ScheduledLock { name, state, deadlines, due_ms });
+        self.insert(id, ScheduledLock { name, sender, deadlines, due_ms });
     }
 
     pub(super) fn remove(&mut self, id: LeaseId) {
@@ -87,7 +88,7 @@ impl RenewalSchedule {
             && soft_at_ms <= now_ms
             && let Some(lock) = self.take(id)
         {
-            lock.state.send_replace(LeaseState::Lost(Lost::Deadline, lock.deadlines));
+            lock.sender.state.send_replace(LeaseState::Lost(Lost::Deadline, lock.deadlines));
         }
     }
 
@@ -143,44 +144,45 @@ impl RenewalSchedule {
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
-        match outcome {
-            LockOutcome::NotHolder => {
-                lock.state.send_replace(LeaseState::Lost(Lost::NotHolder, old));
-            }
-            LockOutcome::Unconfirmed => {
-                // The renewal may be allowed again in time. Only a lone lock can ask often at little cost.
-                let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
-                let pause_ms =
-                    if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) };
-                lock.due_ms = now_ms() + pause_ms;
-            }
-            LockOutcome::Renewed(new) => {
-                lock.deadlines = Deadlines {
+        // The clock is read under the lock that readers take, so a lease that one of them saw as lost stays
+        // lost, for the same cause.
+        lock.sender.state.send_if_modified(|state| {
+            let now_ms = now_ms();
+            let before = *state;
+            *state = match outcome {
+                _ if now_ms >= old.soft_at_ms => LeaseState::Lost(Lost::Deadline, old),
+                LockOutcome::NotHolder => LeaseState::Lost(Lost::NotHolder, old),
+                LockOutcome::Stopped => {
+                    lock.sender.was_stopped.store(true, Ordering::Relaxed);
+                    let hard_at_ms = now_ms + old.hard_at_ms.saturating_sub(old.soft_at_ms);
+                    LeaseState::Lost(Lost::Deadline, Deadlines { soft_at_ms: now_ms, hard_at_ms, ..old })
+                }
+                LockOutcome::Unconfirmed => before,
+                LockOutcome::Renewed(new) => LeaseState::Held(Deadlines {
                     renew_at_ms: new.renew_at_ms.max(old.renew_at_ms),
                     soft_at_ms: new.soft_at_ms.max(old.soft_at_ms),
                     hard_at_ms: new.hard_at_ms.max(old.hard_at_ms),
-                };
-                lock.due_ms = lock.deadlines.renew_at_ms;
-                // The clock is read under the lock that readers take, so a lease that one of them saw as
-                // lost stays lost.
-                lock.state.send_modify(|state| {
-                    *state = if now_ms() < old.soft_at_ms {
-                        LeaseState::Held(lock.deadlines)
-                    } else {
-                        LeaseState::Lost(Lost::Deadline, old)
-                    };
-                });
-            }
-        }
-        if matches!(*lock.state.borrow(), LeaseState::Held(_)) {
-            self.insert(id, lock);
-        }
+                }),
+            };
+            *state != before
+        });
+        let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
+        lock.deadlines = deadlines;
+        lock.due_ms = if outcome == LockOutcome::Unconfirmed {
+            // The renewal may be allowed again in time. Only a lone lock can ask often at little cost.
+            let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
+            now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
+        } else {
+            deadlines.renew_at_ms
+        };
+        self.insert(id, lock);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::sync::watch;
 
     fn id(token: u64) -> LeaseId {
         LeaseId { token, serial: 0 }
@@ -192,7 +194,8 @@ mod tests {
 
     /// Adds a lock that was requested at time 0.
     fn add(schedule: &mut RenewalSchedule, token: u64, now_ms: u64) -> watch::Receiver<LeaseState> {
-        let (sender, state) = watch::channel(LeaseState::Held(sent_at(0)));
+        let sender = LeaseSender::new(sent_at(0));
+        let state = sender.state.subscribe();
         schedule.add(id(token), token.to_string(), sender, now_ms);
         state
     }
@@ -231,6 +234,17 @@ mod tests {
         }
         assert_eq!(*states[0].borrow(), LeaseState::Held(sent_at(20_000)));
         assert_eq!(*states[1].borrow(), LeaseState::Lost(Lost::Deadline, sent_at(0)));
+    }
+
+    #[test]
+    fn a_stop_begins_the_grace_period_now_and_a_late_refusal_changes_no_cause() {
+        let (mut schedule, states) = two_in_flight();
+        schedule.settle(id(0), LockOutcome::Stopped, || 11_000);
+        schedule.settle(id(1), LockOutcome::NotHolder, || 40_000);
+        let ending = Deadlines { soft_at_ms: 11_000, hard_at_ms: 21_000, ..sent_at(0) };
+        assert_eq!(*states[0].borrow(), LeaseState::Lost(Lost::Deadline, ending));
+        assert_eq!(*states[1].borrow(), LeaseState::Lost(Lost::Deadline, sent_at(0)));
+        assert_eq!(schedule.named(Renewal::Round).0, []);
     }
 
     #[test]

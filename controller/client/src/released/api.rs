@@ -5,8 +5,8 @@
 pub use holdfast_api::{
     AccessGrant, AccessRole, AccessToken, ApiError, ApiErrorKind, BackendState, BackendStatus, Build,
     ControllerUrl, Deadlines, FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
-    TerminationReason, address, backend, credentials, error, headers, lease, limits, lock, message, names,
-    offer, request_id, watch, whole_numbers, written,
+    TerminationReason, address, backend, credentials, error, headers, lease, limits, message, names, offer,
+    request_id, watch, whole_numbers, written,
 };
 
 pub mod access_tokens {
@@ -43,6 +43,13 @@ pub mod http {
         MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName, NodeState,
         ProcessLimits, REPLAYED_HEADER, REQUEST_ID_HEADER, ReadyCheck, RevokeRequest, RoundTrip, SetMember,
         StatusResponse, TOKEN_TTL_MS, TransferLeader, WAITED_HEADER, check_auth_numbers,
+    };
+}
+
+pub mod lock {
+    pub use crate::released::lock::RenewedLocks;
+    pub use holdfast_api::lock::{
+        AcquireLock, HeldLock, LockLease, NamedLock, RenewLocks, SharedLease, WithdrawClaim,
     };
 }
 

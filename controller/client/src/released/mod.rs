@@ -15,6 +15,7 @@ pub(crate) mod deprecated;
 mod drones;
 mod executable;
 pub(crate) mod listings;
+pub(crate) mod lock;
 mod methods;
 mod sockets;
 mod tokens;

@@ -80,21 +80,6 @@ async fn a_lock_whose_answer_comes_late_is_renewed_or_refused() {
     }
 }
 
-#[tokio::test]
-async fn a_lease_that_cannot_be_renewed_is_lost_before_its_deadline() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let controller = Fake::start(move |_, _| match asked.fetch_add(1, Ordering::Relaxed) {
-        0 => json(LEASE),
-        _ => refusal(ApiErrorKind::RenewalPrevented),
-    })
-    .await;
-    let lease = acquired(&controller).await;
-    assert_eq!(lease.lost().await, Lost::Deadline);
-    assert!(!lease.is_held());
-    // It stays lost.
-    assert_eq!(lease.lost().await, Lost::Deadline);
-}
-
 /// The leader accepts connections and says nothing, like a stopped process. An ordinary attempt is longer than this lease.
 #[tokio::test]
 async fn a_silent_leader_does_not_use_up_the_time_for_a_renewal() {

@@ -44,6 +44,11 @@ impl Credentials {
         self.tokens.get(url)
     }
 
+    /// Gives the `new` token to every URL that has the `old` one.
+    pub fn replace(&mut self, old: &AccessToken, new: &AccessToken) {
+        self.tokens.values_mut().filter(|token| *token == old).for_each(|token| token.clone_from(new));
+    }
+
     /// Whether to use the URL `named` by the controller at `from`. If so, it gets the same token.
     pub fn follow(&mut self, from: &str, named: &str) -> bool {
         if self.tokens.contains_key(named) {

@@ -2,13 +2,15 @@
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 
+mod cluster;
 mod list;
 
+pub use cluster::ClusterRef;
 pub use list::{HEALTHY_MS, MemberList, URLS_MAX};
 
 use holdfast_api::ControllerUrl;
 use holdfast_api::credentials::TLS_ONLY_HEADER;
-use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
+use holdfast_api::http::{CLUSTER_HEADER, LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_resolver::http::look_ahead;
 use parking_lot::{Mutex, MutexGuard};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
@@ -94,9 +96,18 @@ impl Members {
         }
     }
 
+    /// Whether a response names another cluster than that of the list. Nothing is learnt from it.
+    pub fn is_foreign(&self, response: &Response) -> bool {
+        let named = response.headers().get(CLUSTER_HEADER);
+        named.zip(self.list().cluster().id()).is_some_and(|(named, own)| named != own)
+    }
+
     /// Learns from any response of the controller at `url`, and fetches a newer list in the background.
     /// Returns the URL to use instead if the controller accepts only TLS.
     pub fn observe(&self, http: &Client, url: &str, response: &Response) -> Option<String> {
+        if self.is_foreign(response) {
+            return None;
+        }
         let mut list = self.list();
         if response.headers().contains_key(LEADER_HEADER) {
             list.found_healthy(url, self.now_ms());
@@ -126,7 +137,7 @@ impl Members {
     /// Requests the list from the controller at `url`. If that fails, a later response causes a retry.
     pub async fn fetch(self, http: Client, url: String) -> Option<()> {
         let request = self.prepare(http.get(format!("{url}{LISTING_PATH}")), &url);
-        let response = request.timeout(TIMEOUT).send().await.ok()?;
+        let response = request.timeout(TIMEOUT).send().await.ok().filter(|it| !self.is_foreign(it))?;
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.list().members_refused(self.now_ms());
         }

@@ -1,9 +1,11 @@
 //! The controllers that a program knows, and the order in which it asks them. No IO in here.
 
+use crate::cluster::{Absence, ClusterRef};
 use holdfast_api::address::advertised_url;
 use holdfast_api::credentials::Credentials;
 use holdfast_api::{AccessToken, ControllerUrl};
 use std::collections::HashMap;
+use std::mem::take;
 use std::ops::Range;
 
 /// Most controllers that a client can be given.
@@ -50,6 +52,9 @@ pub struct MemberList {
     cursor: usize,
     /// Which of the URLs that controllers name are used, and with which access token.
     credentials: Credentials,
+    /// Only clients tell the list about clusters. Drones and proxies learn theirs from a handshake.
+    cluster: ClusterRef,
+    absence: Absence,
 }
 
 impl MemberList {
@@ -77,6 +82,45 @@ impl MemberList {
     /// The access token for a controller.
     pub fn token(&self, url: &str) -> Option<&AccessToken> {
         self.credentials.token(url)
+    }
+
+    /// See [`Credentials::replace`].
+    pub fn replace_token(&mut self, old: &AccessToken, new: &AccessToken) {
+        self.credentials.replace(old, new);
+    }
+
+    /// The cluster that the listed controllers belong to.
+    pub fn cluster(&self) -> &ClusterRef {
+        &self.cluster
+    }
+
+    /// Records a response of [`Self::cluster`].
+    pub fn found_cluster(&mut self) {
+        self.absence = Absence::default();
+    }
+
+    /// As [`Self::failed`], and records that no cluster has responded at `url`.
+    pub fn found_nothing(&mut self, url: &str, now_ms: u64) {
+        self.failed(url, now_ms);
+        self.absence.found_nothing(url);
+    }
+
+    /// Records that the cluster `id` has responded at `url`. Moves to it if it is a restore of this one, or has
+    /// replaced this one at all configured URLs.
+    pub fn found_other(&mut self, url: &str, id: &str, restored_from: &[&str], now_ms: u64) {
+        self.failed(url, now_ms);
+        self.absence.found_other(url, id, now_ms);
+        let is_restore = self.cluster.id().is_some_and(|own| restored_from.contains(&own));
+        if is_restore || self.absence.is_replaced_by(id, &self.configured, &self.order(now_ms), now_ms) {
+            *self = Self {
+                configured: take(&mut self.configured),
+                upgraded: take(&mut self.upgraded),
+                credentials: take(&mut self.credentials),
+                leader: Some(url.to_owned()),
+                cluster: ClusterRef::named(id),
+                ..Self::default()
+            };
+        }
     }
 
     /// Returns those of `named` that can be used, in their one form. The controller at `from` has named them.
@@ -325,6 +369,53 @@ mod tests {
         assert_eq!(list.order(0)[0], "https://c:3");
         assert_eq!(list.token("https://c:3").map(AccessToken::secret), Some("secret"));
         assert!(!format!("{list:?}").contains("secret"), "{list:?}");
+    }
+
+    /// A client of the cluster `own`, which was given `a` and has learnt of `b` and `c`.
+    fn of_one_url() -> MemberList {
+        let mut list = given(&["http://a:1"]);
+        assert!(list.cluster().accepts("own") && !list.cluster().accepts("other"));
+        list.set_members("http://a:1", 7, &["http://b:2".into(), "http://c:3".into()], true);
+        list
+    }
+
+    #[test]
+    fn a_client_stays_while_any_member_responds_or_was_not_tried() {
+        let mut list = of_one_url();
+        for now_ms in [0, 10_000, 20_000] {
+            list.found_other("http://a:1", "other", &["unrelated"], now_ms);
+            list.found_nothing("http://b:2", now_ms);
+        }
+        for now_ms in [30_000, 40_000, 50_000] {
+            list.found_cluster();
+            list.found_nothing("http://b:2", now_ms);
+            list.found_nothing("http://c:3", now_ms);
+            list.found_other("http://a:1", "other", &[], now_ms);
+        }
+        assert_eq!(list.cluster().id(), Some("own"));
+    }
+
+    #[test]
+    fn a_client_moves_once_one_other_cluster_has_all_configured_urls() {
+        let mut list = three();
+        let own = list.cluster().clone();
+        assert!(own.accepts("own"));
+        list.found_other("http://a:1", "other", &[], 0);
+        list.found_other("http://b:2", "third", &[], 0);
+        list.found_nothing("http://c:3", 0);
+        list.found_other("http://b:2", "other", &[], 5_000);
+        assert_eq!(*list.cluster(), own);
+        list.found_other("http://c:3", "other", &[], 5_000);
+        assert_eq!((list.cluster().id(), own.id()), (Some("other"), Some("own")));
+    }
+
+    #[test]
+    fn a_client_moves_to_a_restore_at_once_and_forgets_the_old_members() {
+        let mut list = of_one_url();
+        list.found_other("http://b:2", "restored", &["earlier", "own"], 0);
+        assert_eq!(list.cluster().id(), Some("restored"));
+        assert_eq!(list.order(0), ["http://b:2", "http://a:1"]);
+        assert!(list.wants_members(1, 0));
     }
 
     /// Lets a controller fail, and moves `now_ms` to the end of its period. Returns the period in seconds.

@@ -2,13 +2,9 @@
 
 use clap::Args;
 use holdfast_tls::ClientTls;
-use holdfast_types::written::read_text;
 use holdfast_types::{AccessToken, ControllerUrl, FieldError};
 use std::fs::File;
 use std::path::{Path, PathBuf};
-
-/// Largest file with a token, in bytes: more than the longest token has.
-const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// How to connect to controllers. To be flattened into the flags of a program.
 #[derive(Debug, Clone, Default, Args)]
@@ -39,20 +35,18 @@ impl ControllerAccess {
             .map_err(|error| FieldError::new("ca or client-cert", format!("is not usable: {error}")))
     }
 
+    /// The file with the token, for a program that reads it again.
+    pub fn token_file(&self) -> Option<&Path> {
+        self.token_file.as_deref()
+    }
+
     /// Gives the token to the URLs that have none.
     pub fn authorise(&self, urls: Vec<ControllerUrl>) -> Result<Vec<ControllerUrl>, FieldError> {
         let token = match (&self.token_file, &self.access_token) {
-            (Some(file), _) => Some(read_token(file)?),
+            (Some(file), _) => Some(AccessToken::read(file, File::open(file))?),
             (None, token) => token.clone(),
         };
         Ok(urls.into_iter().map(|url| url.or_token(token.as_ref())).collect())
-    }
-}
-
-fn read_token(path: &Path) -> Result<AccessToken, FieldError> {
-    match File::open(path).and_then(|file| read_text(file, TOKEN_FILE_BYTES_MAX)) {
-        Ok(text) => AccessToken::parse("token-file", &text),
-        Err(error) => Err(FieldError::new("token-file", format!("{}: {error}", path.display()))),
     }
 }
 

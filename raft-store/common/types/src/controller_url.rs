@@ -2,11 +2,15 @@
 
 use crate::address::url;
 use crate::field_error::FieldError;
-use crate::written::bare_token;
+use crate::written::{bare_token, read_text};
 use std::fmt;
+use std::io::{self, Read};
+use std::path::Path;
 
 /// Longest access token, in bytes. It is part of the head of each request.
 const TOKEN_BYTES_MAX: usize = 4096;
+/// Largest file with a token, in bytes: more than the longest token has.
+const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// A secret that a program shows to controllers. Never printed; only [`AccessToken::secret`] reveals it.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,6 +36,15 @@ impl AccessToken {
             return Err(FieldError::new(field, problem));
         }
         Ok(Self(text.to_owned()))
+    }
+
+    /// Reads the token in a file that the caller has tried to open at `path`.
+    #[doc(hidden)]
+    pub fn read(path: &Path, opened: io::Result<impl Read>) -> Result<Self, FieldError> {
+        match opened.and_then(|file| read_text(file, TOKEN_FILE_BYTES_MAX)) {
+            Ok(text) => Self::parse("token-file", &text),
+            Err(error) => Err(FieldError::new("token-file", format!("{}: {error}", path.display()))),
+        }
     }
 
     /// The token itself.
