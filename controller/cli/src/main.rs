@@ -82,8 +82,11 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         ..RequestOptions::default()
     };
     let client = || {
-        let controllers = cli.access.authorise(cli.controller.clone())?;
-        let client = Client::with_tls(&controllers, &cli.access.tls()?)?;
+        let tls = cli.access.tls()?;
+        let client = match cli.access.token_file() {
+            Some(file) => Client::with_token_file(&cli.controller, &tls, file)?,
+            None => Client::with_tls(&cli.access.authorise(cli.controller.clone())?, &tls)?,
+        };
         Ok::<_, CliError>(client.with_options(options.clone()))
     };
     let access = || {

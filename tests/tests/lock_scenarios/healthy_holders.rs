@@ -9,17 +9,19 @@ use tokio::time::{Instant, sleep_until};
 
 /// Longer than a connect timeout of 2 s.
 const STEP_MS: u64 = 2_100;
-/// This leaves a busy holder five turns of its event loop between a renewal and the soft deadline.
-const BUSY_TTL_S: u64 = 24;
+/// This leaves a busy holder ten turns of its event loop between a renewal and the soft deadline. A new
+/// connection and a renewal take six or seven.
+const BUSY_LEASE: &str = "renew=1s,soft=22s,hard=24s,expiry=30s";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_holder_keeps_its_key_when_its_connections_are_closed() {
     // With TLS, a new connection needs more than one turn of an event loop even on this machine.
-    let mut cluster = plan(1).tls().start().await;
+    let lease: LeaseConfig = BUSY_LEASE.parse().unwrap();
+    let mut cluster = plan(1).lease(BUSY_LEASE).tls().start().await;
     let route = Route::to(cluster.urls()).with("HOLDFAST_CA", cluster.certificates.as_ref().unwrap().ca());
     let mut holders = LIBRARIES.map(|kind| {
         let key = key_of("busy", kind);
-        route.start(kind, &key, &["busy", &key, &BUSY_TTL_S.to_string(), &STEP_MS.to_string()])
+        route.start(kind, &key, &["busy", &key, &(lease.expiry_ms / 1_000).to_string(), &STEP_MS.to_string()])
     });
     let held = tokens(&mut holders).await;
 
@@ -27,8 +29,7 @@ async fn a_busy_holder_keeps_its_key_when_its_connections_are_closed() {
     let closed_at = Instant::now();
     cluster.restart_controller(0);
     // By then a holder that cannot connect again has noticed its loss.
-    let soft_ms = LeaseConfig::of_ttl(BUSY_TTL_S * 1_000).soft_terminate_ms;
-    sleep_until(closed_at + Duration::from_millis(soft_ms + STEP_MS)).await;
+    sleep_until(closed_at + Duration::from_millis(lease.soft_terminate_ms + STEP_MS)).await;
 
     assert_hold(&cluster, &holders, &held).await;
     holders.iter().for_each(Locker::terminate);

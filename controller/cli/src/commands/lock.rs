@@ -2,11 +2,11 @@
 
 use crate::commands::run;
 use crate::commands::run::signals::{catch_forwarded, die_of};
-use crate::common::format::{duration, key};
+use crate::common::format::{clean, duration, key};
 use crate::common::{ANY_MS, CliError, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock};
-use holdfast_client::Client;
+use holdfast_client::{Client, ClientError};
 use holdfast_settings::duration_ms;
 use nix::unistd::getppid;
 use serde_json::json;
@@ -25,8 +25,14 @@ pub(crate) enum LockCommand {
     Acquire(AcquireArgs),
     /// Renew the lease of a key, starting from now
     Renew(HeldArgs),
-    /// Release a key
-    Release(HeldArgs),
+    /// Release a key that a script has acquired
+    Release {
+        #[command(flatten)]
+        held: HeldArgs,
+        /// Release it even if `holdfast run` or a client library holds it. Its work may then overlap with the next holder's
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -89,6 +95,21 @@ async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
+/// Fails if a program holds the key that would keep working after the release.
+async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError> {
+    match client.get_key(&held.name, &held.namespace).await {
+        Ok(info) if info.managed && info.token == held.token => Err(CliError::Failed(format!(
+            "{} is held by {}, a program that would keep working beside the next holder. End it with `holdfast keys stop`, \
+             or give --force if you know that it is dead",
+            key(&held.namespace, &held.name),
+            clean(&info.holder.unwrap_or_default()),
+        ))),
+        // The key is free, or a gateway lets this script only acquire and release.
+        Ok(_) | Err(ClientError::Refused(_, 400..429) | ClientError::BadResponse { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<ExitCode, CliError> {
     match command {
         LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait_ms }) => {
@@ -101,9 +122,13 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
             let lease = client.renew_lock(&HeldLock { name, namespace, token }).await?;
             out.result(&lease, &format!("{named} is held for another {}", duration(lease.soft_in_ms)))
         }
-        LockCommand::Release(HeldArgs { name, namespace, token }) => {
+        LockCommand::Release { held: HeldArgs { name, namespace, token }, force } => {
             let text = key(&namespace, &name);
-            match client.release_lock(&HeldLock { name, namespace, token }).await? {
+            let held = HeldLock { name, namespace, token };
+            if !force {
+                refuse_managed(client, &held).await?;
+            }
+            match client.release_lock(&held).await? {
                 true => out.result(&json!({ "updated": true }), &format!("{text} is free")),
                 false => Err(CliError::Failed(format!("{text} is no longer held with this token"))),
             }

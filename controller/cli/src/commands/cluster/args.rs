@@ -139,7 +139,8 @@ pub(crate) struct DrillArgs {
     /// Do not move the leader; measure for this long while you stop a controller or cut it off
     #[arg(long = "watch", value_name = "DURATION", value_parser = duration_ms("watch", 1_000..=86_400_000))]
     pub(super) watch_ms: Option<u64>,
-    /// Fail if writes pause for longer; by default the longest pause that keys without a --ttl survive
+    /// Fail if writes pause for longer; by default the longest pause that keys without a --ttl survive. Keys whose ttl the drill
+    /// cannot read are taken to survive it
     #[arg(long = "max-pause", value_name = "DURATION", value_parser = duration_ms("max-pause", 1..=u64::MAX))]
     pub(super) max_pause_ms: Option<u64>,
 }

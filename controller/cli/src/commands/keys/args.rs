@@ -82,6 +82,12 @@ Example:
         #[arg(long)]
         yes: bool,
     },
+    /// End whoever holds a key, a backend or a program, and wait until that holder no longer has it
+    #[command(after_help = "\
+A backend is terminated gracefully. A program learns of the stop at its next renewal, and the key is free when the program has
+released it or its lease has expired. Later holders are not affected, so a standby takes over and a kept key starts again.
+Ctrl-C ends the wait, but not the stop.")]
+    Stop(KeyArgs),
     /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
     /// starts it again
     PreventRenewal(KeyArgs),

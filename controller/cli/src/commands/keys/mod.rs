@@ -6,6 +6,7 @@ pub(crate) mod exec;
 pub(crate) mod kept;
 mod known;
 mod restart;
+mod stop;
 mod terminal;
 mod url;
 mod wake;
@@ -69,6 +70,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             )
         }
         KeysCommand::Restart(args) => restart::run(client, args, out).await,
+        KeysCommand::Stop(of) => stop::run(client, &of, out).await,
         KeysCommand::Revoke(of) => {
             client.revoke_key(&of.name, &of.namespace).await?;
             done(out, &of, "is free")
@@ -264,7 +266,10 @@ fn holder_fields(info: &KeyInfo, clock: &Clock) -> Vec<(&'static str, String)> {
         ("program", info.holder.clone().unwrap_or_default()),
         ("drone", info.drone.clone()),
         ("fencing token", info.token.to_string()),
-        ("renews", yes_no(info.allow_renew)),
+        (
+            "renews",
+            if info.stopping { "no, it was told to stop".to_owned() } else { yes_no(info.allow_renew) },
+        ),
         ("acquired", format!("{} ({} ago)", clock.time(info.acquired_at), duration(held_ms))),
         (
             "expires",
@@ -296,6 +301,8 @@ mod tests {
             holder: None,
             token: 7,
             allow_renew: false,
+            managed: false,
+            stopping: false,
             acquired_at: 1_000,
             expires_at: 61_000,
             expires_in_ms: 42_000,

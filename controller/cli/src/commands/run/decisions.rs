@@ -142,6 +142,15 @@ impl Decisions {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(RunAction::Tell(self.told))
             }
+            // A stop has moved the deadlines forward, but the guard's own only grow.
+            Event::Lease(LeaseState::Lost(Lost::Deadline, deadlines))
+                if update(deadlines).soft_boot_ms < self.told.soft_boot_ms && self.told.end.is_none() =>
+            {
+                let kill_boot_ms = update(deadlines).hard_boot_ms;
+                self.lose(Lost::Deadline);
+                self.told.end = Some(EndNow::Soft { kill_boot_ms });
+                Some(RunAction::Tell(self.told))
+            }
             Event::Lease(LeaseState::Lost(why, _)) => {
                 self.lose(why);
                 self.told.end?;
@@ -185,7 +194,7 @@ impl Decisions {
                 self.died_of = signal;
                 self.main = None;
                 // What the command has started may have a grace period.
-                if self.told.end.is_none() {
+                if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }
             }
@@ -267,6 +276,18 @@ mod tests {
         let mut decisions = Decisions::new(held(4_000, 5_000));
         assert_eq!(decisions.on(Event::Guard(Report::Started { pid: 7 }), 0), None);
         decisions
+    }
+
+    #[test]
+    fn a_stop_ends_the_command_gracefully_and_at_once() {
+        let mut decisions = started();
+        let stopped = Deadlines { renew_at_ms: 1_000, soft_at_ms: 1_000, hard_at_ms: 2_000 };
+        let told = decisions.on(Event::Lease(LeaseState::Lost(Lost::Deadline, stopped)), 1_000);
+        let end = Some(EndNow::Soft { kill_boot_ms: 2_000 });
+        assert_eq!(told, Some(RunAction::Tell(Update { end, ..started().first() })));
+        decisions.on(Event::MainEnded, 1_100);
+        decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 1_100);
+        assert_eq!((decisions.due(3_000), decisions.exit_code()), (None, EXIT_LOST));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use clap::{Args, ValueEnum};
 use decisions::{Decisions, Event, RunAction, code_of, is_stop};
 use guarded::{Guarded, inheritable};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::lock::{AcquireLock, HeldLock};
+use holdfast_api::lock::{AcquireLock, ReleaseLock};
 use holdfast_client::{Client, ClientError, Lease, Lost};
 use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
 use holdfast_settings::duration_ms;
@@ -48,7 +48,7 @@ const INIT_KILLED_MS_MIN: i64 = 100;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The command finds the key's name in SESSION_BACKEND_KEY and its fencing token in SESSION_BACKEND_FENCING_TOKEN. It is ended if
-the key cannot be renewed: by SIGTERM, and by SIGKILL at the lease's hard deadline, even if `holdfast run` was killed.
+the key is stopped or cannot be renewed: by SIGTERM, and by SIGKILL at the lease's hard deadline, even if `holdfast run` was killed.
 
 Exit codes: that of the command, or 128 + the signal that ended it; never 0 if the command was ended because the key was lost.
 If the command was not started: 1 if another holds the key or something has failed, 2 wrong use, 3 no controller reachable,
@@ -175,7 +175,11 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     let mut decisions = Decisions::new(*lease.states().borrow());
     let held = hold(&args, &lease, &mut decisions, &mut signals).await;
     let shown = key(&args.namespace, &args.name);
+    let has_lapsed = decisions.lost == Some(Lost::Deadline) && !lease.was_stopped();
     match decisions.lost {
+        Some(Lost::Deadline) if lease.was_stopped() => {
+            out.note(&format!("holdfast: {shown} was stopped, so the command was ended"));
+        }
         Some(Lost::Deadline) => {
             out.note(&format!("holdfast: {shown} could not be renewed in time, so the command was ended"));
         }
@@ -196,12 +200,18 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     if has_run && fatal_signal.is_none() && !decisions.is_stopped() {
         fatal_signal = keep(&lease, hold_until, &mut signals).await;
     }
-    let lock = HeldLock { name: args.name.clone(), namespace: args.namespace.clone(), token: lease.token() };
+    let lock = ReleaseLock {
+        name: args.name.clone(),
+        namespace: args.namespace.clone(),
+        token: lease.token(),
+        lost: has_lapsed,
+    };
+    let client = &lease.client().clone();
     drop(lease);
     let may_wait = fatal_signal.is_none() && !decisions.is_stopped();
     let mut released = match decisions.lost {
         Some(Lost::NotHolder) => Ok(()),
-        Some(Lost::Deadline) if may_wait => Err("it could not be renewed".to_owned()),
+        Some(Lost::Deadline) if has_lapsed && may_wait => Err("it could not be renewed".to_owned()),
         _ => release(client, &lock).await,
     };
     if released.is_err() && may_wait {

@@ -1,6 +1,6 @@
 //! Releases the key once nothing of the command is left.
 
-use holdfast_api::lock::HeldLock;
+use holdfast_api::lock::ReleaseLock;
 use holdfast_client::{Client, ClientError, RequestOptions};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,8 +15,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const NO_RESPONSE: &str = "no controller answers";
 
 /// The error says why the key was not released.
-pub(super) async fn release(client: &Client, held: &HeldLock) -> Result<(), String> {
-    let released = timeout(RELEASE_MAX, client.release_lock(held)).await.map_err(|_| NO_RESPONSE)?;
+pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), String> {
+    let released = timeout(RELEASE_MAX, client.release_lock_with(held)).await.map_err(|_| NO_RESPONSE)?;
     released.map(drop).map_err(|error| error.to_string())
 }
 
@@ -25,14 +25,14 @@ pub(super) async fn release(client: &Client, held: &HeldLock) -> Result<(), Stri
 ///
 /// It gives up when no controller has responded for `--timeout`, because this machine may be the one that is
 /// cut off, and then the key expires as usual.
-pub(super) async fn release_after_outage(client: &Client, held: &HeldLock) -> Result<(), String> {
+pub(super) async fn release_after_outage(client: &Client, held: &ReleaseLock) -> Result<(), String> {
     let retrying = client.with_options(RequestOptions {
         deadline_ms: OUTAGE_MS_MAX,
         all_unreachable_ms: OUTAGE_MS_MAX,
         ..client.options().clone()
     });
     tokio::select! {
-        released = retrying.release_lock(held) => released.map(drop).map_err(|error| error.to_string()),
+        released = retrying.release_lock_with(held) => released.map(drop).map_err(|error| error.to_string()),
         () = until_cut_off(client) => Err(NO_RESPONSE.to_owned()),
     }
 }

@@ -1,0 +1,25 @@
+//! `holdfast keys stop`.
+
+use crate::common::format::{clean, key};
+use crate::common::{CliError, KeyArgs, Out, progress};
+use holdfast_client::Client;
+use serde_json::json;
+
+pub(crate) async fn run(
+    client: &Client,
+    KeyArgs { name, namespace }: &KeyArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let named = key(namespace, name);
+    let spinner = progress::spinner(&format!("waiting for the holder of {named} to end"));
+    let stopped = client.stop_key(name, namespace).await?;
+    drop(spinner);
+    let text = match &stopped {
+        Some(stopped) => {
+            let who = stopped.holder.as_ref().or(stopped.backend.as_ref()).map_or("", String::as_str);
+            format!("stopped {}, which held {named} with token {}", clean(who), stopped.token)
+        }
+        None => format!("{named} is free"),
+    };
+    out.result(&json!({ "name": name, "namespace": namespace, "stopped": stopped }), &text)
+}
