@@ -237,6 +237,7 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
                 "/ctrl/key/outputs" | "/ctrl/key/output" => continue,
                 "/ctrl/key" => (format!("?name={name}"), Value::Null),
                 "/ctrl/connect" => (String::new(), connect.clone()),
+                "/ctrl/key/stop" => (String::new(), json!({"name": name, "token": foreign["fencing_token"]})),
                 "/ctrl/key/url" => {
                     (String::new(), json!({"name": name, "template": "other", "ttl_ms": 1000}))
                 }

@@ -4,7 +4,6 @@ use crate::background::BackgroundWork;
 use crate::error::ClientError;
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
-use crate::released::lock::RenewedLocks;
 use crate::targets::normal_url;
 use crate::token_file::TokenFile;
 use crate::transport::{
@@ -22,7 +21,7 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, RenewLocks};
+use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
 use holdfast_tls::ClientTls;
@@ -270,13 +269,6 @@ impl Client {
     /// Renews a key that this program holds. The deadlines count as those of [`Self::acquire_lock`].
     pub async fn renew_lock(&self, held: &HeldLock) -> Result<LockLease, ClientError> {
         self.transport.run(&self.post(["ctrl", "key", "renew"], held)?, &self.options).await?.json()
-    }
-
-    /// Renews many keys that this program holds by one request, as [`Lease`](crate::Lease) does by itself.
-    /// Only the tokens in `renewed` are extended, and their deadlines count from this call. The request is
-    /// refused below format level 5.
-    pub async fn renew_locks(&self, request: &RenewLocks) -> Result<RenewedLocks, ClientError> {
-        self.transport.run(&self.post(["ctrl", "key", "renew-round"], request)?, &self.options).await?.json()
     }
 
     /// Frees a key that this program holds. Returns whether it was held until now.

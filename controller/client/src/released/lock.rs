@@ -1,6 +1,8 @@
-//! The response to a round of renewals as version 0.6 exported it.
+//! The response to a round of renewals as version 0.6 exported it, and the method that returns it.
 
-use holdfast_api::lock::SharedLease;
+use crate::client::Client;
+use crate::error::ClientError;
+use holdfast_api::lock::{RenewLocks, SharedLease};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,4 +15,13 @@ pub struct RenewedLocks {
     pub prevented: Vec<u64>,
     /// They do not hold their keys: stop the work immediately.
     pub lost: Vec<u64>,
+}
+
+impl Client {
+    /// Renews many keys that this program holds by one request, as [`Lease`](crate::Lease) does by itself.
+    /// Only the tokens in `renewed` are extended, and their deadlines count from this call. The request is
+    /// refused below format level 5.
+    pub async fn renew_locks(&self, request: &RenewLocks) -> Result<RenewedLocks, ClientError> {
+        self.transport.run(&self.post(["ctrl", "key", "renew-round"], request)?, self.options()).await?.json()
+    }
 }
