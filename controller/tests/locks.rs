@@ -366,3 +366,39 @@ async fn only_a_caller_that_could_release_a_lock_stops_it_and_only_from_level_6(
     assert_eq!([&round["prevented"], &round["stopped"]], [&json!([held["token"]]); 2]);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_standby_at_any_controller_gets_a_stopped_key_before_its_former_holder() {
+    let servers = Server::start_cluster(3).await;
+    for (at, asks_before_release) in (0..3).flat_map(|at| [(at, false), (at, true)]) {
+        let name = format!("job-{at}-{asks_before_release}");
+        let acquire = async |at: usize, holder: &str| {
+            post(&servers[at], "acquire", json!({"name": name, "holder": holder, "wait_ms": 20_000})).await.1
+        };
+        let lock = json!({"name": name, "token": acquire(at, "former").await["token"]});
+        let former = async {
+            // The standby's request must be older than the stop.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            post(&servers[at], "stop", lock.clone()).await;
+            // This controller has applied the stop once it has served a read.
+            servers[at].get(&format!("/ctrl/key?name={name}")).await;
+            let release = async {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                post(&servers[at], "release", lock.clone()).await
+            };
+            if asks_before_release {
+                tokio::join!(acquire(at, "former"), release);
+            } else {
+                release.await;
+                acquire(at, "former").await;
+            }
+        };
+        tokio::select! {
+            held = acquire((at + 1) % 3, "standby") => assert!(held["token"].is_u64(), "{held}"),
+            () = former => panic!("{name} went back to its former holder"),
+        }
+    }
+    for server in servers {
+        server.stop().await;
+    }
+}

@@ -28,7 +28,11 @@ use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::ClusterRecord;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How long a stopped holder that wants its key again waits, so that a standby gets it first. A standby at a
+/// follower learns later than the holder that the key is free.
+const STANDBYS_FIRST: Duration = Duration::from_millis(250);
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -139,6 +143,9 @@ async fn wait_for_lock(
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
     let received = Instant::now();
     let deadline = received + wait;
+    // A request that is new while the holder is stopping most likely comes from that holder.
+    let mut may_be_stopped =
+        !wait.is_zero() && waited_ms.is_none_or(|ms| ms < 1_000) && is_stopped(app, namespace, name)?;
     let queued = if wait.is_zero() {
         None
     } else {
@@ -158,6 +165,10 @@ async fn wait_for_lock(
         // It begins before the proposal that may find the key held.
         let mut freed =
             app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
+        if may_be_stopped && !is_stopped(app, namespace, name)? {
+            may_be_stopped = false;
+            sleep_until(deadline.min(Instant::now() + STANDBYS_FIRST)).await;
+        }
         let asked = Instant::now();
         let answer = attempt.propose().await?;
         let outcome = match answer.outcome {
@@ -195,6 +206,11 @@ async fn wait_for_lock(
             other => return Err(Failure::unexpected(&other)),
         }
     }
+}
+
+/// Whether this replica, which may lag, has the key as stopped.
+fn is_stopped(app: &App, namespace: &str, name: &str) -> Result<bool, Failure> {
+    Ok(app.store.local().view.key(namespace, name)?.is_some_and(|key| key.is_stopped))
 }
 
 /// The deadlines of a program whose request waited here for so long before the key was acquired or renewed.
@@ -241,8 +257,12 @@ fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
 /// POST `/ctrl/key/release`. Answers whether the token held the key until now.
 async fn release(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let ReleaseLock { name, namespace, token, lost } = write.json()?;
-    let command = Command::Unlock(held(&caller, HeldLock { name, namespace, token })?);
-    let released = update(&app, command, Write { idempotency: None, ..write }).await?;
+    let held = held(&caller, HeldLock { name, namespace, token })?;
+    let was_stopped = is_stopped(&app, &held.namespace, &held.name)?;
+    let released = update(&app, Command::Unlock(held), Write { idempotency: None, ..write }).await?;
+    if was_stopped {
+        sleep(STANDBYS_FIRST).await;
+    }
     // A lock that is no longer held was counted when it expired.
     if lost && released.body.updated {
         app.metrics.lock_lost();
