@@ -8,9 +8,10 @@
 #![allow(clippy::print_stdout, reason = "it tells who leads")]
 
 use futures::TryStreamExt;
-use holdfast_client::types::AcquireLock;
-use holdfast_client::{Client, Lease};
+use holdfast_client::types::{AccessToken, AcquireLock, ControllerUrl};
+use holdfast_client::{Client, ClientTls, Lease};
 use std::error::Error;
+use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// What only the leader does. It ends by being dropped, so it must not block its thread.
@@ -58,11 +59,26 @@ async fn follow(client: &Client) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Takes the same variables as the command line.
+fn client_from_environment() -> Result<Client, Box<dyn Error>> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let token = variable("HOLDFAST_TOKEN").map(|token| AccessToken::parse("token", &token)).transpose()?;
+    let urls = variable("HOLDFAST_CONTROLLER").unwrap_or_else(|| "http://127.0.0.1:7101".to_owned());
+    let urls =
+        urls.split(',').map(|url| ControllerUrl::parse("controller", url)).collect::<Result<Vec<_>, _>>()?;
+    let tls = ClientTls::new(variable("HOLDFAST_CA").as_deref().map(Path::new), None)?;
+    Ok(match variable("HOLDFAST_TOKEN_FILE") {
+        Some(file) => Client::with_token_file(&urls, &tls, Path::new(&file))?,
+        None => {
+            Client::with_tls(&Vec::from_iter(urls.into_iter().map(|url| url.or_token(token.as_ref()))), &tls)?
+        }
+    })
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1).ok_or("usage: election ADDRESS")?;
-    let urls = std::env::var("HOLDFAST_CONTROLLER").unwrap_or_else(|_| "http://127.0.0.1:7101".to_owned());
-    let client = Client::new(urls.split(',').map(str::to_owned).collect())?;
+    let client = client_from_environment()?;
     let ended = tokio::select! {
         ended = campaign(&client, &address) => ended,
         failed = follow(&client) => failed,

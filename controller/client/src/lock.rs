@@ -137,8 +137,10 @@ impl Client {
             if let Some(withdrawal) = unsettled.withdraw() {
                 let _ = withdrawal.await;
             }
-            // The key was lost before it could be used.
-            if has_own_key || wait.left_ms() == 0 || !(is_lost || is_transient(&error)) {
+            // The key was lost or stopped before it could be used.
+            let may_pass =
+                is_lost || error.kind() == Some(ApiErrorKind::RenewalPrevented) || is_transient(&error);
+            if has_own_key || wait.left_ms() == 0 || !may_pass {
                 return Err(error);
             }
             sleep(Duration::from_millis(ROUND_MS_MIN.min(wait.left_ms()))).await;

@@ -19,12 +19,13 @@ impl TokenFile {
         Ok(Self { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), token })
     }
 
-    /// Returns `None` if the file has no token now, as while it is being replaced.
-    pub(crate) async fn read_again(&self) -> Option<AccessToken> {
+    /// Returns `None` for a pipe, which could block forever if it was opened again.
+    pub(crate) async fn read_again(&self) -> Option<Result<AccessToken, FieldError>> {
         let path = self.path.clone();
-        // Opening a pipe again could block forever.
-        let read = move || path.is_file().then(|| AccessToken::read(&path, File::open(&path)));
-        let read = tokio::task::spawn_blocking(read).await.ok()??;
-        read.inspect_err(|error| tracing::debug!(%error, "keeping the access token")).ok()
+        let read = move || {
+            let is_special = path.metadata().is_ok_and(|about| !about.is_file());
+            (!is_special).then(|| AccessToken::read(&path, File::open(&path)))
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
     }
 }

@@ -12,7 +12,7 @@ use holdfast_api::http::{
     REQUEST_ID_HEADER, RESTORED_FROM_HEADER, WAITED_HEADER,
 };
 use holdfast_api::limits::WAIT_MS_MAX;
-use holdfast_api::{AccessToken, ApiError, ApiErrorKind, ControllerUrl};
+use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
 use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
 use holdfast_resolver::http::awaits_first_lookup;
 use holdfast_tls::ClientTls;
@@ -382,6 +382,10 @@ impl Transport {
     /// one a request stays where it is: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
+        // A request that waits has no response yet, so only a probe shows which cluster it is waiting in.
+        if self.members.list().is_unsure_of_cluster() && self.members.order().len() == 1 {
+            let _ = self.probe(url).await;
+        }
         loop {
             let mut others = self.members.order();
             others.retain(|other| other != url);
@@ -404,10 +408,10 @@ impl Transport {
             let _turn = turn.lock().await;
             while !self.members.list().is_healthy(url, self.now_ms()) {
                 let response = self.http.get(format!("{url}/pub/health")).send().await.ok();
-                // A client whose first request is still waiting learns its cluster here.
                 let cluster = self.cluster_of(&Destination::Current);
                 match response.filter(|it| header(it, CLUSTER_HEADER).is_none_or(|id| cluster.accepts(&id))) {
                     Some(response) if response.headers().contains_key(LEADER_HEADER) => {
+                        self.members.list().found_cluster();
                         self.members.observe(&self.http, url, &response);
                         // Only a response that was read leaves its connection in the pool.
                         let _ = read_bounded(response).await;
@@ -437,23 +441,28 @@ impl Transport {
     async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
         let mut sent = self.token_file.as_ref().and_then(|_| self.members.list().token(url).cloned());
         loop {
-            let ended = self.exchange(call, url).await;
-            match sent.take() {
-                Some(sent) if ended.0.is_denied() && self.has_other_token(url, &sent).await => {}
-                _ => return ended,
+            let mut ended = self.exchange(call, url).await;
+            let Some(refused) = sent.take().filter(|_| ended.0.is_denied()) else { return ended };
+            if let (Err(problem), Attempt::Refused(error, ..)) = (self.reload_token().await, &mut ended.0) {
+                error.message = format!("{}; no new token could be read: {problem}", error.message);
+            }
+            if self.members.list().token(url) == Some(&refused) {
+                return ended;
             }
         }
     }
 
-    /// Reads the token file again. Returns whether `url` now has another token than the one that was refused.
-    async fn has_other_token(&self, url: &str, refused: &AccessToken) -> bool {
-        let Some(file) = &self.token_file else { return false };
-        if let Ok(Some(new)) = timeout(PROBE_EVERY, file.read_again()).await {
+    /// Reads the token file again. If that fails, as while the file is being replaced, the token stays.
+    async fn reload_token(&self) -> Result<(), FieldError> {
+        if let Some(file) = &self.token_file
+            && let Ok(Some(read)) = timeout(PROBE_EVERY, file.read_again()).await
+        {
+            let new = read?;
             let mut last = file.token.lock();
             self.members.list().replace_token(&last, &new);
             *last = new;
         }
-        self.members.list().token(url) != Some(refused)
+        Ok(())
     }
 
     /// Returns the end of an attempt for `cluster` that another cluster has responded to.

@@ -13,7 +13,7 @@ use holdfast_api::http::InitCluster;
 use holdfast_client::Client;
 use holdfast_tests::harness::{Cluster, LONG, SHORT, wait_until};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 /// A standby learns its cluster's id from its first probe, which it sends after 0.5 s.
 const FIRST_PROBE: Duration = Duration::from_secs(2);
@@ -43,15 +43,16 @@ async fn another_cluster_at_a_removed_members_address_neither_grants_nor_takes_a
     let client = Client::new(vec![cluster.url(leader), cluster.url((leader + 2) % 3)]).unwrap();
     let route = beginning_with(leader, cluster.urls());
     let mut holders = route.hold_renewing("key", Wait::Seconds(0));
+    holders.extend(route.hold_renewing("one-url", Wait::Seconds(0)));
     let held = tokens(&mut holders).await;
     let mut standbys = route.hold_renewing("key", Wait::Forever);
+    standbys.extend(Route::to(vec![cluster.url(removed)]).hold_renewing("one-url", Wait::Forever));
     wait_for_waiters(&cluster, &cluster.urls(), standbys.len()).await;
-    let probed_at = Instant::now() + FIRST_PROBE;
+    sleep(FIRST_PROBE).await;
 
     cluster.remove(cluster.id(removed)).await;
     cluster.wipe(removed);
     let other = form_another_cluster(&mut cluster, removed).await;
-    sleep_until(probed_at).await;
     // The remaining member cannot win alone, so the election lasts until the restart.
     cluster.controllers[leader].kill9();
     sleep(LEADERLESS).await;

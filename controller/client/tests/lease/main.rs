@@ -246,3 +246,18 @@ async fn a_cancelled_acquisition_is_withdrawn_unless_the_idempotency_key_is_the_
         }
     }
 }
+
+#[tokio::test]
+async fn a_waiter_that_is_stopped_before_it_has_used_the_key_gives_it_back_and_waits_again() {
+    let controller = Fake::start(|number, _| match number {
+        // This response is too late to be used without a renewal.
+        0 => json(r#"{"token":6,"renew_in_ms":0,"soft_in_ms":4000,"hard_in_ms":4500}"#),
+        1 => refusal(ApiErrorKind::RenewalPrevented),
+        2 => json(r#"{"updated":true}"#),
+        _ => json(LEASE),
+    })
+    .await;
+    let client = Client::new(vec![controller.url.clone()]).unwrap();
+    let lease = client.acquire_lock(&AcquireLock { wait_ms: Some(u64::MAX), ..job() }).await.unwrap();
+    assert_eq!((lease.token, controller.lines()[2].as_str()), (7, "POST /ctrl/key/release"));
+}

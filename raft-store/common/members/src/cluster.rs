@@ -60,6 +60,10 @@ impl Absence {
         self.first_other_ms.get_or_insert(now_ms);
     }
 
+    pub(crate) fn has_found_other(&self) -> bool {
+        self.first_other_ms.is_some()
+    }
+
     /// Whether the cluster `id` has all configured URLs, and the client's own is at none that it knows.
     pub(crate) fn is_replaced_by(
         &self,

@@ -94,6 +94,11 @@ impl MemberList {
         &self.cluster
     }
 
+    /// Whether the cluster's id is unknown, or another cluster has responded since it last did.
+    pub fn is_unsure_of_cluster(&self) -> bool {
+        self.cluster.id().is_none() || self.absence.has_found_other()
+    }
+
     /// Records a response of [`Self::cluster`].
     pub fn found_cluster(&mut self) {
         self.absence = Absence::default();
