@@ -660,6 +660,22 @@ async fn a_lock_whose_token_cannot_be_printed_is_released() {
 }
 
 #[tokio::test]
+async fn a_lock_is_released_unchecked_only_if_a_gateway_forbids_the_check() {
+    for (status, is_released) in [(403_u16, true), (408, false), (500, false)] {
+        let controller = Fake::start(move |number, _| {
+            let mut response = json(r#"{"updated":true}"#);
+            if number == 0 {
+                *response.status_mut() = status.try_into().unwrap();
+            }
+            response
+        })
+        .await;
+        let output = run(&controller.url, &["lock", "release", "job", "--token", "7"]).await;
+        assert_eq!((output.status.success(), controller.lines().len() == 2), (is_released, is_released));
+    }
+}
+
+#[tokio::test]
 async fn a_useless_stderr_changes_neither_result_nor_exit_code() {
     let controller = Fake::start(|_, _| json(&format!(r#"{{"keys":[{KEY}]}}"#))).await;
     for (args, code) in [(&["keys", "list", "--limit", "0"][..], 0), (&["keys", "show"], 2)] {

@@ -4,9 +4,10 @@ use crate::commands::{assert_fails, command, run, stderr};
 use axum::body::Body;
 use axum::response::Response;
 use holdfast_api::ApiErrorKind::{self, Forbidden, KeyHeld, NotHolder};
-use holdfast_fake_controller::{Fake, json, refusal};
+use holdfast_fake_controller::{Fake, closed_url, json, refusal};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[tokio::test]
 async fn add_with_wait_fails_if_the_member_does_not_vote_in_time() {
@@ -63,7 +64,22 @@ async fn a_save_that_is_interrupted_leaves_no_file_and_deletes_none() {
 
 #[tokio::test]
 async fn a_wait_is_continued_if_the_key_expired_before_its_answer_came() {
-    let controller = Fake::start(|number, _| refusal([KeyHeld, NotHolder, Forbidden][number])).await;
+    let acquisitions = AtomicUsize::new(0);
+    let controller = Fake::start(move |_, asked| match asked.line.as_str() {
+        "GET /ctrl/status" => json("{}"),
+        _ => refusal([KeyHeld, NotHolder, Forbidden][acquisitions.fetch_add(1, Ordering::Relaxed)]),
+    })
+    .await;
     let output = run(&controller.url, &["run", "--key", "k", "--wait", "--", "true"]).await;
     assert_fails(&output, 1, "this is Forbidden");
+}
+
+#[tokio::test]
+async fn a_standby_says_that_it_reaches_no_controller() {
+    let output = run(
+        &closed_url().await,
+        &["--timeout", "500ms", "run", "--key", "k", "--wait-timeout", "3s", "--", "true"],
+    )
+    .await;
+    assert!(stderr(&output).contains("still waiting, but no controller could be reached"), "{output:?}");
 }

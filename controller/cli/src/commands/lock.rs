@@ -95,9 +95,14 @@ async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if a program holds the key that would keep working after the release.
+/// Fails if the token is that of a backend, or of a program that would keep working after the release.
 async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError> {
     match client.get_key(&held.name, &held.namespace).await {
+        Ok(info) if info.holder.is_none() && info.token == held.token => Err(CliError::Failed(format!(
+            "{} is held by the backend {}. End it with `holdfast keys stop`",
+            key(&held.namespace, &held.name),
+            info.backend,
+        ))),
         Ok(info) if info.managed && info.token == held.token => Err(CliError::Failed(format!(
             "{} is held by {}, a program that would keep working beside the next holder. End it with `holdfast keys stop`, \
              or give --force if you know that it is dead",
@@ -105,7 +110,12 @@ async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError
             clean(&info.holder.unwrap_or_default()),
         ))),
         // The key is free, or a gateway lets this script only acquire and release.
-        Ok(_) | Err(ClientError::Refused(_, 400..429) | ClientError::BadResponse { .. }) => Ok(()),
+        Ok(_) | Err(ClientError::Refused(_, 401..=405)) => Ok(()),
+        Err(ClientError::BadResponse { detail, .. })
+            if (401..=405).any(|status| detail.starts_with(&format!("status {status}"))) =>
+        {
+            Ok(())
+        }
         Err(error) => Err(error.into()),
     }
 }

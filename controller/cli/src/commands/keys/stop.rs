@@ -17,7 +17,7 @@ pub(crate) async fn run(
     let text = match &stopped {
         Some(stopped) => {
             let who = stopped.holder.as_ref().or(stopped.backend.as_ref()).map_or("", String::as_str);
-            format!("stopped {}, which held {named} with token {}", clean(who), stopped.token)
+            format!("{} no longer holds {named}; its token was {}", clean(who), stopped.token)
         }
         None => format!("{named} is free"),
     };

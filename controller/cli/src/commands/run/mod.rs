@@ -28,6 +28,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use release::{release, release_after_outage};
 use signals::{catch_forwarded, die_of};
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -40,6 +41,8 @@ use witness::Witness;
 
 /// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: i64 = 1_000;
+/// How long a wait lasts before it is checked that any controller can be reached.
+const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// Longest wait for the death of a guard that was killed, and again for that of what it has left.
 const KILLED_MAX: Duration = Duration::from_secs(5);
 /// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
@@ -162,6 +165,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         biased;
         signal = signals.next() => Err(signal),
         lease = acquire(client, &args) => Ok(lease),
+        never = warn_if_unreachable(client, out), if args.wait || args.wait_timeout_ms.is_some() => match never {},
     };
     let lease = match (acquired, args.conflict_exit_code) {
         (Err(signal), _) => {
@@ -252,6 +256,15 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
         wait_ms: args.wait_timeout_ms.or(args.wait.then_some(u64::MAX)),
     };
     Lease::acquire(client, &request).await
+}
+
+/// A wait continues through any outage, so a wrong URL or CA would otherwise look like a healthy standby.
+async fn warn_if_unreachable(client: &Client, out: &Out) -> Infallible {
+    sleep(CHECK_WAIT_AFTER).await;
+    if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {
+        out.note(&format!("holdfast: still waiting, but {error}"));
+    }
+    std::future::pending().await
 }
 
 /// Holds the key until this `CLOCK_BOOTTIME` time, unless it is lost. Returns any signal that interrupts.
