@@ -73,6 +73,16 @@ async def messages() -> typing.AsyncIterator[None]:
     yield await consume()
 
 
+class Wrapped:
+    def __await__(self):
+        return consume().__await__()
+
+
+class Delegating:
+    def __await__(self):
+        yield from consume().__await__()
+
+
 class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
     async def lose(self, body) -> None:
         self.is_taken = False
@@ -102,6 +112,36 @@ class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
                 await self.lose(body)
             self.assertEqual(asyncio.current_task().cancelling(), 0)
             await asyncio.sleep(0.05)
+
+    async def test_a_busy_wait_for_is_cancelled_behind_any_awaitable(self) -> None:
+        for body in (Wrapped, Delegating, lambda: anext(messages(), None)):
+            with self.subTest(body), self.assertRaises(holdfast.LeaseLost):
+                await self.lose(body)
+
+    async def test_tasks_that_outlive_the_block_are_cancelled_until_they_end(self) -> None:
+        async def starts_more() -> None:
+            with contextlib.suppress(asyncio.CancelledError):
+                await stubborn()
+            await consume()
+
+        tasks = [asyncio.create_task(work) for work in (asyncio.sleep(60), stubborn(), starts_more())]
+        with self.assertRaises(holdfast.LeaseLost):
+            await self.lose(lambda: asyncio.gather(*tasks))
+        await asyncio.wait(tasks, timeout=10)
+        self.assertEqual([task.cancelled() for task in tasks], [True] * 3)
+        self.assertEqual(asyncio.current_task().cancelling(), 0)
+
+    async def test_of_the_tasks_in_a_wait_only_those_of_the_bodys_group_are_cancelled(self) -> None:
+        tasks = [asyncio.create_task(asyncio.Event().wait())]
+
+        async def body() -> None:
+            async with asyncio.TaskGroup() as group:
+                tasks.append(group.create_task(stubborn()))
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+        with self.assertRaises(holdfast.LeaseLost):
+            await self.lose(body)
+        self.assertEqual([task.cancelled() for task in tasks], [False, True])
 
     async def test_a_timeout_around_the_block_still_works_afterwards(self) -> None:
         with self.assertRaises(TimeoutError):
@@ -253,3 +293,12 @@ class CloseTest(unittest.TestCase):
             with holdfast.Client(fake.url) as client:
                 self.assertRaises(holdfast.Refused, client.hold("k").release)
             self.assertEqual(replies, [])
+
+
+class StopTest(unittest.TestCase):
+    def test_a_controller_without_the_route_must_be_upgraded(self) -> None:
+        replies = [(200, {"token": 9, "holder": "h", "expires_in_ms": 1_000}), refused(404, "NotFound")]
+        with FakeController(lambda _: replies.pop(0)) as fake:
+            with self.assertRaisesRegex(holdfast.Refused, "Upgrade the controllers") as raised:
+                holdfast.Client(fake.url).stop_key("k")
+        self.assertEqual((raised.exception.status, raised.exception.code), (404, "NotFound"))

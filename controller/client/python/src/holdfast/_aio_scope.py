@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-from collections.abc import Iterator
+import sys
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
 from types import FrameType
 from typing import Any
 
@@ -27,19 +28,26 @@ class CancelScope:
         self._cancelling_before = task.cancelling()
         self._cancellations = 0
         self._is_open = True
+        self._rounds = 0
+        #: What the task has waited for. It may outlive the scope: a `gather` ends with its first child.
+        self._descendants: list[asyncio.Future[Any]] = []
 
     def cancel(self) -> None:
-        """Cancels the task and those it waits for, until `close`. Call it once, from a callback of the loop.
+        """Cancels the task until `close`, and those it waits for until they are done.
 
-        The task is suspended then, so it receives each cancellation before it can leave the scope.
+        Call it once, from a callback of the loop. The task is suspended then, so it receives each
+        cancellation before it can leave the scope.
         """
-        if not self._is_open or self._task.done():
+        roots: list[asyncio.Future[Any]] = [self._task] if self._is_open and not self._task.done() else []
+        pending = _with_descendants(roots + self._descendants)
+        if not pending:
             return
-        self._task.cancel()
-        self._cancellations += 1
-        for child in _descendants(self._task):
-            child.cancel()
-        if self._cancellations % BURST_ITERATIONS:
+        for future in pending:
+            future.cancel()
+        self._descendants = [future for future in pending if future is not self._task]
+        self._cancellations += len(roots)
+        self._rounds += 1
+        if self._rounds % BURST_ITERATIONS:
             self._task.get_loop().call_soon(self.cancel)
         else:
             self._task.get_loop().call_later(PAUSE_S, self.cancel)
@@ -55,16 +63,19 @@ class CancelScope:
         return self._cancellations > 0 and self._task.cancelling() <= self._cancelling_before
 
 
-def _descendants(task: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
-    """Returns what `task` waits for, directly or not, and would cancel itself. A `shield` ends the search."""
-    found = [task]
-    seen = {task}
+def _with_descendants(roots: list[asyncio.Future[Any]]) -> list[asyncio.Future[Any]]:
+    """Returns the unfinished among `roots` and all that they wait for and would cancel themselves.
+
+    `shield` and `asyncio.wait` end the search: their tasks may belong to the rest of the program.
+    """
+    found = list(roots)
+    seen = set(roots)
     for parent in found:
         for child in _children(parent):
             if asyncio.isfuture(child) and child not in seen:
                 seen.add(child)
                 found.append(child)
-    return found[1:]
+    return [future for future in found if not future.done()]
 
 
 def _children(parent: asyncio.Future[Any]) -> Iterator[object]:
@@ -86,14 +97,20 @@ def _children(parent: asyncio.Future[Any]) -> Iterator[object]:
 
 def _frames(awaited: Any) -> Iterator[FrameType]:
     """Yields the frames of a suspended coroutine, and of all that it awaits."""
-    while awaited is not None:
+    # Bounded, since a hand-written wrapper may refer to the coroutine that awaits it.
+    for _ in range(sys.getrecursionlimit()):
+        if awaited is None:
+            return
         frame = None
         if inspect.iscoroutine(awaited):
             frame, awaited = awaited.cr_frame, awaited.cr_await
         elif inspect.isasyncgen(awaited):
             frame, awaited = awaited.ag_frame, awaited.ag_await
+        elif inspect.isgenerator(awaited):
+            frame, awaited = awaited.gi_frame, awaited.gi_yieldfrom
         else:
-            # What `anext` returns has no attribute for its generator.
-            awaited = next(filter(inspect.isasyncgen, gc.get_referents(awaited)), None)
+            # The wrappers that `anext` and `__await__` return have no attribute for what they wrap.
+            kinds = Coroutine, Generator, AsyncGenerator
+            awaited = next((inner for inner in gc.get_referents(awaited) if isinstance(inner, kinds)), None)
         if frame is not None:
             yield frame

@@ -332,7 +332,13 @@ class Client(Management):
         if holder is not None:
             body = {"name": name, "namespace": namespace, "token": holder.token, "wait_ms": wait.whole_ms}
             call = Call("POST", ("ctrl", "key", "stop"), body=body, cluster=cluster)
-            run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts())
+            try:
+                run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts())
+            except Refused as error:
+                if error.code != "NotFound":
+                    raise
+                message = "this controller's version cannot stop a key. Upgrade the controllers"
+                raise Refused(error.status, error.code, message) from None
         return holder
 
     def _find_holder(self, name: str, namespace: str) -> tuple[Holder | None, Cluster | None]:
