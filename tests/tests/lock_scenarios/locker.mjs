@@ -40,6 +40,7 @@ function lossReports(lease) {
   };
   return [
     new Promise((resolve) => signal.addEventListener("abort", () => resolve(signal.reason))),
+    lease.lost,
     once(signal, "abort").then(() => signal.reason),
     sleep(HOUR_MS, undefined, { signal }).catch((error) => error.cause),
     poll(() => signal.aborted, () => signal.throwIfAborted()).catch((error) => error),

@@ -318,6 +318,8 @@ export interface Lease {
   readonly leftMs: number;
   /** Why the key is no longer `held`. Unlike `signal`, it also tells of a loss after `hold` was aborted. */
   readonly loss: LeaseLost | undefined;
+  /** Resolves to `loss` once the key is lost or released, also after `hold` was aborted. It never rejects. */
+  readonly lost: Promise<LeaseLost>;
   /**
    * Frees the key now, even if it is lost and `leftMs` has not run out. Call it only when all work has
    * stopped. It throws nothing: a failed release gets a warning, and is retried in the background.

@@ -29,6 +29,10 @@ export class Lease {
     setMaxListeners(0, ended.signal);
     this.token = lock.token;
     this.signal = ended.signal;
+    this.lost = new Promise((resolve) => {
+      if (lock.signal.aborted) resolve(lock.signal.reason);
+      else lock.signal.addEventListener("abort", () => resolve(lock.signal.reason));
+    });
     const sources = signal ? [lock.signal, signal] : [lock.signal];
     const end = () => ended.abort(sources.find((source) => source.aborted).reason);
     for (const source of sources) source.addEventListener("abort", end);

@@ -260,6 +260,29 @@ test("the signal of hold ends the work, and the key is renewed until that has en
   assert.equal(getEventListeners(abort.signal, "abort").length, 0);
 });
 
+test("lost resolves to the cause of a loss, also after the signal of hold has aborted", async (t) => {
+  const { clock, routes, hold } = await setUp(t);
+  const abort = new AbortController();
+  const [draining, released] = [await hold(1, { signal: abort.signal }), await hold(2)];
+  abort.abort("enough");
+  await released.end();
+  assert.equal((await released.lease.lost)?.reason, "released");
+  assert.equal(await Promise.race([draining.lease.lost, sleep(1, "pending")]), "pending");
+  routes.renew = () => refused(410, "RenewalPrevented");
+  clock.seconds = 10;
+  const loss = await draining.lease.lost;
+  assert.equal(loss.reason, "stopped");
+  assert.equal(await draining.end(), loss);
+});
+
+test("stopKey says to upgrade a controller that lacks the route", async (t) => {
+  const { fake, routes } = await setUp(t);
+  routes.key = () => [200, { token: 9 }];
+  routes.stop = () => refused(404, "NotFound");
+  const expected = { name: "Refused", status: 404, code: "NotFound", message: /Upgrade the controllers/ };
+  await assert.rejects(new Client(fake.url).stopKey("k"), expected);
+});
+
 test("hold throws the cause of an AbortError, and any other error as it is", async (t) => {
   const { clock, fake } = await setUp(t);
   const outcome = (act) => {
