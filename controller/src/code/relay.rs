@@ -3,7 +3,7 @@
 
 use super::unavailable;
 use crate::app::App;
-use crate::drones::relayed_jobs::RelayedJob;
+use crate::drones::relayed_jobs::{RelayedJob, is_cut_off};
 use crate::error::Failure;
 use crate::files::jobs::{JOBS_DEADLINE, StoreDrones};
 use holdfast_api::backend::message;
@@ -115,7 +115,15 @@ impl CodeRelay {
         Err(FilesFailure::Failed(format!("the object has more than {CODE_OBJECT_BYTES_MAX} bytes")))
     }
 
+    /// Begins again if the drone's session ends meanwhile, as it does when the drone follows the leader.
     async fn put_through(&self, drone: DroneRecord, object: &str, bytes: &[u8]) -> Result<(), FilesFailure> {
+        match self.put_pieces(&drone, object, bytes).await {
+            Err(failure) if is_cut_off::<CodeJob>(&failure) => self.put_pieces(&drone, object, bytes).await,
+            done => done,
+        }
+    }
+
+    async fn put_pieces(&self, drone: &DroneRecord, object: &str, bytes: &[u8]) -> Result<(), FilesFailure> {
         let transfer: u64 = rand::random();
         for (index, data) in bytes.chunks(PIECE_BYTES_MAX).enumerate() {
             let piece = ObjectPiece {
@@ -126,7 +134,7 @@ impl CodeRelay {
                 offset: (index * PIECE_BYTES_MAX) as u64,
                 data: data.to_vec(),
             };
-            self.run(&drone, CodeJob::Put(piece)).await?;
+            self.run(drone, CodeJob::Put(piece)).await?;
         }
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! The one way in which a job reaches a drone, whichever controller has its session.
 //!
 //! Jobs use the peer connections, which are authenticated in every access mode, so they need no credentials.
+//!
+//! A drone follows the leader without waiting for its jobs, since a busy one always has some. So a job that
+//! loses its session is sent again in the next one.
 
 use super::live_sessions::{LiveSessions, SessionRequest};
 use crate::fleet::failed_visits::{self, SharedFailedVisits};
@@ -17,19 +20,33 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Time for the other controller to report that its drone has not responded.
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
+/// Most sessions that one job is sent to, in case it is the job that ends them.
+const SESSIONS_MAX: usize = 3;
+/// How long a job that has lost its session waits for the drone's next one.
+const NEXT_SESSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the session had ended before. The drone is probably gone then, unless this replica lags.
+const REPLICA_LAG_TIMEOUT: Duration = Duration::from_millis(300);
+const SESSION_POLL: Duration = Duration::from_millis(20);
+
+/// Other controllers, also released ones, send this text, and [`is_cut_off`] compares it.
+const SESSION_ENDED: &str = "its session has ended";
+const RELAY_FAILED: &str = "the controller that has its session does not respond";
 
 /// What a drone can be asked to do.
 pub trait DroneJob: Bulk + Clone + Serialize + DeserializeOwned {
     type Done: Bulk + Serialize + DeserializeOwned;
-    type Failure: Serialize + DeserializeOwned;
+    type Failure: PartialEq + Serialize + DeserializeOwned;
     /// Makes the failure of a job whose outcome is unknown.
     const FAILED: fn(String) -> Self::Failure;
 
     fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest;
+
+    /// Whether to send it again although the drone may have done it, or still be at it.
+    fn is_repeatable(&self) -> bool;
 }
 
 impl DroneJob for FilesJob {
@@ -39,6 +56,11 @@ impl DroneJob for FilesJob {
 
     fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
         SessionRequest::Files(self, to)
+    }
+
+    /// A job that replaces files has a lock's token, under which the log accepts only one save.
+    fn is_repeatable(&self) -> bool {
+        true
     }
 }
 
@@ -50,6 +72,11 @@ impl DroneJob for ExecQuery {
     fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
         SessionRequest::Exec(self, to)
     }
+
+    /// A start would run the command twice, and clients repeat the other queries themselves.
+    fn is_repeatable(&self) -> bool {
+        false
+    }
 }
 
 impl DroneJob for CodeJob {
@@ -59,6 +86,11 @@ impl DroneJob for CodeJob {
 
     fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
         SessionRequest::Code(self, to)
+    }
+
+    /// A drone refuses a piece that it already has, so an upload must begin again.
+    fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Put(_))
     }
 }
 
@@ -91,7 +123,6 @@ impl<J: DroneJob> Bulk for RelayedJob<J> {
 
 impl<J: DroneJob> RelayedJob<J> {
     pub fn new(drone: &DroneRecord, job: J, timeout: Duration) -> Self {
-        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         Self {
             drone: DroneProcess {
                 cluster: drone.cluster.clone(),
@@ -101,33 +132,71 @@ impl<J: DroneJob> RelayedJob<J> {
             controller: drone.session.controller,
             session: drone.session.id.clone(),
             job,
-            timeout_ms,
+            timeout_ms: whole_ms(timeout),
         }
     }
 
     /// `None` if the drone has certainly not got the job, because its session has ended. A controller of
     /// version 0.4 reports that as a failure.
     pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
-        let job = self.for_latest_session(store);
-        let controller = job.controller;
-        if controller == store.id() {
-            return job.run_here(sessions).await;
+        let deadline = Instant::now() + self.timeout();
+        let mut last = None;
+        for attempt in 1..=SESSIONS_MAX {
+            let job = self.for_latest_session(store, deadline.saturating_duration_since(Instant::now()));
+            let session = job.session.clone();
+            let result = job.run_once(store, sessions).await;
+            let wait = match &result {
+                None => REPLICA_LAG_TIMEOUT,
+                Some(Err(why)) if self.job.is_repeatable() && is_cut_off::<J>(why) => NEXT_SESSION_TIMEOUT,
+                Some(_) => return result,
+            };
+            // An earlier attempt may have taken effect, even if this one has not reached the drone.
+            last = result.or(last);
+            let until = deadline.min(Instant::now() + wait);
+            if attempt == SESSIONS_MAX || !self.wait_for_session_after(store, &session, until).await {
+                break;
+            }
         }
-        let message = bulk::encode(job).unwrap_or_default();
-        let response = store.relay(controller, message, self.timeout() + RELAY_MARGIN).await;
+        last
+    }
+
+    async fn run_once(self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
+        let controller = self.controller;
+        if controller == store.id() {
+            return self.run_here(sessions).await;
+        }
+        let limit = self.timeout() + RELAY_MARGIN;
+        let message = bulk::encode(self).unwrap_or_default();
+        let response = store.relay(controller, message, limit).await;
         let result = response.and_then(|response| bulk::decode(&response).ok());
-        result.unwrap_or_else(|| failed::<J>("the controller that has its session does not respond"))
+        result.unwrap_or_else(|| failed::<J>(RELAY_FAILED))
+    }
+
+    /// The drone's present record, unless it has restarted or is gone.
+    fn latest_record(&self, store: &Store) -> Option<DroneRecord> {
+        let DroneProcess { cluster, name, incarnation } = &self.drone;
+        let (_, drone) = store.local().view.drone_by_name(cluster, name).ok()??;
+        (drone.incarnation == *incarnation).then_some(drone)
     }
 
     /// A request may have chosen the drone minutes ago, and drones follow the leader.
-    fn for_latest_session(&self, store: &Store) -> Self {
-        let DroneProcess { cluster, name, incarnation } = &self.drone;
-        match store.local().view.drone_by_name(cluster, name) {
-            Ok(Some((_, drone))) if drone.incarnation == *incarnation => {
-                Self::new(&drone, self.job.clone(), self.timeout())
-            }
-            _ => self.clone(),
+    fn for_latest_session(&self, store: &Store, timeout: Duration) -> Self {
+        match self.latest_record(store) {
+            Some(drone) => Self::new(&drone, self.job.clone(), timeout),
+            None => Self { timeout_ms: whole_ms(timeout), ..self.clone() },
         }
+    }
+
+    /// Returns whether the drone has opened another session in time.
+    async fn wait_for_session_after(&self, store: &Store, ended: &str, until: Instant) -> bool {
+        while Instant::now() < until {
+            match self.latest_record(store).map(|drone| drone.session.id != ended) {
+                Some(false) => sleep(SESSION_POLL).await,
+                Some(true) => return true,
+                None => break,
+            }
+        }
+        false
     }
 
     async fn run_here(self, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
@@ -135,7 +204,7 @@ impl<J: DroneJob> RelayedJob<J> {
         let result = async {
             let (to, result) = oneshot::channel();
             sessions.begin_job(&self.session, self.job.into_request(to)).await?;
-            result.await.map_or_else(|_| failed::<J>("its session has ended"), Some)
+            result.await.map_or_else(|_| failed::<J>(SESSION_ENDED), Some)
         };
         timeout(limit, result).await.unwrap_or_else(|_| failed::<J>("it has not responded in time"))
     }
@@ -172,6 +241,15 @@ pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers, visits: Sh
             response.unwrap_or_default()
         })
     });
+}
+
+/// Whether a job has failed only because the way to its drone has broken. The drone may have done it.
+pub fn is_cut_off<J: DroneJob>(failure: &J::Failure) -> bool {
+    [SESSION_ENDED, RELAY_FAILED].into_iter().any(|why| *failure == J::FAILED(why.to_owned()))
+}
+
+fn whole_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn failed<J: DroneJob>(why: &str) -> Option<Result<J::Done, J::Failure>> {

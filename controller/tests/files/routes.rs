@@ -197,6 +197,72 @@ async fn a_job_reaches_a_drone_that_has_changed_controllers_since_the_request_be
 }
 
 #[tokio::test]
+async fn a_job_in_flight_is_repeated_under_its_token_when_its_drone_changes_controllers() {
+    let servers = Server::start_cluster_with_tokens(3).await;
+    let mut drone = FilesDrone::owner(&servers[0], "dr-a", STORE).await;
+    let token = drone.leave_unsaved("k", json!(true)).await;
+    drone.close("k", token).await;
+    let moves = async {
+        let first = drone.next("FilesJob").await;
+        // The first session is at the controller that has the request, and the second is not.
+        let mut moved = FilesDrone::connect(&servers[1], "dr-a", Some(STORE)).await;
+        assert_eq!(moved.next("FilesJob").await["body"], first["body"]);
+        let mut moved = FilesDrone::connect(&servers[2], "dr-a", Some(STORE)).await;
+        let job = moved.next("FilesJob").await;
+        assert_eq!(job["body"], first["body"]);
+        let restored = save(job["body"]["Restore"]["token"].as_u64().unwrap(), "restore");
+        let replace = json!({"Replace": {"parent": save(token, "end")["id"], "save": restored}});
+        assert_eq!(moved.change("k", replace).await, "Done");
+        moved.finish(&job, json!({"Ok": [restored]}));
+        moved
+    };
+    let (restored, _moved) =
+        tokio::join!(ok(&servers[0], "POST /ctrl/key/files/restore", json!({"name": "k"})), moves);
+    assert_eq!(restored["head"]["kind"], "restore");
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_job_whose_drone_never_returns_may_have_taken_effect() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let leaves = async move {
+        drone.next("FilesJob").await;
+        drop(drone);
+    };
+    let (refusal, ()) =
+        tokio::join!(server.call(ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})), leaves);
+    assert_refused(refusal, 504, "OutcomeUnknown", "its session has ended");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_command_whose_start_loses_its_session_is_looked_up_and_not_started_again() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    start(&server, "k", json!(true)).await;
+    let moves = async {
+        let first = drone.next("Exec").await;
+        assert!(first["body"]["action"]["Start"].is_object(), "{first}");
+        let mut moved = FilesDrone::connect(&server, "dr-a", Some(STORE)).await;
+        let taken = json!({"Input": {"offset": 0, "closed": true}});
+        for reply in [json!({"Err": {"NotFound": "it is still starting"}}), json!({"Ok": taken})] {
+            let query = moved.next("Exec").await;
+            assert_eq!(query["body"]["id"], first["body"]["id"]);
+            assert!(query["body"]["action"]["Input"].is_object(), "{query}");
+            moved.send(json!({"ExecReply": {"id": query["id"], "body": reply}}));
+        }
+        (first, moved)
+    };
+    let request = json!({"name": "k", "command": ["true"]});
+    let (started, (first, _moved)) = tokio::join!(ok(&server, "POST /ctrl/key/exec", request), moves);
+    assert_eq!(started["id"], first["body"]["id"]);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn the_lock_is_released_although_the_client_has_hung_up() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;

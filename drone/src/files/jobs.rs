@@ -88,7 +88,8 @@ pub fn take_job(keeper: &Arc<FilesKeeper>, Numbered { id, body: job }: Numbered<
     let keeper = Arc::clone(keeper);
     tokio::spawn(async move {
         let _permit = permit;
-        let body = do_job(&keeper, job).await.map_err(|failure| failure.for_controller());
+        let result = keeper.running_jobs.run_or_join(job.clone(), Box::pin(do_job(&keeper, job))).await;
+        let body = result.map_err(|failure| failure.for_controller());
         session.send(MessageFromDrone::FilesJobDone(Numbered { id, body }));
     });
 }

@@ -4,6 +4,7 @@ use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
 use super::health::{StoreClaim, StoreHealth};
 use super::link::{ControllerLink, FilesSession};
+use super::running_jobs::RunningJobs;
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
@@ -62,6 +63,7 @@ pub struct FilesKeeper {
     pub(super) bulk_downloads: Shares,
     pub(super) job_permits: Arc<Semaphore>,
     pub(super) save_job_permits: Arc<Semaphore>,
+    pub(super) running_jobs: RunningJobs,
     /// The uploads of a `FilesJob::Rescue`, which outlast the job.
     pub(super) rescue: tokio::sync::Mutex<Option<tokio::task::JoinHandle<Result<()>>>>,
     pub(super) counters: FilesCounters,
@@ -121,6 +123,7 @@ impl FilesKeeper {
             bulk_downloads: Shares::new(BULK_TRANSFERS_MAX),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
             save_job_permits: Arc::new(Semaphore::new(SAVE_JOBS_MAX)),
+            running_jobs: RunningJobs::default(),
             counters: FilesCounters::default(),
             stop_seconds: Histogram::new(STOP_SECONDS),
             tasks: Handle::current(),

@@ -29,6 +29,7 @@ mod overdue;
 mod rescue;
 mod room;
 mod running;
+mod running_jobs;
 mod runtime;
 mod save_waiter;
 mod settings;

@@ -26,17 +26,6 @@ pub(super) fn plan() -> ClusterBuilder {
     Cluster::builder().waiting().name("localhost:9090").built_in_files()
 }
 
-/// The drone may have connected during the election. Its move to the leader would end a job in flight.
-pub(super) async fn wait_drone_at_leader(site: &Site) {
-    wait_slowly("the drone is at the leader", LONG, async || {
-        let leader = site.cluster.url(site.cluster.leader().await);
-        let log = site.cluster.drones[0].log();
-        let session = log.lines().rfind(|line| line.contains("session: connected"));
-        session.is_some_and(|line| line.contains(&leader)).then_some(()).ok_or("it is at a follower")
-    })
-    .await;
-}
-
 /// Forms a cluster of one controller from nothing but the `files-backup` in one of that commit's archives.
 pub(super) async fn restore_from_files_backup(commit: &str, archive: &str) -> Site {
     let mut cluster = plan().controllers(1).start().await;
@@ -117,7 +106,6 @@ async fn assert_continues(release: &BuiltInStore) {
         .await
     };
     assert_eq!(visit().await, json!(["s", "after"]));
-    wait_drone_at_leader(&site).await;
     site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart"], 0).await;
     assert_eq!(visit().await, json!(["s", "before"]));
     let note = site.holdfast(&["keys", "exec", "twin", "--template", "app", "--", "cat", "note"], 0).await;

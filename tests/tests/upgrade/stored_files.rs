@@ -131,12 +131,7 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
         }
 
         // A restore outdates the drone's copy, so the key goes on from a download.
-        let request = FilesRequest::new(name, "");
-        if let Err(error) = client.restore_files(&request).await {
-            // The drone may have connected to a follower, and moves to the leader within seconds.
-            assert!(matches!(error, holdfast_client::ClientError::OutcomeUnknown { .. }), "{error}");
-            wait_until("the restore is repeated", LONG, async || client.restore_files(&request).await).await;
-        }
+        client.restore_files(&FilesRequest::new(name, "")).await.unwrap();
         assert_eq!(site.read(&key).await.1.rows, key.rows);
         if name != "gone" {
             let dir = site.copies(0, "copies", &key).pop().expect("a copy");

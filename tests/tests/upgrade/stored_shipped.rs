@@ -5,7 +5,7 @@
 
 use super::fixture;
 use super::stored::{read_json, start_on, unpack_archive};
-use super::stored_built_in::{plan, restore_from_files_backup, wait_drone_at_leader};
+use super::stored_built_in::{plan, restore_from_files_backup};
 use super::stored_files::export;
 use crate::cli::{json, said};
 use crate::files::site::{Site, holdfast, untar};
@@ -140,7 +140,6 @@ async fn the_code_certificate_round_and_generations_of_b5cf8d44_continue() {
     let mut site = Site { cluster: start_on(COMMIT, ARCHIVE, &shipped["peer"], plan().drones(1)).await };
     site.wait_copies(3).await;
     site.cluster.wait_drone(0).await;
-    wait_drone_at_leader(&site).await;
     assert_has_records(&site).await;
     assert_round_continues(&site, &shipped["locks"]).await;
     assert_serves_certificate(&mut site, shipped["certificate"].as_str().unwrap()).await;

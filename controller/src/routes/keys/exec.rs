@@ -2,7 +2,7 @@
 
 use super::check_key;
 use crate::app::{App, Consistency};
-use crate::drones::relayed_jobs::RelayedJob;
+use crate::drones::relayed_jobs::{RelayedJob, is_cut_off};
 use crate::error::Failure;
 use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path};
 use crate::http::caller::Caller;
@@ -18,22 +18,26 @@ use holdfast_api::backend::message;
 use holdfast_api::bulk::{self, PAYLOAD_BYTES_MAX};
 use holdfast_api::exec::{
     CHUNK_BYTES_MAX, ExecAction, ExecCaller, ExecClosed, ExecFailure, ExecInput, ExecInputTaken, ExecOutput,
-    ExecQuery, ExecReply, ExecRequest, ExecStarted, INPUT_PATH, POLL_TIMEOUT,
+    ExecQuery, ExecReply, ExecRequest, ExecResult, ExecStarted, INPUT_PATH, POLL_TIMEOUT,
 };
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{integer, text};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_core::codec::FORMAT_LEVEL_EXEC_OPTIONS;
-use holdfast_core::records::BackendRecord;
+use holdfast_core::records::{BackendRecord, DroneRecord};
 use holdfast_core::view::Demand;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 const ID_BYTES_MAX: usize = 64;
 /// How long the drone may take to respond.
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
 /// Enough for a drone to find a new leader.
 const RECONNECT_MS: u64 = 10_000;
+/// How long a start whose response is lost looks for its command.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const LOOKUP_PAUSE: Duration = Duration::from_millis(100);
 
 pub fn routes() -> Vec<Route> {
     let of_command = |operation: Operation| {
@@ -104,6 +108,7 @@ async fn ask_drone(
     let is_lost = backend.state().status() == BackendStatus::Terminated
         && drone.as_ref().zip(view.demand()?).is_none_or(is_silent);
     let result = match drone {
+        Some(drone) if is_start => start_once(app, &drone, query).await,
         Some(drone) => RelayedJob::new(&drone, query, DRONE_TIMEOUT).run(&app.store, &app.sessions).await,
         None => None,
     };
@@ -117,6 +122,25 @@ async fn ask_drone(
         None => (ApiErrorKind::Overloaded, "it is not connected".to_owned()),
     };
     Err(Failure::new(kind, format!("drone {name}: {}", message(&why))))
+}
+
+/// A start is never repeated. If the session ends before its response, the drone is asked in the next one
+/// whether it has the command.
+async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<ExecResult> {
+    // Empty input changes nothing.
+    let lookup = ExecQuery { action: ExecAction::Input(ExecInput::default()), ..start.clone() };
+    let result = RelayedJob::new(drone, start, DRONE_TIMEOUT).run(&app.store, &app.sessions).await;
+    if !matches!(&result, Some(Err(failure)) if is_cut_off::<ExecQuery>(failure)) {
+        return result;
+    }
+    let lookup = RelayedJob::new(drone, lookup, LOOKUP_TIMEOUT);
+    let found = async {
+        // A command that is still starting is not found either.
+        while !matches!(lookup.run(&app.store, &app.sessions).await, Some(Ok(_))) {
+            sleep(LOOKUP_PAUSE).await;
+        }
+    };
+    if timeout(LOOKUP_TIMEOUT, found).await.is_ok() { Some(Ok(ExecReply::Done)) } else { result }
 }
 
 fn unexpected_reply() -> Failure {
