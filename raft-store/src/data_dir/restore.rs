@@ -320,7 +320,8 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// Which rows a new cluster gets, and what becomes of them.
 ///
 /// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
-///   tokens but those of administrators, templates, kept and suspended keys, alarms, the records of files and their stores.
+///   tokens but those of administrators, templates, kept and suspended keys, alarms, the records of files and
+///   their stores, and the age and result of backups.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
 ///   id, token secret, revocations of keys' tokens, and what the controllers' copies of files are to have.
@@ -366,6 +367,8 @@ impl<'a> Carry<'a> {
             Table::Meta if key == keys::WALL_CLOCK || key == keys::ALARM_COUNTS || key == keys::TLS => {
                 kept.push((table, key, value))
             }
+            // Without it, the next backup would begin afresh on a disk that is not mounted yet.
+            Table::Meta if key == keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == keys::PROGRESS => self.progress = Some(decode(&value)?),
             Table::Meta

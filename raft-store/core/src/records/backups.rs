@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 impl OneVersion for BackupsRecord {}
 
-/// `meta/backups`. A restored cluster begins without it.
+/// `meta/backups`. A restore keeps it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackupsRecord {
     /// By URL; at most [`BACKUP_TARGETS_MAX`].

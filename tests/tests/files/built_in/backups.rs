@@ -1,8 +1,10 @@
 //! `holdfast files backup` keeps a copy of the store elsewhere.
 
 use super::copies::plan;
+use super::restores::{LEASE, restore_first};
 use crate::files::key::{Key, LARGE_BYTES};
 use crate::files::site::{Site, export, holdfast};
+use crate::support::destroy_drone;
 use holdfast_api::alarms::rfc3339;
 use holdfast_test_s3::S3;
 use holdfast_tests::harness::files_below;
@@ -73,6 +75,49 @@ async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers
         let refusal = site.holdfast(&["files", command, &site.copy_url(0)], 1).await;
         assert!(refusal.contains("is a controller's --files-dir"), "{refusal}");
     }
+}
+
+#[tokio::test]
+async fn a_target_that_has_lost_its_backup_is_refused_until_the_operator_forgets_that_backup() {
+    let s3 = S3::start().await;
+    let site = Site::start(plan().controllers(1).drones(1)).await;
+    site.visit(0, &mut Key::plain(&site.cluster, "k")).await;
+    back_up(&site, &s3).await;
+    for (name, _) in s3.objects().await {
+        s3.delete(name).await;
+    }
+    let args = ["--controller", &site.url(), "files", "backup", &s3.url()];
+    let refusal = holdfast(&args, &s3.variables(), 1).await;
+    assert!(refusal.contains("has had a backup") && refusal.contains("AWS_*"), "{refusal}");
+    assert!(s3.objects().await.is_empty());
+    assert!(site.cluster.client().backups().await.unwrap()[0].failure.is_some());
+
+    site.holdfast(&["files", "status", "--forget-backup", &s3.url()], 0).await;
+    assert!(back_up(&site, &s3).await > 0);
+}
+
+#[tokio::test]
+async fn a_backup_to_a_disk_that_is_not_mounted_fails_also_after_a_restore() {
+    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    site.visit(0, &mut Key::plain(&site.cluster, "k")).await;
+    let [disk, away, state] = ["disk", "away", "state"].map(|name| site.cluster.dir().join(name));
+    let url = format!("file://{}", disk.display());
+    site.holdfast(&["files", "backup", &url], 0).await;
+    site.holdfast(&["snapshot", "save", state.to_str().unwrap()], 0).await;
+    std::fs::rename(&disk, &away).unwrap();
+    let refusal = site.holdfast(&["files", "backup", &url], 1).await;
+    assert!(refusal.contains("Mount its storage"), "{refusal}");
+
+    destroy_drone(&mut site.cluster.drones[0]).await;
+    site.destroy_controller(0);
+    restore_first(&mut site, &state).await;
+    let from = format!("file://{}", away.display());
+    site.holdfast(&["files", "take-over", "--from", &from, "--accept-loss", "--yes"], 0).await;
+    let refusal = site.holdfast(&["files", "backup", &url], 1).await;
+    assert!(refusal.contains("Mount its storage") && !disk.exists(), "{refusal}");
+
+    std::fs::rename(&away, &disk).unwrap();
+    site.holdfast(&["files", "backup", &url], 0).await;
 }
 
 /// Flips a bit in the largest file below the directory.

@@ -34,7 +34,7 @@ pub(crate) enum FilesCommand {
     Show(KeyArgs),
     /// Show the controllers' copies of the files, and the age and result of backups
     Status {
-        /// Stop reporting on the backups to this URL, until the next one runs
+        /// Stop reporting on the backups to this URL until the next one runs, which may then begin afresh
         #[arg(long, value_name = "URL")]
         forget_backup: Option<String>,
     },

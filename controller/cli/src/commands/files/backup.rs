@@ -4,7 +4,7 @@
 //! later epoch than any of its saves has.
 
 use super::args::BackupArgs;
-use super::backup_target::{Locked, check_claims, refuse_store_in_use, while_locked};
+use super::backup_target::{Locked, check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
 use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
 use super::status;
@@ -84,6 +84,7 @@ async fn back_up(
     args: &BackupArgs,
     out: &Out,
 ) -> Result<BackupSummary, CliError> {
+    refuse_vanished_backup(client, target).await?;
     let claims = source.store.claims().await?;
     check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;

@@ -1,6 +1,7 @@
 //! Which stores a backup may change, and the lock that lets one command at a time do so.
 
 use super::source::SourceStore;
+use super::status::recorded_backups;
 use crate::commands::run::holder;
 use crate::common::format::clean;
 use crate::common::stores::refuse_copy;
@@ -32,6 +33,27 @@ pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> 
         )));
     }
     refuse_copy(target)
+}
+
+/// Refuses an empty target that has had a backup. It may be the bare mount point of a disk, and a run that
+/// succeeded there would hide that the real backup ages.
+pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> Result<(), CliError> {
+    if !target.claims().await?.is_empty() {
+        return Ok(());
+    }
+    let url = target.url().trim_end_matches('/');
+    if !recorded_backups(client).await?.iter().any(|it| it.target == url && it.has_succeeded) {
+        return Ok(());
+    }
+    let advice = if target.directory().is_some() {
+        "Mount its storage, which must be the same on every machine that backs up to it"
+    } else {
+        "Check the bucket and the AWS_* variables"
+    };
+    Err(CliError::Failed(format!(
+        "{url} has had a backup, but has none now, so nothing was written. {advice}. If that backup is \
+         gone for good, run `holdfast files status --forget-backup {url}`, and the next run begins afresh"
+    )))
 }
 
 /// Refuses another cluster's store or backup. After a move, the source's `claims` may lack earlier ones.

@@ -59,6 +59,14 @@ fn is_too_old(error: &ClientError) -> bool {
     matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::ChangeUnsafe))
 }
 
+/// A cluster below format level 5 records none.
+pub(super) async fn recorded_backups(client: &Client) -> Result<Vec<BackupStatus>, ClientError> {
+    match client.backups().await {
+        Err(error) if is_too_old(&error) => Ok(Vec::new()),
+        backups => backups,
+    }
+}
+
 pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out) -> Result<(), CliError> {
     if let Some(url) = forget_backup
         && !client.report_backup(&BackupReport::new(url, BackupEvent::Forgotten)).await?
@@ -66,10 +74,7 @@ pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out)
         out.note("no backup to that URL is on record");
     }
     let status = client.files_status().await?;
-    let backups = match client.backups().await {
-        Err(error) if is_too_old(&error) => Vec::new(),
-        backups => backups?,
-    };
+    let backups = recorded_backups(client).await?;
     let stores = if status.in_use { Vec::new() } else { client.files_stores().await? };
     let mut text = shown(&status, &stores);
     if !backups.is_empty() {
