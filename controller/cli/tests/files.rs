@@ -230,6 +230,7 @@ async fn an_import_follows_the_largest_save_unless_the_record_is_checked() {
     assert_eq!(posts(&controller), ["key/files/import", "key/renew", "key/files/import/commit"]);
     let commit: FilesCommit = serde_json::from_str(&controller.asked().pop().unwrap().body).unwrap();
     assert_eq!((commit.parent, commit.save.kind), ("1-5-1".parse().ok(), SaveKind::Import));
+    assert!(commit.save.is_from_archive(), "{commit:?}");
     assert_eq!(site.store.key("", "k").largest().await.unwrap(), Some(commit.save));
 }
 

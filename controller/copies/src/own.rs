@@ -128,7 +128,8 @@ pub(crate) struct ReplicaDirectory {
     bulk_threads: Arc<Semaphore>,
 }
 
-/// A full replica takes what lets a key start or be deleted. Such a save has no content of its own.
+/// A full replica takes what lets a key start or be deleted. Such a save has no content of its own, except
+/// for a restore from a backup, whose packs need room as any others do.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }

@@ -280,18 +280,20 @@ async fn the_lock_is_released_although_the_client_has_hung_up() {
 async fn an_import_counts_only_under_its_lock() {
     let server = Server::start_with_tokens().await;
     let _drone = FilesDrone::owner(&server, "dr-a", STORE).await;
-    let begun = ok(&server, "POST /ctrl/key/files/import", json!({"name": "k", "store": STORE})).await;
-    assert_eq!((&begun["epoch"], &begun["is_checked"]), (&json!(1), &json!(false)));
-    let token = begun["token"].as_u64().unwrap();
-    let commit = async |token| {
-        let body = json!({"name": "k", "store": STORE, "save": save(token, "import")});
-        server.call(ADMIN, "POST /ctrl/key/files/import/commit", body).await
-    };
-    assert_refused(commit(token + 1).await, 409, "NotHolder", "import again");
-    for _ in 0..2 {
-        let (status, imported) = commit(token).await;
-        assert_eq!((status, &imported["head"]), (200, &save(token, "import")), "{imported}");
+    for (name, kind) in [("k", "import"), ("from-backup", "restore")] {
+        let begun = ok(&server, "POST /ctrl/key/files/import", json!({"name": name, "store": STORE})).await;
+        assert_eq!((&begun["epoch"], &begun["is_checked"]), (&json!(1), &json!(false)));
+        let token = begun["token"].as_u64().unwrap();
+        let commit = async |token| {
+            let body = json!({"name": name, "store": STORE, "save": save(token, kind)});
+            server.call(ADMIN, "POST /ctrl/key/files/import/commit", body).await
+        };
+        assert_refused(commit(token + 1).await, 409, "NotHolder", "import again");
+        for _ in 0..2 {
+            let (status, imported) = commit(token).await;
+            assert_eq!((status, &imported["head"]), (200, &save(token, kind)), "{imported}");
+        }
+        assert!(is_free(&server, name));
     }
-    assert!(is_free(&server, "k"));
     server.stop().await;
 }

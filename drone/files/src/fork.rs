@@ -67,7 +67,9 @@ impl KeyStore {
             futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        let save = Save { id: new.id, kind: new.kind, ..manifest.save };
+        // No backend has owned an archive's files yet, and that holds for their copy too.
+        let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
+        let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))
     }
 

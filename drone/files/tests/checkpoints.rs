@@ -61,3 +61,16 @@ async fn a_fork_of_either_format_stays_whole_without_its_source_and_can_be_saved
         bench.assert_restores(next).await;
     }
 }
+
+#[tokio::test]
+async fn a_fork_counts_as_from_an_archive_only_if_its_source_does() {
+    let bench = Bench::new().await;
+    bench.write("data", noise(1, 100));
+    for (name, kind, is_from_archive) in [("a", SaveKind::End, false), ("b", SaveKind::Import, true)] {
+        let source = bench.save_as(NewSave { kind, ..bench.next(None) }).await.unwrap();
+        let new = NewSave { kind: SaveKind::Import, ..bench.next(None) };
+        let twin = bench.store.key("space", name);
+        let forked = twin.fork(&bench.key, source.id, new, true).await.unwrap().unwrap();
+        assert_eq!([source.is_from_archive(), forked.is_from_archive()], [is_from_archive; 2], "{kind:?}");
+    }
+}

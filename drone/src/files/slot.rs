@@ -5,7 +5,7 @@ use super::working_copies::{OtherStore, WorkingCopies, overwrite_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{Save, SaveKind, Usage};
+use holdfast_api::files_record::{Save, Usage};
 use holdfast_api::files_socket::JobResult;
 use holdfast_files::LiveFiles;
 use parking_lot::Mutex;
@@ -76,7 +76,7 @@ pub(super) struct KeySlot {
     pub(super) live: Mutex<Option<LiveFiles>>,
     pub(super) last_usage: Mutex<LastUsage>,
     /// See [`crate::runtime::FilesDir::downloaded`].
-    pub(super) downloaded: Mutex<Option<SaveKind>>,
+    pub(super) downloaded: Mutex<Option<Save>>,
     /// A stop of the backend holds it alone, since it would miss a command that is started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,

@@ -250,7 +250,7 @@ impl KeyWorker {
                 None => incoming.install_empty(&slot.key)?,
             }
             slot.working_copy.lock().install(note, Instant::now());
-            *slot.downloaded.lock() = source.map(|save| save.kind);
+            *slot.downloaded.lock() = source;
             Ok(())
         };
         Ok(permit.on_disk(install).await?)

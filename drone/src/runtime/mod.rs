@@ -27,7 +27,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::code::Code;
 use holdfast_api::exec::ExecRequest;
-use holdfast_api::files::{FilesConfig, SaveKind};
+use holdfast_api::files::{FilesConfig, Save};
 use holdfast_api::http::Executable;
 use holdfast_api::network::Egress;
 use holdfast_api::{FieldError, KeyConfig};
@@ -82,8 +82,8 @@ pub struct FilesDir {
     pub(crate) path: PathBuf,
     /// The time of the save that the key goes on from, if its home was lost.
     pub(crate) as_of: Option<String>,
-    /// The kind of the save that was downloaded, if no backend has had the directory since.
-    pub(crate) downloaded: Option<SaveKind>,
+    /// The save that was downloaded, if no backend has had the directory since.
+    pub(crate) downloaded: Option<Save>,
     pub(crate) _permit: Arc<OwnedMutexGuard<()>>,
 }
 
@@ -95,13 +95,13 @@ impl FilesDir {
     }
 
     /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
-    /// Root gets only those of an import, since it may have chosen other owners itself.
+    /// Root gets only those of an archive, since it may have chosen other owners itself.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
         let given = tokio::task::spawn_blocking(move || {
             let given = Credentials::find(&name).and_then(|user| {
-                let is_all = files.downloaded.is_some_and(|kind| kind == SaveKind::Import || user.uid() != 0);
+                let is_all = files.downloaded.is_some_and(|save| save.is_from_archive() || user.uid() != 0);
                 let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
                 give(&files.path, user.uid(), user.gid())
             });

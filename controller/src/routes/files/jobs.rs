@@ -298,8 +298,8 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     let request: FilesCommit = write.json()?;
     let key = key_of(&request.name, &request.namespace)?;
     check_store("store", &request.store)?;
-    if request.save.kind != SaveKind::Import {
-        return Err(Failure::invalid("save.kind", "must be import"));
+    if !matches!(request.save.kind, SaveKind::Import | SaveKind::Restore) {
+        return Err(Failure::invalid("save.kind", "must be import or restore"));
     }
     app.require_level(FORMAT_LEVEL_FILES).await?;
     let committed = to_the_end(&app.clone(), async move {

@@ -118,7 +118,7 @@ pub fn add_to_types(components: &mut Components) {
                 "save": {"$ref": "#/components/schemas/ImportedSave"}
             }
         },
-        "CodeCommit": {"properties": {"save": {"$ref": "#/components/schemas/ImportedSave"}}},
+        "CodeCommit": {"properties": {"save": {"$ref": "#/components/schemas/SaveOfCode"}}},
         "CopyFiles": {
             "properties": {"save": save_id, "checkpoint": checkpoint()},
             "not": both_given("save", "checkpoint")
@@ -137,11 +137,16 @@ pub fn add_to_types(components: &mut Components) {
         components.schemas.insert(name.clone(), object.into());
     }
 
-    let mut imported = object_named(components, "Save");
-    imported.description = Some("A save that an import has written.".to_owned());
-    let kind = json!({"type": "string", "enum": ["import"], "description": "Why it was made."});
-    imported.properties.insert("kind".to_owned(), literal(&kind));
-    components.schemas.insert("ImportedSave".to_owned(), imported.into());
+    for (name, description, kinds) in [
+        ("ImportedSave", "A save from an archive, or from a backup.", json!(["import", "restore"])),
+        ("SaveOfCode", "A save that an upload of code has written.", json!(["import"])),
+    ] {
+        let mut save = object_named(components, "Save");
+        save.description = Some(description.to_owned());
+        let kind = json!({"type": "string", "enum": kinds, "description": "Why it was made."});
+        save.properties.insert("kind".to_owned(), literal(&kind));
+        components.schemas.insert(name.to_owned(), save.into());
+    }
 }
 
 /// Five routes use different fields of `FilesRequest`, so each gets its own body schema.

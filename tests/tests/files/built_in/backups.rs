@@ -6,6 +6,7 @@ use crate::files::key::{Key, LARGE_BYTES};
 use crate::files::site::{Site, export, holdfast};
 use crate::support::destroy_drone;
 use holdfast_api::alarms::rfc3339;
+use holdfast_api::files::SaveKind;
 use holdfast_test_s3::S3;
 use holdfast_tests::harness::files_below;
 use std::path::Path;
@@ -142,7 +143,8 @@ async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_n
         site.holdfast(&[&["files", "restore", "k", "--from", &url], flags].concat(), code).await
     };
     let mut key = Key::large(&site.cluster, "k");
-    let at = rfc3339(site.visit(0, &mut key).await.id.sequence);
+    let first = site.visit(0, &mut key).await;
+    let at = rfc3339(first.id.sequence);
     let earlier = key.clone();
     site.holdfast(&["files", "save", "k", "--name", "good"], 0).await;
     site.visit(0, &mut key).await;
@@ -154,7 +156,10 @@ async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_n
     for flags in [["--at", at.as_str()], ["--save", "good"]] {
         restore(&flags, 0).await;
         site.wait_rows_in(0, &earlier).await;
+        let restored = site.saved(&key).await;
+        assert_eq!((restored.kind, restored.as_of_ms), (SaveKind::Restore, first.as_of_ms));
     }
+    assert!(site.read(&earlier).await.1.is_resumed());
     site.wake(&mut earlier.clone()).await;
     assert!(restore(&["--at", "2001-01-01T00:00:00Z"], 1).await.contains("no save from"));
     restore(&["--restart"], 0).await;

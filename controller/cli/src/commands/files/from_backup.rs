@@ -1,7 +1,7 @@
 //! `holdfast files restore --from`: pipes an export from a backup into an import, which verifies every byte.
 
 use super::args::{RestoreArgs, SaveArg};
-use super::import;
+use super::import::{self, SaveOrigin};
 use super::source;
 use super::store::{self, Access};
 use crate::common::format::{clean, key, time};
@@ -14,11 +14,16 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, KeptSaves, KeyStore, Progress, Store};
 use std::os::fd::OwnedFd;
 
+/// Below this format level a controller may be of version 0.6, which commits an upload only as an import.
+const UPLOADED_RESTORES_LEVEL: u32 = 6;
+
 /// A save in a backup, and the cluster's store that is to get it.
 pub(super) struct BackupRestore {
     pub(super) save: Save,
     from: KeyStore,
     to: Store,
+    /// Whether the cluster is at [`UPLOADED_RESTORES_LEVEL`].
+    is_upgraded: bool,
 }
 
 impl BackupRestore {
@@ -57,18 +62,22 @@ impl BackupRestore {
             Some(to) => to,
             None => source::choose(&stores, None, url)?.url.clone(),
         };
-        Ok(Self { save, from, to: store::open(&to, access)? })
+        let is_upgraded = client.get_cluster().await?.format_level >= UPLOADED_RESTORES_LEVEL;
+        Ok(Self { save, from, to: store::open(&to, access)?, is_upgraded })
     }
 
     pub(super) async fn run(&self, client: &Client, out: &Out) -> Result<FilesInfo, CliError> {
         let (namespace, name) = self.from.names();
         let request = FilesRequest::new(name, namespace).with_store(self.to.url());
         let (reader, writer) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
+        let archive = OwnedFd::from(reader).into();
+        let kind = if self.is_upgraded { SaveKind::Restore } else { SaveKind::Import };
+        let origin = SaveOrigin { kind, as_of_ms: self.save.as_of_ms };
         let progress = Progress::default();
         // An export that fails leaves the archive without its end, which the import refuses.
         let (exported, imported) = tokio::join!(
             self.from.export(self.save.id, writer, &progress),
-            import::replace_files(client, &self.to, &request, OwnedFd::from(reader).into(), out)
+            import::replace_files(client, &self.to, &request, archive, Some(origin), out)
         );
         match exported {
             // The pipe breaks when the import fails.

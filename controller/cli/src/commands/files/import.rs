@@ -22,6 +22,13 @@ use tokio::time::timeout;
 /// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
 
+/// What a new save records if its archive is the export of an earlier save.
+#[derive(Clone, Copy)]
+pub(super) struct SaveOrigin {
+    pub(super) kind: SaveKind,
+    pub(super) as_of_ms: u64,
+}
+
 pub(super) async fn run(
     client: &Client,
     access: Access<'_>,
@@ -34,7 +41,7 @@ pub(super) async fn run(
     let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
     let named = key(&request.namespace, &request.name);
     let (info, FilesCommit { parent, save, .. }) =
-        replace_files(client, &store, &request, archive, out).await?;
+        replace_files(client, &store, &request, archive, None, out).await?;
     if let Some(parent) = parent
         && save.files == 0
     {
@@ -52,6 +59,7 @@ pub(super) async fn replace_files(
     store: &Store,
     request: &FilesRequest,
     archive: File,
+    origin: Option<SaveOrigin>,
     out: &Out,
 ) -> Result<(FilesInfo, FilesCommit), CliError> {
     let named = key(&request.namespace, &request.name);
@@ -63,7 +71,7 @@ pub(super) async fn replace_files(
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: begun.token };
         let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
         let (parent, save) = tokio::select! {
-            uploaded = upload(store, request, &begun, archive) => uploaded?,
+            uploaded = upload(store, request, &begun, archive, origin) => uploaded?,
             _ = lease.lost() => return Err(CliError::Failed(format!(
                 "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
             ))),
@@ -111,6 +119,7 @@ async fn upload(
     request: &FilesRequest,
     begun: &FilesImport,
     archive: File,
+    origin: Option<SaveOrigin>,
 ) -> Result<(Option<SaveId>, Save), CliError> {
     progress::until("reading the store", store.check_owner(&begun.cluster_id, begun.epoch)).await?;
     let files = store.key(&request.namespace, &request.name);
@@ -118,16 +127,17 @@ async fn upload(
     let parent = begun.head.map(|head| head.id).max(largest);
     let now_ms = WallTime::now().wall_ms();
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
+    let origin = origin.unwrap_or(SaveOrigin { kind: SaveKind::Import, as_of_ms: id.sequence });
     // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
     // Only the drones know `--files-keep`, so nothing expires here.
     let new = NewSave {
         id,
-        kind: SaveKind::Import,
+        kind: origin.kind,
         parent,
         donor: None,
         logged_head: begun.head,
         reuses: false,
-        now_ms,
+        now_ms: origin.as_of_ms,
         keep_ms: u64::MAX,
         format: SaveFormat::V1,
     };

@@ -116,7 +116,7 @@ pub enum SaveKind {
     Resume,
     /// An operator has restored an earlier save.
     Restore,
-    /// An operator has imported an archive.
+    /// An operator has imported an archive, or the files are a copy of another save.
     Import,
     /// An operator has deleted the files. It is empty.
     Delete,
@@ -144,6 +144,12 @@ impl Save {
     /// Whether it has all that was written in that generation.
     pub fn closes(&self, generation: Generation) -> bool {
         self.id.generation == generation && self.kind == SaveKind::End
+    }
+
+    /// Whether its content is that of an archive, whose owners mean nothing to a backend. Forks and rescued
+    /// working copies have the same kind, but are dated by the save that they copy, and not by their own id.
+    pub fn is_from_archive(&self) -> bool {
+        self.kind == SaveKind::Import && self.as_of_ms == self.id.sequence
     }
 
     /// Whether the backend of its generation may have written more afterwards.
