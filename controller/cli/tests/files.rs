@@ -264,6 +264,30 @@ async fn an_import_that_fails_or_is_interrupted_releases_its_lock() {
 }
 
 #[tokio::test]
+async fn an_import_waits_for_an_earlier_lock_until_that_expires_or_is_renewed() {
+    let site = Site::new().await;
+    site.alone("files export k -o k.tar").await;
+    for (expires_at, expires_in_ms) in [(100, 0), (200, 100)] {
+        let reads = std::sync::atomic::AtomicUsize::new(0);
+        let controller = Fake::start(move |_, asked| {
+            if !asked.line.starts_with("GET /ctrl/key?") {
+                return refusal(NotFound);
+            }
+            let is_early = reads.fetch_add(1, std::sync::atomic::Ordering::SeqCst) < 2;
+            let (at, in_ms) = if is_early { (100, 50) } else { (expires_at, expires_in_ms) };
+            let held = value!({"name": "k", "namespace": "", "tag": "", "holder": "holdfast files", "token": 8,
+                "allow_renew": true, "acquired_at": 0, "expires_at": at, "expires_in_ms": in_ms});
+            json(&held.to_string())
+        })
+        .await;
+        site.run(&controller, "files import k k.tar").await;
+        let lines = controller.lines();
+        assert_eq!(lines.iter().filter(|line| line.starts_with("GET /ctrl/key?")).count(), 3, "{lines:?}");
+        assert_eq!(lines.last().unwrap(), "POST /ctrl/key/files/import");
+    }
+}
+
+#[tokio::test]
 async fn unsaved_files_are_shown_and_a_restore_says_that_it_sets_them_aside() {
     let controller = Fake::start(|_, asked| match asked.line.split('?').next().unwrap() {
         "GET /ctrl/files" => json(&value!({"files": [info("lost")]}).to_string()),

@@ -82,8 +82,11 @@ impl Client {
 
     /// Locks a free key, so that this program can write a save to its store. [`Lease::adopt`](crate::Lease::adopt) renews the lock.
     /// If the outcome is unknown, the key may stay locked until its lease expires.
+    ///
+    /// From format level 6 on, `restart` first terminates the key's backend and waits for its final save.
     pub async fn begin_files_import(&self, request: &FilesRequest) -> Result<FilesImport, ClientError> {
-        self.ask_store_once(self.post(["ctrl", "key", "files", "import"], request)?).await
+        let call = self.post(["ctrl", "key", "files", "import"], request)?;
+        self.ask_store_once(if request.restart { with_long_timeout(call) } else { call }).await
     }
 
     /// Makes the save that was written under that lock the key's files, and releases the lock.

@@ -1,19 +1,20 @@
-//! Restores a running key's files. Starts are paused from before the termination until the commit.
+//! Restores a running key's files. Starts are paused from before the termination until the commit, or until
+//! a caller that uploads the save has the key's lock.
 //!
 //! The pause is in the log and expires unless this task renews it, so a crash leaves nothing blocked.
 
 use super::checkpoints::{check_template, propose};
 use super::choice::SaveChoice;
 use super::jobs::StoreDrones;
-use super::replace::{tell_home, unless_committed};
+use super::replace::{reserve, tell_home, unless_committed};
 use super::status;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::caller::Caller;
 use holdfast_api::files::FilesState;
-use holdfast_api::files_record::SaveProblemKind;
+use holdfast_api::files_record::{FilesRecord, SaveProblemKind};
 use holdfast_api::files_socket::FilesJob;
-use holdfast_api::{ApiErrorKind, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
 use holdfast_core::command::{CheckpointAction, Command};
 use holdfast_core::limits::RESTORE_PAUSE_MS;
 use holdfast_core::outcome::Refusal;
@@ -21,6 +22,7 @@ use holdfast_core::records::KeyHolder;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 /// How long the backend may take to end, together with its final save.
 const STOP_DEADLINE: Duration = Duration::from_secs(300);
@@ -45,42 +47,102 @@ pub async fn restore_running(
 ) -> Result<(), Failure> {
     // A mistyped name must not cost the key its backend.
     choice.find(app, key, drones).await?;
-    let paused = propose(app, key, store, CheckpointAction::Pause).await?;
-    let pause =
-        paused.checkpoints.pause.ok_or_else(|| not_restored("the key's starts could not be paused"))?;
-    let token = pause.token;
-    let renewals = async {
-        loop {
-            sleep(RENEW_INTERVAL).await;
-            // If the pause has ended, the log refuses the drone's save.
-            let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
-        }
-    };
+    let (token, paused) = pause(app, key, store).await?;
     let restore = async {
-        stop(app, caller, key, token).await?;
+        stop(app, caller, key, Some(token)).await?;
         // The backend's last saves may have displaced the one that was found for a time.
         let save = choice.find(app, key, drones).await?;
         drones.run(app, &FilesJob::Restore { key: key.clone(), token, save }).await.map(drop)
     };
-    let done: Result<(), Failure> = tokio::select! {
-        done = restore => done,
-        never = renewals => never,
-    };
+    let done: Result<(), Failure> = while_paused(app, key, store, token, restore).await;
     if done.is_err() {
-        // If this fails too, the pause expires.
-        let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
+        end_pause(app, key, store, token).await;
     }
     unless_committed(app, key, token, done).await?;
     tell_home(app, key, paused.home);
     Ok(())
 }
 
+/// Stops the key's backend and locks the key, for a caller that uploads the save. The lock replaces the
+/// pause, and expires unless the caller renews it. Returns its token and timeline.
+pub async fn reserve_running(
+    app: &App,
+    caller: &Caller,
+    key: &KeyConfig,
+    store: (&str, u64),
+    hung_up: &CancellationToken,
+) -> Result<(u64, LeaseConfig), Failure> {
+    let (url, epoch) = store;
+    let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
+    if record.is_none_or(|record| record.store != url) {
+        // There is no record to hold a pause.
+        stop_for_caller(app, caller, key, None, hung_up).await?;
+        return reserve(app, key, url, epoch).await;
+    }
+    let (token, _) = pause(app, key, store).await?;
+    let lock = async {
+        stop_for_caller(app, caller, key, Some(token), hung_up).await?;
+        reserve(app, key, url, epoch).await
+    };
+    let locked = while_paused(app, key, store, token, lock).await;
+    end_pause(app, key, store, token).await;
+    locked
+}
+
+/// Returns the pause's token, and the key's record.
+async fn pause(app: &App, key: &KeyConfig, store: (&str, u64)) -> Result<(u64, FilesRecord), Failure> {
+    let record = propose(app, key, store, CheckpointAction::Pause).await?;
+    let token = record.checkpoints.pause.as_ref().map(|pause| pause.token);
+    Ok((token.ok_or_else(|| not_restored("the key's starts could not be paused"))?, record))
+}
+
+async fn while_paused<T>(
+    app: &App,
+    key: &KeyConfig,
+    store: (&str, u64),
+    token: u64,
+    work: impl Future<Output = T>,
+) -> T {
+    let renewals = async {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            // If the pause has ended, the log refuses what relies on it.
+            let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        never = renewals => never,
+    }
+}
+
+async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
+    // If this fails, the pause expires.
+    let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
+}
+
+/// A lock for a caller that is gone would only keep the key down until it expires.
+async fn stop_for_caller(
+    app: &App,
+    caller: &Caller,
+    key: &KeyConfig,
+    token: Option<u64>,
+    hung_up: &CancellationToken,
+) -> Result<(), Failure> {
+    tokio::select! {
+        biased;
+        () = hung_up.cancelled() => Err(not_restored("the caller has hung up")),
+        stopped = stop(app, caller, key, token) => stopped,
+    }
+}
+
 fn not_restored(why: &str) -> Failure {
     Failure::new(ApiErrorKind::ChangeUnsafe, format!("nothing was restored: {why}"))
 }
 
-/// Terminates the key's backend, and waits until the key is free and its files are saved.
-async fn stop(app: &App, caller: &Caller, key: &KeyConfig, token: u64) -> Result<(), Failure> {
+/// Terminates the key's backend, and waits until the key is free and its files are saved. `token` is that of
+/// the pause.
+async fn stop(app: &App, caller: &Caller, key: &KeyConfig, token: Option<u64>) -> Result<(), Failure> {
     let deadline = Instant::now() + STOP_DEADLINE;
     let mut terminated = None;
     while Instant::now() < deadline {
@@ -104,10 +166,10 @@ fn next_step(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     caller: &Caller,
     key: &KeyConfig,
-    token: u64,
+    token: Option<u64>,
 ) -> Result<StopStep, Failure> {
     let record = view.files(key)?.unwrap_or_default();
-    if record.checkpoints.paused_by(*now_ms) != Some(token) {
+    if record.checkpoints.paused_by(*now_ms) != token {
         return Err(not_restored("the pause of the key's starts has ended early; try again"));
     }
     let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > *now_ms);

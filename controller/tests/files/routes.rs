@@ -297,3 +297,38 @@ async fn an_import_counts_only_under_its_lock() {
     }
     server.stop().await;
 }
+
+fn is_paused(server: &Server, name: &str) -> bool {
+    let key = serde_json::from_value(key(name)).unwrap();
+    server.store.local().view.files(&key).unwrap().unwrap().checkpoints.pause.is_some()
+}
+
+fn is_ending(server: &Server, name: &str) -> bool {
+    let (id, _) = holder(server, name).unwrap();
+    server.store.local().view.backend(&id).unwrap().unwrap().termination_asked.is_some()
+}
+
+#[tokio::test]
+async fn an_import_with_a_restart_locks_after_the_final_save_unless_its_client_hangs_up() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    start(&server, "k", json!(true)).await;
+    let token = drone.open("k", Value::Null, false).await;
+    let body = json!({"name": "k", "store": STORE, "restart": true});
+    let begin = || ok(&server, "POST /ctrl/key/files/import", body.clone());
+    tokio::select! {
+        early = begin() => panic!("{early}"),
+        () = wait_until("the termination", || is_ending(&server, "k")) => {}
+    }
+    wait_until("the end of the pause", || !is_paused(&server, "k")).await;
+
+    let (begun, ()) = tokio::join!(begin(), async {
+        wait_until("the second pause", || is_paused(&server, "k")).await;
+        drone.end("k").await;
+        drone.close("k", token).await;
+    });
+    assert_eq!(begun["head"], save(token, "end"));
+    assert!(!is_free(&server, "k") && !is_paused(&server, "k"));
+    assert!(!server.store.local().view.key_rules("", "k").unwrap().is_suspended);
+    server.stop().await;
+}

@@ -126,6 +126,8 @@ pub const FORMAT_LEVEL_CODE: u32 = 5;
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
 /// From this level on, a lock can be marked as managed, and can be stopped.
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
+/// From this level on, a kept key can be reserved while its starts are paused, or while it has no files.
+pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 6;
 

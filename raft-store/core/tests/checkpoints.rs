@@ -3,8 +3,8 @@
 use crate::common::files::{STORE, command, condition, executable, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
-use crate::common::templates::{put, template};
-use holdfast_core::command::{CheckpointAction, FilesAction};
+use crate::common::templates::{keep, put, template};
+use holdfast_core::command::{CheckpointAction, Command, FilesAction, LockToken};
 use holdfast_core::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::Template;
@@ -172,6 +172,33 @@ fn a_pause_that_is_not_renewed_ends_and_fences_its_restore() {
     assert_eq!(site.act("k", CheckpointAction::RenewPause(token)), Err(Refusal::NotHolder));
     assert_eq!(site.replace(token, SaveKind::Restore), Verdict::Fenced);
     site.fleet.start("k", BOTH).unwrap();
+}
+
+#[test]
+fn a_kept_key_is_reserved_under_a_pause_from_level_6_on_and_is_due_afterwards() {
+    let is_reserved = |site: &mut Site, of: &str| {
+        let outcome = site.fleet.apply(command(STORE, 1, FilesAction::Reserve { key: key(of, "") }));
+        matches!(outcome, Outcome::Locked { .. })
+    };
+    for level in [5, 6] {
+        let mut site = Site::with(level, &newer_condition(STORE));
+        site.end();
+        site.fleet.apply(keep("k", Some("t")));
+        assert!(!is_reserved(&mut site, "k"));
+        let token = site.pause();
+        assert_eq!(is_reserved(&mut site, "k"), level == 6);
+        site.act("k", CheckpointAction::EndPause(token)).unwrap();
+        assert_eq!(site.fleet.is_due("k"), level == 5);
+        let held = site.fleet.replica.view().key("", "k").unwrap();
+        if let Some(held) = held {
+            let lock = LockToken { namespace: String::new(), name: "k".to_owned(), token: held.token };
+            site.fleet.apply(Command::Unlock(lock));
+        }
+        assert!(site.fleet.is_due("k"));
+
+        site.fleet.apply(keep("without-files", Some("t")));
+        assert_eq!(is_reserved(&mut site, "without-files"), level == 6);
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::error::Failure;
 use crate::files::checkpoints::check_access;
 use crate::files::choice::SaveChoice;
 use crate::files::jobs::{JOBS_DEADLINE, StoreDrones};
-use crate::files::restart::restore_running;
+use crate::files::restart::{reserve_running, restore_running};
 use crate::files::take_over::{self, follow_claim};
 use crate::files::{replace, status};
 use crate::http::args::{Clients, QueryArgs, Write};
@@ -27,11 +27,14 @@ use holdfast_api::files_copies::TakeOverPlan;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
-use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::codec::{FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES};
+use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES, FORMAT_LEVEL_UPLOADED_RESTORES,
+};
 use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 pub(super) const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
 pub(super) const BY_TEMPLATE: &str =
@@ -67,7 +70,10 @@ pub fn routes() -> Vec<Route> {
             .about("It cannot be undone: the earlier saves go too.")
             .serve(Users::Admins, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Delete)),
         post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
-            .about("The caller then writes a save to the store, and commits it.")
+            .about(
+                "The caller then writes a save to the store, and commits it. With `restart` the key's backend is \
+                 terminated and saved first, which may take 5 minutes.",
+            )
             .body::<FilesRequest>()
             .answers::<FilesImport>("The key is locked.")
             .refuses(404, "`NotFound`: no store is known.")
@@ -141,8 +147,8 @@ pub(super) fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
     store.epoch.ok_or_else(|| Failure::files_unavailable(status::not_owned(&store.url)))
 }
 
-/// Does work that holds a lock to its end, even if the client hangs up.
-pub(super) async fn to_the_end<T: Send + 'static>(
+/// Does work that holds a lock or suspends a key to its end, even if the client hangs up.
+pub async fn to_the_end<T: Send + 'static>(
     app: &App,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -271,14 +277,18 @@ pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
     .await
 }
 
-async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport>, Failure> {
-    let FilesRequest { name, namespace, store, .. } = write.json()?;
+async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesImport>, Failure> {
+    let FilesRequest { name, namespace, store, restart, .. } = write.json()?;
     let key = key_of(&name, &namespace)?;
     let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
     let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
     let cluster_id = app.cluster().await?.cluster_id.clone();
-    replace::wait_for_end(&app, &key).await?;
-    let (token, lease) = replace::reserve(&app, &key, &url, epoch).await?;
+    let (token, lease) = if restart {
+        stop_and_reserve(app.clone(), caller, key.clone(), url.clone(), epoch).await?
+    } else {
+        replace::wait_for_end(&app, &key).await?;
+        replace::reserve(&app, &key, &url, epoch).await?
+    };
     let record = app.read(Consistency::Linearizable).await.and_then(|point| Ok(point.view.files(&key)?));
     if record.is_err() {
         replace::unlock(&app, &key, token).await;
@@ -292,6 +302,23 @@ async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport
         head: record.head,
         is_checked: record.is_current(epoch),
     }))
+}
+
+/// The task outlives the request, so that it can end the pause at once if the client hangs up.
+async fn stop_and_reserve(
+    app: App,
+    caller: Caller,
+    key: KeyConfig,
+    url: String,
+    epoch: u64,
+) -> Result<(u64, LeaseConfig), Failure> {
+    app.require_level(FORMAT_LEVEL_UPLOADED_RESTORES).await?;
+    let hung_up = CancellationToken::new();
+    let _cancels = hung_up.clone().drop_guard();
+    to_the_end(&app.clone(), async move {
+        reserve_running(&app, &caller, &key, (url.as_str(), epoch), &hung_up).await
+    })
+    .await
 }
 
 async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {

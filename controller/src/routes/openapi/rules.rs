@@ -184,7 +184,7 @@ pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
 
     let mut import = json!({"required": ["name", "store"], "properties": {"store": store()}});
     import["properties"]["store"]["type"] = json!("string");
-    add("import", "ImportFiles", &["store"], import);
+    add("import", "ImportFiles", &["store", "restart"], import);
 
     let save = json!({"required": ["name"], "properties": {"checkpoint": checkpoint()}});
     add("save", "SaveFiles", &["checkpoint"], save);

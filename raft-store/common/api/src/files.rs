@@ -151,8 +151,8 @@ pub struct FilesRequest {
     /// format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For `restore`: first terminate the key's backend and wait for its final save. Starts wait meanwhile.
-    /// Needs format level 4.
+    /// For `restore` and `import`: first terminate the key's backend and wait for its final save. Starts wait
+    /// meanwhile. Needs format level 4, and 6 for `import`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
 }

@@ -1,7 +1,10 @@
 //! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
 
 use super::applier::Applier;
-use crate::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_UNSAVED_MOVES};
+use crate::codec::{
+    FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_UNSAVED_MOVES,
+    FORMAT_LEVEL_UPLOADED_RESTORES,
+};
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
@@ -50,7 +53,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         match (action, store) {
             (FilesAction::Own { awaited }, None) => self.own_store(url, *epoch, awaited),
             (FilesAction::Own { awaited }, Some(store)) => self.await_again(url, store, awaited),
-            (FilesAction::Reserve { key }, _) => self.reserve(key),
+            (FilesAction::Reserve { key }, _) => self.reserve(url, key),
             (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
             (FilesAction::Listed { data_id }, Some(mut store)) => {
                 if store.awaited.contains(data_id) {
@@ -172,13 +175,23 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(())
     }
 
-    /// As a lock, which a kept key must be suspended for.
-    fn reserve(&mut self, key: &KeyConfig) -> Result<Outcome, StateError> {
+    /// Whether a restore may take a kept key. A pause is part of the key's record in that store, so a key
+    /// without one needs none.
+    fn yields_to_restore(&self, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
+        if self.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
+            return Ok(false);
+        }
+        let record = self.view().files(key)?.filter(|record| record.store == url);
+        Ok(record.is_none_or(|record| record.checkpoints.paused_by(self.now_ms).is_some()))
+    }
+
+    /// As a lock, for which a kept key must be suspended or paused.
+    fn reserve(&mut self, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
         let mut held = self.view().key(&key.namespace, &key.name)?;
         let rules = self.view().key_rules(&key.namespace, &key.name)?;
         let holder = match held.take_if(|held| held.expires_at_ms > self.now_ms).map(|held| held.holder) {
             Some(KeyHolder::Backend { id: name, .. } | KeyHolder::Program { name, .. }) => Some(name),
-            None if rules.is_suspended => None,
+            None if rules.is_suspended || self.yields_to_restore(url, key)? => None,
             None => rules.keep.map(|keep| format!("template {}", keep.template)),
         };
         if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(self.keeps_keys_free()?) {

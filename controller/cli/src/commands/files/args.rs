@@ -208,7 +208,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
     /// First terminate the key's backend and wait for its final save; starts wait until the restore is done,
-    /// or with --from are suspended
+    /// or with --from are refused during the upload
     #[arg(long)]
     pub(super) restart: bool,
     /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what

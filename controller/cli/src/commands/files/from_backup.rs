@@ -14,7 +14,8 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, KeptSaves, KeyStore, Progress, Store};
 use std::os::fd::OwnedFd;
 
-/// Below this format level a controller may be of version 0.6, which commits an upload only as an import.
+/// Below this format level a controller may be of version 0.6, which commits an upload only as an import,
+/// and does not stop the key's backend for it.
 const UPLOADED_RESTORES_LEVEL: u32 = 6;
 
 /// A save in a backup, and the cluster's store that is to get it.
@@ -23,7 +24,7 @@ pub(super) struct BackupRestore {
     from: KeyStore,
     to: Store,
     /// Whether the cluster is at [`UPLOADED_RESTORES_LEVEL`].
-    is_upgraded: bool,
+    pub(super) is_upgraded: bool,
 }
 
 impl BackupRestore {
@@ -66,9 +67,14 @@ impl BackupRestore {
         Ok(Self { save, from, to: store::open(&to, access)?, is_upgraded })
     }
 
-    pub(super) async fn run(&self, client: &Client, out: &Out) -> Result<FilesInfo, CliError> {
-        let (namespace, name) = self.from.names();
-        let request = FilesRequest::new(name, namespace).with_store(self.to.url());
+    /// `request` names the key, and says whether the controller is to stop its backend.
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        request: FilesRequest,
+        out: &Out,
+    ) -> Result<FilesInfo, CliError> {
+        let request = request.with_store(self.to.url());
         let (reader, writer) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
         let archive = OwnedFd::from(reader).into();
         let kind = if self.is_upgraded { SaveKind::Restore } else { SaveKind::Import };

@@ -1,11 +1,12 @@
 //! `holdfast files import`: uploads a save under a lock of the key, and has the cluster commit it.
 
+use super::POLL;
 use super::args::ImportArgs;
 use super::store::{self, Access};
 use super::text::described;
 use crate::common::format::key;
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, interrupt, progress};
+use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::{Generation, SaveFormat};
 use holdfast_api::lock::HeldLock;
@@ -17,10 +18,12 @@ use std::io::{IsTerminal, Seek};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
+/// The holder's name that the cluster gives to the lock.
+const LOCK_HOLDER: &str = "holdfast files";
 
 /// What a new save records if its archive is the export of an earlier save.
 #[derive(Clone, Copy)]
@@ -38,6 +41,7 @@ pub(super) async fn run(
     let store = store::open(&args.files_store, access)?;
     refuse_copy(&store)?;
     let archive = open(&args.file)?;
+    wait_for_abandoned_lock(client, &args.key).await;
     let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
     let named = key(&request.namespace, &request.name);
     let (info, FilesCommit { parent, save, .. }) =
@@ -53,6 +57,20 @@ pub(super) async fn run(
     out.result(&info, &format!("imported the save {} of {named}", described(&save)))
 }
 
+/// Waits until the lock of a command that was killed has expired. It returns as soon as the lock is renewed
+/// or cannot be read, since the request for the lock then reports why it fails.
+pub(super) async fn wait_for_abandoned_lock(client: &Client, of: &KeyArgs) {
+    let lease_end = async || {
+        let held = client.get_key(&of.name, &of.namespace).await.ok()?;
+        (held.holder.as_deref() == Some(LOCK_HOLDER) && held.expires_in_ms > 0).then_some(held.expires_at)
+    };
+    let Some(first) = lease_end().await else { return };
+    let _spinner = progress::spinner("waiting for the lock of an earlier command to expire");
+    while lease_end().await == Some(first) {
+        sleep(POLL).await;
+    }
+}
+
 /// Makes the content of an archive the key's files.
 pub(super) async fn replace_files(
     client: &Client,
@@ -66,7 +84,8 @@ pub(super) async fn replace_files(
     let interrupted = interrupt::catch()?;
     let mut lock = None;
     let import = async {
-        let begun = progress::until("locking", client.begin_files_import(request)).await?;
+        let doing = if request.restart { "terminating the backend" } else { "locking" };
+        let begun = progress::until(doing, client.begin_files_import(request)).await?;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: begun.token };
         let lease = Lease::adopt(client, lock.insert(held).clone()).await?;

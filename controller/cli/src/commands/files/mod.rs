@@ -210,11 +210,15 @@ async fn restore_from(
 ) -> Result<(), CliError> {
     let of = &args.change.key;
     let restore = BackupRestore::find(client, access, url, args).await?;
-    let run = Box::pin(restore.run(client, out));
-    let (unsaved, info) = if args.restart {
-        (None, stopping::while_stopped(client, of, run, out).await?)
+    import::wait_for_abandoned_lock(client, of).await;
+    let unsaved = if args.restart { None } else { unsaved_changes(client, of).await? };
+    let request =
+        FilesRequest::new(&of.name, &of.namespace).with_restart(args.restart && restore.is_upgraded);
+    let run = Box::pin(restore.run(client, request, out));
+    let info = if args.restart && !restore.is_upgraded {
+        stopping::while_stopped(client, of, run, out).await?
     } else {
-        (unsaved_changes(client, of).await?, run.await?)
+        run.await?
     };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from the backup's save {}", text::described(&restore.save)), out)

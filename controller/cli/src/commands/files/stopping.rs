@@ -1,5 +1,6 @@
-//! Frees a key for `holdfast files restore --from --restart`. An import needs the key's lock, which a kept
-//! key gives up only while its starts are suspended.
+//! Frees a key for `holdfast files restore --from --restart` below format level 6, where a kept key gives up
+//! its lock only while it is suspended. That outlasts a command that is killed, unlike the pause that the
+//! controller uses at later levels.
 
 use super::{POLL, known_key};
 use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
