@@ -241,6 +241,7 @@ async fn an_import_that_fails_or_is_interrupted_releases_its_lock() {
         ("another", false, None, "holdfast files take-over"),
         ("c", true, None, "could not be renewed"),
         ("c", false, Some(Signal::SIGINT), "interrupted"),
+        ("c", false, Some(Signal::SIGHUP), "interrupted"),
     ] {
         let renews = Arc::new(Notify::new());
         let controller = importing(cluster_id, is_lock_lost, Arc::clone(&renews)).await;
@@ -275,8 +276,8 @@ async fn an_import_waits_for_an_earlier_lock_until_that_expires_or_is_renewed() 
             }
             let is_early = reads.fetch_add(1, std::sync::atomic::Ordering::SeqCst) < 2;
             let (at, in_ms) = if is_early { (100, 50) } else { (expires_at, expires_in_ms) };
-            let held = value!({"name": "k", "namespace": "", "tag": "", "holder": "holdfast files", "token": 8,
-                "allow_renew": true, "acquired_at": 0, "expires_at": at, "expires_in_ms": in_ms});
+            let held = value!({"name": "k", "namespace": "", "tag": "", "holder": "holdfast files",
+                "token": 8, "allow_renew": true, "acquired_at": 0, "expires_at": at, "expires_in_ms": in_ms});
             json(&held.to_string())
         })
         .await;

@@ -172,6 +172,7 @@ impl Model {
                 value!({"name": "t", "version": self.version, "spawn_config": {}})
             }
             ["keys", "kept"] => self.kept_keys(),
+            ["key"] if self.holder(parameter("name").unwrap()).is_none() => return refusal(NotFound),
             ["key"] => {
                 value!({"name": parameter("name"), "namespace": "", "tag": "", "token": 1,
                 "allow_renew": parameter("name") != Some(self.suspended),
@@ -264,6 +265,20 @@ async fn a_restart_lists_only_the_backends_of_its_key_or_template() {
         assert!(output.status.success() && !listings.is_empty(), "{line}: {output:?}");
         assert!(listings.iter().all(|listing| listing.contains(filter)), "{line}: {listings:?}");
     }
+}
+
+#[tokio::test]
+async fn a_restart_starts_a_key_that_a_request_has_stopped_but_no_other_free_key() {
+    let mut model = Model::new(&["stopped", "crashed", "paused"]);
+    for (backend, reason) in model.backends.iter_mut().zip(["external", CRASH, "external"]) {
+        end(backend, reason);
+    }
+    let site = Site::start(model).await;
+    for name in ["stopped", "crashed", "paused"] {
+        let output = site.holdfast(&format!("keys restart {name}")).await;
+        assert_eq!(output.status.success(), name == "stopped", "{output:?}");
+    }
+    assert_eq!(site.starts(), "stopped1 crashed1 paused1 stopped2");
 }
 
 #[tokio::test]

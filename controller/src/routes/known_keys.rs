@@ -9,7 +9,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_4, Operation, Route};
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
-use crate::routes::files::jobs::delete_files;
+use crate::routes::files::jobs::{delete_files, to_the_end};
 use crate::routes::keys::{check_key, filter_in_query};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
@@ -119,6 +119,12 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     let key = KeyConfig { name, namespace, tag: String::new() };
     app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
+    // The key is suspended between the steps, so they must not end with the request.
+    to_the_end(&app, delete_in_steps(app.clone(), key)).await?;
+    Ok(Json(DrainResult { updated, remaining: None }))
+}
+
+async fn delete_in_steps(app: App, key: KeyConfig) -> Result<(), Failure> {
     // This command removes everything but the files.
     let KeyConfig { namespace, name, .. } = key.clone();
     propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: false }).await?;
@@ -133,6 +139,5 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
         delete_files(&app, key.clone()).await?;
     }
     let KeyConfig { namespace, name, .. } = key;
-    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: true }).await?;
-    Ok(Json(DrainResult { updated, remaining: None }))
+    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: true }).await
 }

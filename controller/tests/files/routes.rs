@@ -332,3 +332,18 @@ async fn an_import_with_a_restart_locks_after_the_final_save_unless_its_client_h
     assert!(!server.store.local().view.key_rules("", "k").unwrap().is_suspended);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_deletion_is_finished_although_its_client_has_hung_up() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    start(&server, "k", json!(true)).await;
+    let is_suspended = || server.store.local().view.key_rules("", "k").unwrap().is_suspended;
+    tokio::select! {
+        early = server.call(ADMIN, "POST /ctrl/key/delete", json!({"name": "k"})) => panic!("{early:?}"),
+        () = wait_until("the suspension", is_suspended) => {}
+    }
+    drone.end("k").await;
+    wait_until("the last step", || !is_suspended()).await;
+    server.stop().await;
+}

@@ -1,7 +1,9 @@
 //! Catches signals, so that a command can clean up or pass them on.
 
 use super::error::CliError;
+use nix::libc;
 use std::future::poll_fn;
+use std::ptr::null;
 use std::task::Poll;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -31,9 +33,24 @@ impl Signals {
     }
 }
 
-/// Catches SIGINT and SIGTERM from now on. The future completes when one has arrived.
+/// Whether this program was started with this signal ignored, as `nohup` does.
+pub(crate) fn is_ignored(number: i32) -> bool {
+    // SAFETY: all zeros is a valid value of this struct of integers.
+    let mut now: libc::sigaction = unsafe { std::mem::zeroed() };
+    // SAFETY: nothing is changed, and `now` is valid to write to.
+    let rc = unsafe { libc::sigaction(number, null(), &raw mut now) };
+    rc == 0 && now.sa_sigaction == libc::SIG_IGN
+}
+
+/// Catches SIGINT and SIGTERM from now on, and the SIGHUP of a lost terminal unless that is ignored.
+pub(crate) fn signals() -> Result<Signals, CliError> {
+    let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
+    Signals::catch([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
+}
+
+/// Catches the [`signals`] from now on. The future completes when one has arrived.
 pub(crate) fn catch() -> Result<impl Future<Output = ()>, CliError> {
-    let mut signals = Signals::catch([SignalKind::terminate(), SignalKind::interrupt()])?;
+    let mut signals = signals()?;
     Ok(async move {
         signals.next().await;
     })

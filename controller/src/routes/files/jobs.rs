@@ -71,8 +71,8 @@ pub fn routes() -> Vec<Route> {
             .serve(Users::Admins, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Delete)),
         post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
             .about(
-                "The caller then writes a save to the store, and commits it. With `restart` the key's backend is \
-                 terminated and saved first, which may take 5 minutes.",
+                "The caller then writes a save to the store, and commits it. With `restart` the key's \
+                 backend is terminated and saved first, which may take 5 minutes.",
             )
             .body::<FilesRequest>()
             .answers::<FilesImport>("The key is locked.")

@@ -4,8 +4,9 @@ use crate::common::format::{cause, key, started_from};
 use crate::common::{CliError, KeyArgs, Out, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
 use holdfast_api::ApiErrorKind::NotFound;
-use holdfast_api::KeyConfig;
+use holdfast_api::http::BackendInfo;
 use holdfast_api::templates::TemplateConfig;
+use holdfast_api::{KeyConfig, TerminationReason};
 use holdfast_client::Client;
 
 #[derive(Debug, clap::Args)]
@@ -16,25 +17,39 @@ pub(crate) struct RestartArgs {
     timeout: StartTimeout,
 }
 
+/// The key's last backend, if a request has ended it. That is what an interrupted restart leaves.
+async fn stopped_backend(client: &Client, of: &KeyArgs) -> Option<BackendInfo> {
+    let status = client.key_status(&of.name, &of.namespace).await.ok()?;
+    let last = status.backends.into_iter().max_by_key(|backend| backend.fencing_token);
+    last.filter(|backend| backend.termination_reason == Some(TerminationReason::External))
+}
+
 pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result<(), CliError> {
-    let held = match client.get_key(&args.key.name, &args.key.namespace).await {
-        Err(error) if error.kind() == Some(NotFound) => {
-            let named = key(&args.key.namespace, &args.key.name);
-            return Err(CliError::Failed(format!("{named} is not running: `holdfast keys show` says why")));
+    let named = key(&args.key.namespace, &args.key.name);
+    let (only, template, may_renew) = match client.get_key(&args.key.name, &args.key.namespace).await {
+        Ok(held) => {
+            let only = KeyConfig { name: held.name, namespace: held.namespace, tag: held.tag };
+            (only, held.template, held.allow_renew)
         }
-        held => held?,
+        Err(error) if error.kind() == Some(NotFound) => {
+            let Some(last) = stopped_backend(client, &args.key).await else {
+                return Err(CliError::Failed(format!(
+                    "{named} is not running: `holdfast keys show` says why"
+                )));
+            };
+            (last.key, last.template, true)
+        }
+        Err(error) => return Err(error.into()),
     };
-    let named = key(&held.namespace, &held.name);
     let refused = |why: &str| CliError::Failed(format!("{named} is left as it is: {why}"));
-    let template = held.template.ok_or_else(|| refused("its holder was not started from a template"))?;
+    let template = template.ok_or_else(|| refused("its holder was not started from a template"))?;
     // Without its template it could not start again.
-    if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&held.namespace) {
+    if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&only.namespace) {
         return Err(refused("its template no longer serves its namespace"));
     }
     let restarter = Restarter::new(client, &template, args.timeout.timeout_ms, out);
-    let only = KeyConfig { name: held.name, namespace: held.namespace, tag: held.tag };
     let key = match restarter.survey(Some(&only), &[]).await?.pop() {
-        Some(key) if held.allow_renew => key,
+        Some(key) if may_renew => key,
         _ => return Err(refused("it is suspended, or kept with another template")),
     };
     let spinner = progress::spinner(&format!("restarting {named}"));

@@ -2,10 +2,9 @@
 
 use super::decisions::code_of;
 use crate::common::CliError;
-use crate::common::interrupt::Signals;
+use crate::common::interrupt::{Signals, is_ignored};
 use nix::libc;
 use std::process::ExitCode;
-use std::ptr::null;
 use tokio::signal::unix::SignalKind;
 
 /// What is passed on.
@@ -17,15 +16,6 @@ const FORWARDED: [SignalKind; 6] = [
     SignalKind::user_defined1(),
     SignalKind::user_defined2(),
 ];
-
-/// Whether this program was started with this signal ignored, as `nohup` does.
-fn is_ignored(number: i32) -> bool {
-    // SAFETY: all zeros is a valid value of this struct of integers.
-    let mut now: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: nothing is changed, and `now` is valid to write to.
-    let rc = unsafe { libc::sigaction(number, null(), &raw mut now) };
-    rc == 0 && now.sa_sigaction == libc::SIG_IGN
-}
 
 /// Re-raises a caught signal. A shell stops its script after Ctrl-C only if the child died of the signal.
 pub(crate) fn die_of(signal: i32) -> ExitCode {

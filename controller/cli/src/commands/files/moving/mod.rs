@@ -24,9 +24,11 @@ use holdfast_api::time::WallTime;
 use holdfast_client::{Client, DroneFilter};
 use holdfast_files::{FilesError, Owner, Store};
 use machines::MovingMachines;
+use nix::libc::SIGINT;
 use serde_json::json;
 use std::collections::HashSet;
 use std::io::IsTerminal;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -55,6 +57,8 @@ struct Mover<'a> {
     epoch: u64,
     /// Whether the controllers and all drones can follow a key that moves with unsaved changes.
     is_upgraded: bool,
+    /// Whether keys may be in the target, where they cannot start until the machines have it too.
+    is_half_done: AtomicBool,
     out: &'a Out,
     /// Those that were printed, since each key is copied several times.
     warnings: Mutex<HashSet<String>>,
@@ -101,7 +105,10 @@ pub(super) async fn run(
     };
     let records = source.records().await?;
     let epoch = claim(&source, claims, &target, &stores, &records).await?;
-    let mover = Mover { client, source, target, epoch, is_upgraded, out, warnings: Mutex::default() };
+    let is_half_done =
+        AtomicBool::new(stores.iter().any(|store| store.url == target.url() && store.keys > 0));
+    let mover =
+        Mover { client, source, target, epoch, is_upgraded, is_half_done, out, warnings: Mutex::default() };
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
@@ -129,16 +136,32 @@ pub(super) async fn run(
                 let risk = "This terminates all backends with files, and gives every machine the new store.";
                 confirm(risk, "Switch now?", "to switch now", out)?;
             }
-            let interrupted = interrupt::catch()?;
+            let mut signals = interrupt::signals()?;
             let finished = tokio::select! {
                 finished = Box::pin(mover.finish(&mut machines, &present)) => finished,
-                () = interrupted => Err(CliError::Failed("interrupted: keys that have moved cannot start until this is run again".to_owned())),
+                error = until_given_up(async || signals.next().await, &mover.is_half_done, out) => Err(error),
             };
             machines.undrain().await?;
             finished?
         }
     };
     out.result(&result(keys), &format!("moved {} from {from} to {to}.\n{notes}", count(keys as u64, "key")))
+}
+
+/// Completes when a signal ends the move. Once keys are being switched, the quickest way to have them start
+/// again is to finish, so only a further Ctrl-C counts. A lost terminal can send SIGHUP twice.
+async fn until_given_up(
+    mut next_signal: impl AsyncFnMut() -> i32,
+    is_half_done: &AtomicBool,
+    out: &Out,
+) -> CliError {
+    next_signal().await;
+    if !is_half_done.load(Ordering::Relaxed) {
+        return CliError::Failed("interrupted before any key was switched".to_owned());
+    }
+    out.note("keys are being switched, so the move continues; press Ctrl-C to leave it half done");
+    while next_signal().await != SIGINT {}
+    CliError::Failed("interrupted: keys that have moved cannot start until this is run again".to_owned())
 }
 
 /// The saves that this run has copied with their history, each with its key's namespace and name.
@@ -310,6 +333,7 @@ impl Mover<'_> {
     }
 
     async fn switch_all(&self, keys: &[Copied<'_>]) -> Result<Failures, CliError> {
+        self.is_half_done.store(true, Ordering::Relaxed);
         let bar = progress::keys("switching", keys.len() as u64);
         let mut failures = Failures::default();
         if keys.is_empty() {
@@ -480,6 +504,25 @@ fn next_steps(from: &str, to: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
+    use nix::libc::{SIGHUP, SIGTERM};
+
+    #[test]
+    fn a_move_that_has_switched_keys_ends_only_by_a_further_ctrl_c() {
+        let gives_up = |is_half_done: bool, signals: &[i32]| {
+            let mut signals = signals.iter();
+            let next_signal = async || match signals.next() {
+                Some(signal) => *signal,
+                None => std::future::pending().await,
+            };
+            let is_half_done = AtomicBool::new(is_half_done);
+            let out = Out { json: false };
+            until_given_up(next_signal, &is_half_done, &out).now_or_never().is_some()
+        };
+        assert!(gives_up(false, &[SIGHUP]));
+        assert!(!gives_up(true, &[SIGINT, SIGHUP, SIGHUP, SIGTERM]));
+        assert!(gives_up(true, &[SIGHUP, SIGINT]));
+    }
 
     #[test]
     fn a_claim_is_above_all_others_and_is_reused_by_the_next_run() {
