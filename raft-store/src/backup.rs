@@ -9,6 +9,8 @@
 //! whose reader stops reading is ended: the snapshot that it holds keeps overwritten values on disk.
 
 use crate::data_dir::lock::lock_whole_dir;
+use crate::data_dir::replay::{Replayed, replay};
+use crate::raft::types::{LogId, StoredMembership};
 use crate::state::bulk::{Frozen, is_position};
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
@@ -17,7 +19,7 @@ use crate::system::boot_clock::wall_ms;
 use bytes::Bytes;
 use holdfast_backup::{Header, Writer};
 use holdfast_core::codec::PROGRAM;
-use holdfast_core::kv::Table;
+use holdfast_core::kv::{ReadState, StateError, Table, Writes};
 use holdfast_core::view::View;
 use std::io;
 use std::path::Path;
@@ -81,17 +83,25 @@ impl Store {
     }
 }
 
-/// Backs up what a stopped replica has applied. The header names member 0, since the log is not read.
-pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<()> {
+/// Backs up a stopped replica as if all of its log were committed, and leaves its state as it is. The header
+/// names member 0. Returns a sentence about the entries that could not be used, if there are any.
+pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Option<String>> {
     let root = data_dir.join("state");
     if !root.try_exists()? {
         return Err(io::Error::other("it is not a controller's data directory"));
     }
     let _lock = lock_whole_dir(data_dir).map_err(|error| io::Error::other(error.to_string()))?;
     StateHandle::open(&root, StateMemory::default())?.frozen(|frozen| {
-        let header = header(frozen, 0).map_err(io::Error::other)?;
-        write_rows(frozen, &header, &mut |bytes| to.write_all(&bytes), &|| false)?;
-        to.flush()
+        let (applied, membership) = frozen.applied().map_err(io::Error::other)?;
+        let Replayed { txn, last, memberships, left_out } = replay(frozen, applied, &data_dir.join("log"));
+        let mut header = header(&txn, last, &membership, 0).map_err(io::Error::other)?;
+        // A restore checks that all members are off, so one whose removal may be uncommitted stays listed.
+        for later in &memberships {
+            header.members.extend(later.nodes().map(|(id, node)| (*id, node.peer_addr.clone())));
+            header.voters = later.voter_ids().collect();
+        }
+        write_rows(frozen, &txn.into_writes(), &header, &mut |bytes| to.write_all(&bytes), &|| false)?;
+        to.flush().map(|()| left_out)
     })?
 }
 
@@ -125,12 +135,19 @@ impl Sink {
     }
 }
 
-fn header(frozen: &Frozen<'_>, member: u64) -> Result<Header, BackupRefused> {
-    let failed = |error: holdfast_core::kv::StateError| BackupRefused::State(error.to_string());
-    let view = View(frozen);
+fn failed(error: StateError) -> BackupRefused {
+    BackupRefused::State(error.to_string())
+}
+
+fn header(
+    state: &impl ReadState,
+    applied: Option<LogId>,
+    membership: &StoredMembership,
+    member: u64,
+) -> Result<Header, BackupRefused> {
+    let view = View(state);
     let cluster = view.cluster().map_err(failed)?.ok_or(BackupRefused::NotFormed)?;
     let progress = view.progress().map_err(failed)?;
-    let (applied, membership) = frozen.applied().map_err(failed)?;
     let applied = applied.ok_or(BackupRefused::NotFormed)?;
     Ok(Header {
         cluster_id: cluster.cluster_id,
@@ -160,7 +177,8 @@ fn write(
     let mut begun = Some(begun);
     let frozen = state.frozen(|frozen| {
         let Some(begun) = begun.take() else { return };
-        let header = match header(frozen, member) {
+        let position = frozen.applied().map_err(failed);
+        let header = match position.and_then(|(applied, members)| header(frozen, applied, &members, member)) {
             Ok(header) => header,
             Err(refused) => {
                 // The caller may have gone.
@@ -171,7 +189,9 @@ fn write(
         if begun.send(Ok(header.clone())).is_err() {
             return;
         }
-        if let Err(error) = write_rows(frozen, &header, &mut |bytes| sink.put(bytes), stopping) {
+        if let Err(error) =
+            write_rows(frozen, &Writes::new(), &header, &mut |bytes| sink.put(bytes), stopping)
+        {
             tracing::warn!(%error, "a backup was not finished");
             let _ = sink.sender.try_send(Err(error));
         }
@@ -181,26 +201,41 @@ fn write(
     }
 }
 
+/// Writes the rows of `frozen` as they are after the writes in `newer`.
 fn write_rows(
     frozen: &Frozen<'_>,
+    newer: &Writes,
     header: &Header,
     put: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     stopping: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let (mut writer, first) = Writer::new(header);
     put(first)?;
+    let mut add = |table: Table, key: &[u8], value: Option<&[u8]>| -> io::Result<()> {
+        if let Some(value) = value
+            && !is_position(table, key)
+            && let Some(frame) = writer.row(table, key, value).map_err(io::Error::other)?
+        {
+            if stopping() {
+                return Err(io::Error::new(io::ErrorKind::Interrupted, "this controller is stopping"));
+            }
+            put(frame)?;
+        }
+        Ok(())
+    };
     for table in Table::ALL {
+        let of_table = newer.range((table, Vec::new())..).take_while(|((of, _), _)| *of == table);
+        let mut changes = of_table.map(|((_, key), value)| (key.as_slice(), value.as_deref())).peekable();
         for row in frozen.rows(table).map_err(io::Error::other)? {
             let (key, value) = row?;
-            if is_position(table, &key) {
-                continue;
+            while let Some((inserted, value)) = changes.next_if(|change| change.0 < &key[..]) {
+                add(table, inserted, value)?;
             }
-            if let Some(frame) = writer.row(table, &key, &value).map_err(io::Error::other)? {
-                if stopping() {
-                    return Err(io::Error::new(io::ErrorKind::Interrupted, "this controller is stopping"));
-                }
-                put(frame)?;
-            }
+            let change = changes.next_if(|change| change.0 == &key[..]);
+            add(table, &key, change.map_or(Some(&value[..]), |(_, value)| value))?;
+        }
+        for (inserted, value) in changes {
+            add(table, inserted, value)?;
         }
     }
     put(writer.finish())

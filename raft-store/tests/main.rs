@@ -14,6 +14,7 @@ mod checksums;
 mod cluster;
 mod common;
 mod disks;
+mod export;
 mod format_level;
 mod hand_over;
 mod reads;

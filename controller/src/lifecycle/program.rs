@@ -48,11 +48,17 @@ fn restore(flags: RestoreFlags) -> ExitCode {
 }
 
 /// `holdfast-controller export DIR` prints a backup of a stopped controller's state, for `holdfast restore`.
+/// It names on stderr the log entries that it has left out.
 fn export(data_dir: &std::path::Path) -> ExitCode {
     raise_open_files();
     create_private_files();
     match holdfast_raft_store::export_state(data_dir, &mut std::io::stdout().lock()) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(left_out) => {
+            if let Some(left_out) = left_out {
+                holdfast_logging::line(&left_out);
+            }
+            ExitCode::SUCCESS
+        }
         Err(error) => fail(&format_args!("{}: {error}", data_dir.display())),
     }
 }

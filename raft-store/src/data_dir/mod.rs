@@ -6,4 +6,5 @@ pub mod leftovers;
 pub mod lock;
 pub mod old_directory;
 pub mod ownership;
+pub mod replay;
 pub mod restore;

@@ -18,6 +18,7 @@ mod fence;
 mod first;
 mod follow;
 mod journal;
+mod log_tail;
 mod state;
 mod stores;
 mod survivors;

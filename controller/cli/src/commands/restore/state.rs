@@ -1,6 +1,7 @@
 //! Finds the newest state of the controllers. That is the one with the largest log index, which also grows
-//! from one restore to the next.
+//! from one restore to the next. `log_tail` has the exception.
 
+use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{check, fetch};
 use crate::common::format::{clean, time};
@@ -39,9 +40,7 @@ pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliE
             here.machine.name
         )));
     }
-    let is_exported =
-        file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(EXPORTED_PREFIX));
-    let origin = if is_exported {
+    let origin = if is_exported(file) {
         "this machine's old controller".to_owned()
     } else {
         format!("the backup of {made_at}")
@@ -63,11 +62,17 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
         fetched = fetch::newest(store, u64::MAX, &dir, failed, &here.out).await?;
         files.extend(fetched.as_ref().map(|file| file.path().to_owned()));
     }
+    let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
     // A file without a readable header comes first, since it may have been the newest.
-    files.sort_by_cached_key(|file| Reverse(open(file).map_or(u64::MAX, |reader| reader.header().index)));
+    files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
     for file in files {
         match named(here, &file) {
-            Ok(state) => return Ok(ChosenState { _fetched: fetched, ..state }),
+            Ok(state) => {
+                if let Some(chosen) = log_end(&file) {
+                    ends.iter().filter_map(|end| end.left_out_by(&chosen)).for_each(|it| here.out.note(&it));
+                }
+                return Ok(ChosenState { _fetched: fetched, ..state });
+            }
             Err(why) => here.out.note(&format!("warning: skipped a backup: {why}")),
         }
     }
@@ -78,7 +83,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     )))
 }
 
-/// Writes the stopped controller's state into `dir`, if it has one.
+/// Writes the stopped controller's state into `dir`, if it has one, with its log applied.
 async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
     let data_dir = here.layout.data.join(CONTROLLER_DATA);
     if !data_dir.join("state").exists() {
@@ -94,13 +99,25 @@ async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
     }
     end_with_parent(&mut command);
     let ended = command.spawn()?.wait_with_output().await?;
+    let said = clean(String::from_utf8_lossy(&ended.stderr).trim());
     if !ended.status.success() {
-        return Err(io::Error::other(clean(String::from_utf8_lossy(&ended.stderr).trim())));
+        return Err(io::Error::other(said));
+    }
+    if !said.is_empty() {
+        here.out.note(&format!("warning: the old controller's state may lack acknowledged changes: {said}"));
     }
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
     partial.as_file().sync_all()?;
     partial.persist(dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))?;
     File::open(dir)?.sync_all()
+}
+
+fn is_exported(file: &Path) -> bool {
+    file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(EXPORTED_PREFIX))
+}
+
+fn log_end(file: &Path) -> Option<LogEnd> {
+    open(file).ok().map(|reader| LogEnd::new(reader.header(), is_exported(file)))
 }
 
 fn open(file: &Path) -> Result<Reader<BufReader<File>>, BackupError> {
