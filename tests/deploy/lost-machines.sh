@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Brings a cluster with the built-in store back as docs/operating/machines.md says: from one of its three machines, with all three,
-# and from nothing but the saved settings and the backup on S3. See nspawn.sh for the machines.
+# and, after a rehearsal, from nothing but the saved settings and the backup on S3.
+# See nspawn.sh for the machines.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -51,6 +52,11 @@ back_up 3
 only_on dr-two visit on-copy eggs
 await_three_copies
 
+step "A rehearsal beside the running cluster"
+show 1 'holdfast restore --rehearse'
+said '6 would come back, 0 would go back, 0 would be missing'
+healthy 1
+
 step "The first machine's copy falls behind, and the other two machines are lost"
 # shellcheck disable=SC2016 # the machine's shell expands it
 on 1 'nsenter --mount --target "$(systemctl show -P MainPID holdfast-controller@1)" mount -o remount,bind,ro /var/lib/holdfast/files-1'
@@ -97,6 +103,10 @@ for m in 1 2 3; do crash "$m"; done
 destroy 1
 new_machine 1
 cp "$work/machine.tar" "$work/1/root/"
+follow 1 operating/machines "Rehearse a restore"
+said 'The backup is usable'
+check "the rehearsal has installed nothing" "$(on 1 'find /etc/holdfast -name machine.json')" ""
+check "the rehearsal has cleaned up" "$(on 1 'find /tmp -maxdepth 1 -name "holdfast-rehearsal-*"')" ""
 EDIT='s/$/ --yes --accept-loss/' follow 1 operating/machines Restore 2
 check "the key has what it had at the last backup" "$(notes on-copy)" "milk eggs bread"
 show 1 'holdfast files history in-backup; holdfast files restore in-backup --save good --restart'

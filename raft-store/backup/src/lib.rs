@@ -22,11 +22,13 @@
 //! 4. A program that is too old for a backup says so. One that lacks a table is complete.
 //! 5. Backups of [`format0`] are read too.
 
+mod files;
 pub mod format0;
 mod inspect;
 mod reader;
 mod writer;
 
+pub use files::each_files_record;
 pub use inspect::{Summary, inspect};
 pub use reader::{BackupError, Reader};
 pub use writer::Writer;

@@ -5,6 +5,7 @@ use holdfast_test_s3::S3;
 use holdfast_tests::harness::{LONG, files_below, wait_slowly};
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 
@@ -142,6 +143,9 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
 
     assert!(run(&mut one.local("restore --yes")).unwrap_err().contains("--settings"));
     let restore = format!("restore --yes --settings {elsewhere}/machine.tar");
+    let rehearsal = format!("{restore} --backup {elsewhere}/state --rehearse");
+    let verdict = run(&mut one.local(&rehearsal)).unwrap();
+    assert!(verdict.contains("1 would come back, 0 would go back, 0 would be missing"), "{verdict}");
     assert!(run(&mut one.local(&restore)).unwrap_err().contains("--backup FILE"));
     begin(&mut one, &format!("{restore} --backup {elsewhere}/state"), &["controller", "drone"]).await;
     printed(&one, "restore", "holdfast tokens list").await;
@@ -149,6 +153,56 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
     let last =
         wait_slowly("the history", LONG, async || one.client().files_history("k", "").await).await[0].id;
     assert_eq!(read(&one, &format!("k --save {last} --files-store {}", s3.url()), &variables).await, "new");
+}
+
+#[tokio::test]
+async fn a_rehearsal_changes_nothing_and_tells_a_usable_backup_from_a_damaged_one() {
+    let site = Site::new();
+    let mut one = site.machine("one", 1);
+    let spare = site.machine("spare", 2);
+    let backup = site.dir.path().join("backup");
+    let temporary = site.dir.path().join("temporary");
+    for dir in [&backup, &temporary] {
+        fs::create_dir(dir).unwrap();
+    }
+    one.init(&format!("--roles controller,drone --files-backup file://{}", backup.display()));
+    one.start_only(&["controller", "drone"]);
+    write(&one, "k", "old", "cluster://", &[]).await;
+    back_up(&one).await;
+    let archive = site.dir.path().join("machine.tar");
+    run(&mut one.local(&format!("machines save-settings {}", archive.display()))).unwrap();
+    write(&one, "k", "new", "cluster://", &[]).await;
+    one.cli(&format!("snapshot save {}/lib/backups/last.backup", one.dir.display()));
+
+    let rehearse = |machine: &Machine, flags: &str| {
+        let mut command = machine.local(&format!("restore --rehearse --json {flags}"));
+        let ended = command.env("TMPDIR", &temporary).output().unwrap();
+        let verdict: Value = serde_json::from_slice(&ended.stdout).unwrap_or_else(|_| panic!("{ended:?}"));
+        assert_eq!(verdict["usable"], ended.status.success(), "{verdict}");
+        (ended.status.code().unwrap(), verdict["keys"][0]["fate"].as_str().unwrap().to_owned())
+    };
+    let stored = || {
+        let files = files_below(&backup).into_iter();
+        BTreeMap::from_iter(files.map(|file| (file.clone(), fs::read(backup.join(file)).unwrap())))
+    };
+    let before = stored();
+    let settings = format!("--settings {}", archive.display());
+    assert_eq!(rehearse(&spare, &settings), (0, "comes_back".to_owned()));
+    assert_eq!(rehearse(&one, ""), (0, "goes_back".to_owned()));
+    assert_eq!(rehearse(&one, "--from none"), (1, "missing".to_owned()));
+    assert!(stored() == before, "the backup has changed");
+    assert_eq!(read(&one, "k", &[]).await, "new");
+
+    for (file, mut bytes) in before {
+        if file.starts_with("keys") {
+            *bytes.last_mut().unwrap() ^= 1;
+            fs::write(backup.join(file), bytes).unwrap();
+        }
+    }
+    assert_eq!(rehearse(&spare, &settings), (1, "missing".to_owned()));
+    for dir in [&spare.dir, &temporary] {
+        assert_eq!(dir.read_dir().unwrap().count(), 0, "{dir:?}");
+    }
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 //! archive of paths below the root directory, or below `--dir`.
 
 use super::args::DirArgs;
-use super::layout::{LEFT_PREFIX, Layout, RECORD, RESTORE_JOURNAL};
+use super::layout::{
+    BACKUP_CA, BACKUP_ENV, DRONE_ENV, LEFT_PREFIX, Layout, RECORD, RESTORE_JOURNAL, STORE_CA,
+};
 use super::record::Machine;
 use super::services::output;
 use crate::common::{CliError, Out};
@@ -84,6 +86,28 @@ pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machin
         let archive = archive.display();
         CliError::Failed(format!("{archive} is not an archive from `holdfast machines save-settings`: {why}"))
     })
+}
+
+/// Unpacks below `dir` the settings that [`unpack`] would put into `installed`, and points `copy` at them.
+pub(crate) async fn unpack_elsewhere(
+    installed: &Layout,
+    archive: &Path,
+    dir: &Path,
+    copy: &mut Layout,
+) -> Result<(), CliError> {
+    machine_in(installed, archive).await?;
+    let (_, settings) = paths(installed);
+    let unpacked = tar(&dir.to_string_lossy(), archive, &["-x", "--no-same-owner", &settings]).await;
+    unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
+    copy.settings = dir.join(settings);
+    // These name the CAs of their stores by absolute paths.
+    for (file, ca) in [(BACKUP_ENV, BACKUP_CA), (DRONE_ENV, STORE_CA)] {
+        let [from, to] = [installed.path(ca), copy.path(ca)].map(|path| path.display().to_string());
+        if let Some(text) = copy.read(file)? {
+            copy.update(file, &text.replace(&from, &to))?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes the machine's record last, so that an interrupted run is repeated. Files that are in the way are

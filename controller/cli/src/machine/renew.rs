@@ -2,7 +2,7 @@
 //!
 //! A controller's machine signs for itself, so a cluster recovers even after all its certificates expired.
 
-use super::layout::{AUTHORITY, Layout, PROXY_CA, certificate};
+use super::layout::{AUTHORITY, CA, Layout, PROXY_CA, certificate};
 use super::record::Machine;
 use super::shared::Applied;
 use crate::common::CliError;
@@ -84,6 +84,27 @@ pub(crate) async fn certificates(
         done.extend(renew(layout, machine, purpose, options).await.transpose());
     }
     done.into_iter().collect()
+}
+
+/// Says why a controller's machine could not issue its own certificates. It writes nothing.
+pub(crate) fn obstacles(layout: &Layout, machine: &Machine) -> Result<Vec<String>, CliError> {
+    let (public, _) =
+        PublicKey::generate().map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
+    let sign =
+        |purpose| AuthorityDir::sign(&layout.path(AUTHORITY), purpose, &machine.address.to_string(), &public);
+    let mut obstacles = Vec::from_iter(purposes(machine).filter_map(|purpose| sign(purpose).err()));
+    if let Ok(chain) = sign(Purpose::Api) {
+        let trusted = certificates_in(&layout.read(CA)?.unwrap_or_default());
+        let checked = check_chain(&certificates_in(&chain), &trusted, &[machine.address.to_string()]);
+        obstacles.extend(checked.err().map(|why| format!("{CA} does not accept the API's CA: {why}")));
+    }
+    Ok(obstacles)
+}
+
+/// Whether the proxy has an expired certificate that no renewal replaces.
+pub(crate) fn has_expired_operators_certificate(layout: &Layout) -> Result<bool, CliError> {
+    let expiry = holdfast_tls::expiry(&layout.path(certificate(Purpose::Proxy)));
+    Ok(is_operators(layout, Purpose::Proxy)? && expiry.is_some_and(|expiry| expiry < SystemTime::now()))
 }
 
 /// Replaces one certificate and its key, if it is due.

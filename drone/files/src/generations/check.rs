@@ -49,6 +49,12 @@ impl KeyStore {
         self.check_listed(&manifest, listing).map(|()| manifest)
     }
 
+    /// Reads these saves in full, and returns those that cannot be restored, each with the cause. It writes
+    /// nothing.
+    pub async fn damage_in(&self, ids: BTreeSet<SaveId>) -> Result<BTreeMap<SaveId, String>> {
+        Ok(self.read_saves(ids, None).await?.damage)
+    }
+
     /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
     pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
         let mut read = SavesRead::default();

@@ -16,8 +16,13 @@ files over. It ends all backends, deletes nothing, and can be repeated after an 
 
 Examples:
   holdfast restore
-  holdfast restore --settings machine.tar    # on a new machine, if none is left")]
+  holdfast restore --settings machine.tar    # on a new machine, if none is left
+  holdfast restore --rehearse --settings machine.tar    # on any machine; changes nothing")]
 pub(crate) struct RestoreArgs {
+    /// Only read the backups, and say what a restore from them would bring back; exit with 1 if they are not
+    /// usable. The cluster may be running
+    #[arg(long, conflicts_with_all = ["join", "lost"])]
+    pub(super) rehearse: bool,
     /// Archive from `holdfast machines save-settings`, for a new machine that has the address of that one
     #[arg(long, value_name = "FILE")]
     pub(super) settings: Option<PathBuf>,

@@ -35,9 +35,16 @@ pub(super) async fn run(here: &ThisMachine, args: &RestoreArgs) -> Result<(), Cl
 
 /// What `holdfast-controller restore` prints.
 #[derive(Deserialize)]
-struct RestoredCluster {
+pub(super) struct RestoredCluster {
     cluster_id: String,
-    quarantine_ms: u64,
+    pub(super) quarantine_ms: u64,
+}
+
+impl RestoredCluster {
+    pub(super) async fn make(flags: snapshot::RestoreArgs) -> Result<Self, CliError> {
+        serde_json::from_slice(&snapshot::make_data_dir(flags, &["--json"]).await?)
+            .map_err(|error| CliError::Failed(format!("holdfast-controller has printed no result: {error}")))
+    }
 }
 
 /// Makes the data directory of the new cluster, and does not start it.
@@ -87,11 +94,7 @@ async fn begin(
             keep_admin_tokens: true,
             ..snapshot::RestoreArgs::default()
         };
-        let printed = snapshot::make_data_dir(flags, &["--json"]).await?;
-        let RestoredCluster { cluster_id, quarantine_ms } =
-            serde_json::from_slice(&printed).map_err(|error| {
-                CliError::Failed(format!("holdfast-controller has printed no result: {error}"))
-            })?;
+        let RestoredCluster { cluster_id, quarantine_ms } = RestoredCluster::make(flags).await?;
         let journal = RestoreJournal {
             cluster_id,
             quarantine_ms,

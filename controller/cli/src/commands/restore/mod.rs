@@ -19,6 +19,7 @@ mod first;
 mod follow;
 mod journal;
 mod log_tail;
+mod rehearsal;
 mod state;
 mod stores;
 mod survivors;
@@ -33,6 +34,9 @@ use this_machine::ThisMachine;
 
 pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
+    if args.rehearse {
+        return rehearsal::run(&layout, &args, options, out).await;
+    }
     let _lock = layout.lock_soon().await?;
     disk::check_mounted(&layout)?;
     let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;

@@ -124,7 +124,7 @@ fn open(file: &Path) -> Result<Reader<BufReader<File>>, BackupError> {
     Reader::open(BufReader::new(File::open(file).map_err(BackupError::Read)?))
 }
 
-fn has_token(file: &Path, token: &str) -> Result<bool, BackupError> {
+pub(super) fn has_token(file: &Path, token: &str) -> Result<bool, BackupError> {
     let digest = token_digest(token);
     let mut reader = open(file)?;
     while let Some(rows) = reader.next_rows()? {

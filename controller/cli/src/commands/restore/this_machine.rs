@@ -47,6 +47,18 @@ impl ThisMachine {
                     .to_owned()]));
             }
         };
+        let here = Self::unchanged(layout, machine, options, out)?;
+        renew::certificates(&here.layout, &here.machine, &here.options).await?;
+        Ok(here)
+    }
+
+    /// Only reads the settings.
+    pub(super) fn unchanged(
+        layout: Layout,
+        machine: Machine,
+        options: RequestOptions,
+        out: Out,
+    ) -> Result<Self, CliError> {
         if !machine.has(MachineRole::Controller) {
             return Err(failure(&[
                 "this machine has no controller. Its drone and proxy follow a restore by \
@@ -61,7 +73,6 @@ impl ThisMachine {
                 layout.path(BACKUP_ENV).display()
             )])
         })?;
-        renew::certificates(&layout, &machine, &options).await?;
         Ok(Self { layout, machine, backup_variables, admin_token, out, options })
     }
 

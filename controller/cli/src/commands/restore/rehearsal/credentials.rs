@@ -1,0 +1,33 @@
+//! Checks that a machine's CAs and tokens would work in the restored cluster.
+
+use super::verdict::RehearsalVerdict;
+use crate::commands::restore::state::has_token;
+use crate::commands::restore::this_machine::ThisMachine;
+use crate::common::CliError;
+use crate::machine::layout::{DRONE_ENV, PROXY_ENV};
+use crate::machine::renew;
+use crate::machine::settings_files::variables;
+use std::path::Path;
+
+/// `state` is a backup that knows the machine's admin token.
+pub(super) fn check(
+    here: &ThisMachine,
+    state: &Path,
+    verdict: &mut RehearsalVerdict,
+) -> Result<(), CliError> {
+    let mut problems = renew::obstacles(&here.layout, &here.machine)?;
+    for file in [DRONE_ENV, PROXY_ENV] {
+        let settings = variables(&here.layout.read(file)?.unwrap_or_default());
+        if let Some(token) = settings.get("HOLDFAST_TOKEN")
+            && !has_token(state, token).map_err(|error| CliError::Failed(error.to_string()))?
+        {
+            problems.push(format!("the state does not know the token in {file}; save the settings again"));
+        }
+    }
+    verdict.credentials_usable = problems.is_empty();
+    verdict.problems.extend(problems);
+    if renew::has_expired_operators_certificate(&here.layout)? {
+        verdict.warnings.push("your own certificate for the proxy has expired in these settings".to_owned());
+    }
+    Ok(())
+}

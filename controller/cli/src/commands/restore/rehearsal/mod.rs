@@ -1,0 +1,108 @@
+//! `holdfast restore --rehearse`: finds out what a restore would bring back if no machine were left.
+//!
+//! It chooses the state and makes a data directory as a restore does, but in a temporary directory. It starts
+//! no controller, drone or proxy and makes no client of the cluster, so nothing listens, claims a store,
+//! orders a certificate or starts a key. Stores are only listed and read.
+
+mod credentials;
+mod fate;
+mod saves;
+mod scratch;
+mod verdict;
+
+use super::args::RestoreArgs;
+use super::first::RestoredCluster;
+use super::this_machine::ThisMachine;
+use super::{state, stores};
+use crate::commands::snapshot;
+use crate::common::{CliError, Out};
+use crate::machine::agent::noted_max_ttl_ms;
+use crate::machine::archive;
+use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, Layout};
+use crate::machine::record::Machine;
+use holdfast_api::time::WallTime;
+use holdfast_client::RequestOptions;
+use scratch::ScratchDir;
+use std::path::Path;
+use verdict::RehearsalVerdict;
+
+pub(super) async fn run(
+    installed: &Layout,
+    args: &RestoreArgs,
+    options: RequestOptions,
+    out: &Out,
+) -> Result<(), CliError> {
+    let scratch = ScratchDir::new()?;
+    let layout = stand_in(installed, args.settings.as_deref(), scratch.path()).await?;
+    let machine = Machine::read(&layout)?.ok_or_else(|| {
+        CliError::Failed(
+            "this machine is not part of a cluster; pass --settings with the archive from `holdfast machines \
+             save-settings`"
+                .to_owned(),
+        )
+    })?;
+    let here = ThisMachine::unchanged(layout, machine, options, *out)?;
+    let backup = stores::open_backup(&here, args.from.as_deref()).await?;
+    let state = match &args.backup {
+        Some(file) => state::named(&here, file)?,
+        None => state::newest(&here, backup.as_ref()).await?,
+    };
+    let flags = snapshot::RestoreArgs {
+        file: state.file.clone(),
+        data_dir: here.layout.data.join(CONTROLLER_DATA),
+        advertise_peer: Some(here.machine.peer_addr()),
+        above_token: args.above_token,
+        quarantine: args.quarantine.clone().or(noted_max_ttl_ms(&here.layout).map(|ms| format!("{ms}ms"))),
+        keep_admin_tokens: true,
+        ..snapshot::RestoreArgs::default()
+    };
+    let RestoredCluster { quarantine_ms, .. } = RestoredCluster::make(flags).await?;
+
+    let mut verdict = RehearsalVerdict {
+        machine: here.machine.name.clone(),
+        address: here.machine.address.to_string(),
+        cluster_id: state.summary.cluster_id.clone(),
+        index: state.summary.index,
+        state_made_at_ms: state.summary.made_at,
+        quarantine_ms,
+        ..RehearsalVerdict::default()
+    };
+    credentials::check(&here, &state.file, &mut verdict)?;
+    saves::check(&here, &state.file, backup, &mut verdict).await?;
+    verdict.conclude();
+    let printed = out.result(&verdict, &verdict.text(WallTime::now().wall_ms()));
+    if verdict.usable {
+        printed
+    } else {
+        Err(CliError::Failed(
+            "the rehearsal has failed: a restore would not bring everything back".to_owned(),
+        ))
+    }
+}
+
+/// A layout whose data is in `scratch`. It has the settings in the `saved` archive, or else this machine's
+/// settings and backups.
+async fn stand_in(installed: &Layout, saved: Option<&Path>, scratch: &Path) -> Result<Layout, CliError> {
+    let mut layout = Layout {
+        settings: installed.settings.clone(),
+        data: scratch.join("lib"),
+        trial_dir: Some(scratch.to_owned()),
+    };
+    layout.make_data_dir(BACKUPS, None)?;
+    if let Some(file) = saved {
+        archive::unpack_elsewhere(installed, file, scratch, &mut layout).await?;
+        return Ok(layout);
+    }
+    let backups = installed.data.join(BACKUPS);
+    let link_all = || -> std::io::Result<()> {
+        for entry in backups.read_dir()? {
+            let entry = entry?;
+            std::os::unix::fs::symlink(entry.path(), layout.data.join(BACKUPS).join(entry.file_name()))?;
+        }
+        Ok(())
+    };
+    if backups.exists() {
+        link_all().map_err(|error| CliError::io(format!("reading {}", backups.display()), error))?;
+    }
+    Ok(layout)
+}

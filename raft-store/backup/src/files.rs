@@ -1,0 +1,23 @@
+//! Reads what a backup knows of the keys' files.
+
+use crate::{BackupError, Reader};
+use holdfast_core::codec::decode;
+use holdfast_core::kv::{Table, keys};
+use holdfast_types::files::FilesRecord;
+use std::io::Read;
+
+/// Calls `visit` with each key's namespace, name and record. Templates' code is among them.
+pub fn each_files_record(
+    source: impl Read,
+    mut visit: impl FnMut(&str, &str, FilesRecord),
+) -> Result<(), BackupError> {
+    let bad = |why: String| BackupError::Content(format!("a record of table {}: {why}", Table::Files.name()));
+    let mut reader = Reader::open(source)?;
+    while let Some(rows) = reader.next_rows()? {
+        for row in rows.iter().filter(|row| row.table == Table::Files) {
+            let (namespace, name) = keys::split_pair(&row.key).ok_or_else(|| bad("it has no key".into()))?;
+            visit(namespace, name, decode(&row.value).map_err(|error| bad(error.to_string()))?);
+        }
+    }
+    Ok(())
+}
