@@ -91,6 +91,7 @@ pub fn run() -> ExitCode {
             & explore(capture::scenarios(), &options, &mut table)
             & explore(copies::scenarios::all(), &options, &mut table)
             & explore(copies::restore::scenarios(), &options, &mut table)
+            & explore(copies::lineage::scenarios(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
     };
     println!("{table}");

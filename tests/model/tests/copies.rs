@@ -2,7 +2,7 @@
 //! test-model` explores larger bounds.
 
 use crate::run;
-use holdfast_model::copies::{restore, scenarios};
+use holdfast_model::copies::{lineage, restore, scenarios};
 
 /// No run of these tests may need more states.
 const STATES: usize = 1_000_000;
@@ -37,6 +37,11 @@ fn a_take_over_finds_every_committed_save() {
 #[test]
 fn a_restore_takes_the_newest_save_and_needs_each_of_its_rules() {
     run(restore::scenarios(), "", STATES);
+}
+
+#[test]
+fn a_restore_stays_within_one_history_and_needs_each_of_its_rules() {
+    run(lineage::scenarios(), "", STATES);
 }
 
 #[test]

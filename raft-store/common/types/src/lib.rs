@@ -21,6 +21,7 @@ pub mod guard;
 mod key;
 pub mod lease;
 pub mod limits;
+pub mod lineage;
 pub mod machine;
 pub mod names;
 pub mod network;

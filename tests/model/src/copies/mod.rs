@@ -41,9 +41,11 @@
 //! - *Damage*, `--accept-loss`, moves between stores, and the records of keys, which [`crate::files`] checks.
 //! - *Faults during a take-over*, which is one step here: it lists exactly the directories that it has
 //!   counted. [`restore`] has the command around it, with interruptions, losses and the other sources.
+//! - *Clusters that go on beside their restore*, which [`lineage`] has.
 
 mod config;
 mod follower;
+pub mod lineage;
 mod membership;
 pub mod restore;
 mod saves;

@@ -1,0 +1,150 @@
+//! Which states and saves belong to one history. No IO.
+//!
+//! A restore starts a branch. Its indexes, tokens and epochs exceed its parent's, even if the parent goes on
+//! and writes later. So they order two things only within one *history*: a cluster, and each of its ancestors
+//! up to the state that was restored.
+//!
+//! A state names only its parent. A relation that the known states do not show counts as a divergence, which
+//! costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is needed.
+
+use crate::files::SaveId;
+use serde::{Deserialize, Serialize};
+use std::iter::successors;
+use utoipa::ToSchema;
+
+/// A point in a cluster's log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StatePosition {
+    /// The cluster's id.
+    pub cluster_id: String,
+    /// The log index.
+    pub index: u64,
+}
+
+/// The newest state that was found of one cluster. A list of them has each cluster once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownState {
+    pub at: StatePosition,
+    pub restored_from: Option<StatePosition>,
+}
+
+/// Whether `at` is in the history of `tip`, which is one of `states`.
+fn includes(states: &[KnownState], tip: &StatePosition, at: &StatePosition) -> bool {
+    let history = successors(Some(tip), |child| {
+        states.iter().find(|state| state.at.cluster_id == child.cluster_id)?.restored_from.as_ref()
+    });
+    // The bound is for files whose parents form a circle.
+    history.take(states.len() + 1).any(|end| end.cluster_id == at.cluster_id && at.index <= end.index)
+}
+
+/// The positions in `states` of those that no other continues. Several mean that the states have diverged.
+pub fn branches(states: &[KnownState]) -> Vec<usize> {
+    let is_continued =
+        |at: &StatePosition| states.iter().any(|tip| tip.at != *at && includes(states, &tip.at, at));
+    (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
+}
+
+/// The branch of a machine whose last state was `own`: that of its cluster, or else the only one that
+/// continues it.
+pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
+    let mut found = branches(states);
+    if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
+        return Some(same);
+    }
+    found.retain(|&number| includes(states, &states[number].at, own));
+    if found.len() == 1 { found.pop() } else { None }
+}
+
+/// A cluster's id, and the epoch in which it has claimed a store. A store and its backup keep the claims of
+/// their owner's ancestors, the earliest first.
+pub type StoreClaim = (String, u64);
+
+fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
+    claims.iter().any(|(id, _)| id == cluster_id)
+}
+
+/// What is known before a backup of the files fills the built-in store of a restored cluster.
+#[derive(Debug, Clone, Copy)]
+pub struct FilesSources<'a> {
+    /// The claims in the controllers' copies; none if no copy is left.
+    pub copies: &'a [StoreClaim],
+    pub backup: &'a [StoreClaim],
+    pub restored_from: Option<&'a StatePosition>,
+    /// The controllers' states in the backup. They matter only if no copy is left.
+    pub states: &'a [KnownState],
+}
+
+impl<'a> FilesSources<'a> {
+    /// The backup's claims that are in the history of the copies or of the restored state. If that is not
+    /// all of them, another branch has written to the backup.
+    pub fn shared_claims(&self) -> &'a [StoreClaim] {
+        let backup = self.backup;
+        let last = backup.iter().rposition(|(id, _)| self.belongs(id));
+        last.map_or(&[][..], |last| &backup[..=last])
+    }
+
+    fn belongs(&self, cluster_id: &str) -> bool {
+        let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
+        if is_restored || !self.copies.is_empty() {
+            // A state from before a fork does not show that the copies have stopped there too.
+            return is_restored || has_claim(self.copies, cluster_id);
+        }
+        let Some(from) = self.restored_from else { return true };
+        let is_root = self.backup.first().is_some_and(|(id, _)| id == cluster_id);
+        let state = self.states.iter().find(|state| state.at.cluster_id == cluster_id);
+        is_root || state.is_some_and(|state| includes(self.states, &state.at, from))
+    }
+
+    /// Whether the backup's `save` of a key is in the history of the claims that are `taken` from it. `head`
+    /// is the key's save in the backup's last run.
+    pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
+        let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
+        // The owner has gone on without the saves above its head, which another branch has left there.
+        let is_owners = taken.len() == self.backup.len();
+        is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
+    }
+
+    /// Whether the copies may have saves outside the history of the claims that are `taken`. A take-over
+    /// compares those by their ids all the same, so the operator must be shown them.
+    pub fn may_mix(&self, taken: &[StoreClaim]) -> bool {
+        let (Some((owner, _)), Some((source, _))) = (self.copies.last(), taken.last()) else { return false };
+        let has_other_state = self.restored_from.is_some_and(|from| from.cluster_id != *owner);
+        source != owner && (has_other_state || !has_claim(self.copies, source))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(cluster_id: &str, index: u64) -> StatePosition {
+        StatePosition { cluster_id: cluster_id.to_owned(), index }
+    }
+
+    fn state(at: StatePosition, restored_from: Option<StatePosition>) -> KnownState {
+        KnownState { at, restored_from }
+    }
+
+    #[test]
+    fn an_ancestor_belongs_to_a_history_up_to_its_fork_and_only_through_known_parents() {
+        let child = state(at("b", 1_000), Some(at("a", 5)));
+        let grandchild = state(at("c", 2_000), Some(at("b", 1_000)));
+        let root = |index| state(at("a", index), None);
+        assert_eq!(branches(&[root(5), child.clone(), grandchild.clone()]), [2]);
+        assert_eq!(branches(&[root(6), child, grandchild.clone()]), [0, 2]);
+        assert_eq!(branches(&[root(5), grandchild]), [0, 1]);
+    }
+
+    #[test]
+    fn a_machine_from_before_two_forks_has_no_branch_of_its_own() {
+        let states = [state(at("b", 1_000), Some(at("a", 5))), state(at("c", 2_000), Some(at("a", 7)))];
+        let found = [at("a", 5), at("a", 6), at("b", 900), at("a", 8)].map(|own| own_branch(&states, &own));
+        assert_eq!(found, [None, Some(1), Some(0), None]);
+    }
+
+    #[test]
+    fn parents_in_a_circle_end_the_search() {
+        let states = [state(at("a", 2), Some(at("b", 1))), state(at("b", 2), Some(at("a", 1)))];
+        assert_eq!(branches(&states), [0, 1]);
+    }
+}
