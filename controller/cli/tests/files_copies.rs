@@ -155,6 +155,20 @@ async fn a_backup_yields_to_another_and_neither_it_nor_a_move_writes_to_a_foreig
 }
 
 #[tokio::test]
+async fn a_backup_that_a_branch_has_claimed_says_how_to_take_it_back() {
+    let site = Site::new().await;
+    let target = target_of(&site);
+    let backup = format!("files backup {}", target.url());
+    let cluster = controller(&site, IDLE).await;
+    assert!(site.run(&cluster, &backup).await.status.success());
+    target.claim("rehearsal", 2).await.unwrap();
+    let claim = "owners/00000000000000000002-rehearsal";
+    assert_fails(&site.run(&cluster, &backup).await, 1, &format!("delete {claim} there"));
+    std::fs::remove_file(target.directory().unwrap().join(claim)).unwrap();
+    assert!(site.run(&cluster, &backup).await.status.success());
+}
+
+#[tokio::test]
 async fn a_move_copies_while_keys_run_and_switches_once_the_drones_are_drained() {
     let site = Site::new().await;
     let target = target_of(&site);

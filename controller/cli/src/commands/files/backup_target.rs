@@ -10,7 +10,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesStoreInfo;
 use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease};
-use holdfast_files::{Owner, Store};
+use holdfast_files::{Owner, Store, claim_object};
 use nix::unistd::getpid;
 
 /// The namespace of the lock, whose name ends with the target's URL.
@@ -68,15 +68,29 @@ pub(super) async fn check_claims(
     }
     let present = target.claims().await?;
     let last_epoch = present.last().map(|(_, epoch)| *epoch);
-    match present.iter().find(|claim| Some(claim.1) == last_epoch && !claims.contains(claim)) {
-        Some((cluster_id, epoch)) => Err(CliError::Failed(format!(
-            "{} is not a backup of {}: the cluster {} has claimed it in epoch {epoch}. Name an unused prefix or directory",
-            target.url(),
-            source.store.url(),
-            clean(cluster_id)
-        ))),
-        None => Ok(()),
+    let is_foreign = |claim: &&(String, u64)| !claims.contains(claim);
+    let Some((cluster_id, epoch)) = present.iter().filter(is_foreign).find(|it| Some(it.1) == last_epoch)
+    else {
+        return Ok(());
+    };
+    let mut advice = "Name an unused prefix or directory".to_owned();
+    // With an ancestor in common, the other cluster is a branch of this one.
+    if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
+        let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
+        let objects =
+            Vec::from_iter(later.map(|(id, epoch)| format!("owners/{}", claim_object(id, *epoch).0)));
+        advice += &format!(
+            ". If that cluster was only a rehearsal, you can take the backup back instead: stop that \
+             cluster, and delete {} there",
+            objects.join(" and ")
+        );
     }
+    Err(CliError::Failed(format!(
+        "{} is not a backup of {}: the cluster {} has claimed it in epoch {epoch}. {advice}",
+        target.url(),
+        source.store.url(),
+        clean(cluster_id)
+    )))
 }
 
 /// A backup deletes what its saves do not need, and so could delete what another one has just found present.
