@@ -29,6 +29,7 @@ pub use holdfast_api::http::{
     RoundTrip, SetMember, StatusResponse,
 };
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
+pub use holdfast_api::lineage::StatePosition;
 pub use holdfast_api::lock::{
     AcquireLock, HeldLock, LockLease, NamedLock, ReleaseLock, RenewLocks, SharedLease,
 };

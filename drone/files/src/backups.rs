@@ -13,12 +13,15 @@ use crate::budget::blocking;
 use crate::error::{FilesError, Result};
 use crate::objects::Folder;
 use crate::store::Store;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
 use std::io::{Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 
 const PART_BYTES: u64 = 4 << 20;
+/// Several times the size of a backup's header.
+const START_BYTES: u64 = 16 << 10;
 /// Two days of hourly backups.
 const KEPT_MAX: usize = 48;
 
@@ -87,6 +90,11 @@ impl Store {
     /// The numbers of the complete backups, the newest first.
     pub async fn controller_backups(&self) -> Result<Vec<u64>> {
         Ok(indexed(&self.backup_objects().await?))
+    }
+
+    /// The first bytes of a backup, which have its header. They are not verified.
+    pub async fn controller_backup_start(&self, number: u64) -> Result<Bytes> {
+        self.read(&Folder::Controllers, &name_of(number, 1), Some(0..START_BYTES)).await
     }
 
     /// Writes a backup to `sink`, which may block. The output is verified only if this succeeds.
@@ -185,6 +193,7 @@ mod tests {
         fs::write(folder.join(name_of(200, 1)), "interrupted").unwrap();
         fs::write(folder.join("notes"), "not Holdfast's").unwrap();
         assert_eq!(store.controller_backups().await.unwrap(), [100]);
+        assert_eq!(store.controller_backup_start(100).await.unwrap(), "first");
 
         for round in 1..=KEPT_MAX {
             store.put_controller_backup(5, round.to_string().as_bytes()).await.unwrap();

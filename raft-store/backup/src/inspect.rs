@@ -6,6 +6,9 @@ use holdfast_core::kv::{Table, keys};
 use holdfast_core::records::{
     BackendRecord, ClusterRecord, DroneRecord, KeyRecord, ProgressRecord, RestoredRecord,
 };
+use holdfast_core::wall_clock::WallClockRecord;
+use holdfast_types::lineage::{KnownState, StatePosition};
+use holdfast_types::time::ClusterTime;
 use holdfast_types::{BackendStatus, LeaseConfig};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -23,6 +26,10 @@ pub struct Summary {
     pub cluster_time: u64,
     /// Wall clock of that member, in milliseconds since the epoch.
     pub made_at: u64,
+    /// The leader's wall clock at `index`. An export of a stopped controller is made long after that.
+    pub as_of: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<StatePosition>,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,
     pub voters: Vec<u64>,
@@ -48,6 +55,13 @@ pub struct Summary {
     pub bytes: u64,
     /// Of the content, in hexadecimal.
     pub sha256: String,
+}
+
+impl Summary {
+    pub fn known_state(&self) -> KnownState {
+        let at = StatePosition { cluster_id: self.cluster_id.clone(), index: self.index };
+        KnownState { at, restored_from: self.restored_from.clone() }
+    }
 }
 
 fn hexadecimal<S: Serializer>(checksum: &u64, to: S) -> Result<S::Ok, S::Error> {
@@ -78,6 +92,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         return Err(differs("the number of keys"));
     }
     let sha256 = reader.sha256().unwrap_or_default();
+    let as_of = counts.wall_clock.leaders_time(ClusterTime::from_ms(header.cluster_time_ms));
     Ok(Summary {
         cluster_id: header.cluster_id,
         member: header.member,
@@ -85,6 +100,8 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         term: header.term,
         cluster_time: header.cluster_time_ms,
         made_at: header.made_at_ms,
+        as_of: as_of.map_or(header.cluster_time_ms, |time| time.wall_ms()),
+        restored_from: counts.restored_from,
         members: header.members,
         voters: header.voters,
         lease: header.lease,
@@ -108,6 +125,8 @@ struct Counts {
     cluster: Option<ClusterRecord>,
     progress: Option<ProgressRecord>,
     acquisitions_from_ms: Option<u64>,
+    restored_from: Option<StatePosition>,
+    wall_clock: WallClockRecord,
     keys: u64,
     backends: u64,
     live: u64,
@@ -125,8 +144,12 @@ impl Counts {
                 self.progress = Some(decode(&row.value).map_err(bad)?)
             }
             Table::Meta if row.key == keys::RESTORED => {
-                self.acquisitions_from_ms =
-                    decode::<RestoredRecord>(&row.value).map_err(bad)?.acquisitions_from_ms;
+                let restored = decode::<RestoredRecord>(&row.value).map_err(bad)?;
+                self.acquisitions_from_ms = restored.acquisitions_from_ms;
+                self.restored_from = Some(restored.fork());
+            }
+            Table::Meta if row.key == keys::WALL_CLOCK => {
+                self.wall_clock = decode(&row.value).map_err(bad)?
             }
             Table::Keys => {
                 decode::<KeyRecord>(&row.value).map_err(bad)?;

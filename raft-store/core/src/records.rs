@@ -54,6 +54,7 @@ use crate::outcome::{Outcome, Refusal};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::SaveId;
+use holdfast_types::lineage::StatePosition;
 use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, BackendsDigest, FieldError, KeyConfig, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -724,4 +725,11 @@ pub struct RestoredRecord {
     pub acquisitions_from_ms: Option<u64>,
     /// See [`ClusterRecord::ceiling_ms`].
     pub max_ttl_ms: Option<u64>,
+}
+
+impl RestoredRecord {
+    /// Where this cluster's history leaves its parent's.
+    pub fn fork(&self) -> StatePosition {
+        StatePosition { cluster_id: self.from_cluster_id.clone(), index: self.from_index }
+    }
 }

@@ -158,6 +158,7 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
         lease: cluster.as_ref().map(|cluster| cluster.lease),
         format_level: point.view.format_level()?,
         max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()),
+        restored_from: point.view.restored()?.map(|restored| restored.fork()),
         answered_by: Some(status.id),
         round_trips: status.members.iter().filter_map(round_trip).collect(),
         no_leader: status

@@ -80,6 +80,11 @@ impl KeptSaves {
         current.filter_map(|kept| Some((kept.name.clone()?, kept.save))).collect()
     }
 
+    /// The key's save in the last run that has copied it.
+    pub fn head_id(&self) -> Option<SaveId> {
+        self.head().map(|head| head.save.id)
+    }
+
     pub(super) fn head(&self) -> Option<&KeptSave> {
         self.saves.iter().find(|kept| kept.is_head())
     }

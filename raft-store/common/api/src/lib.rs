@@ -58,6 +58,6 @@ pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, SecretText,
-    StartCause, TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine,
-    names, network, offer, time, written,
+    StartCause, TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, lineage,
+    machine, names, network, offer, time, written,
 };

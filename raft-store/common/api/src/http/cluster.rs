@@ -4,6 +4,7 @@ use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::builders;
 use holdfast_types::lease::LeaseConfig;
+use holdfast_types::lineage::StatePosition;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -62,6 +63,10 @@ pub struct ClusterInfo {
     /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed, and from controllers of version 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
+    /// The state from which this cluster was restored; absent if it was not, and from controllers before
+    /// version 0.7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<StatePosition>,
 }
 
 /// A replica.
