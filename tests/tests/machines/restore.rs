@@ -222,3 +222,42 @@ async fn a_cluster_without_drones_is_restored_from_its_first_backup_and_knows_of
     let backups = one.client().backups().await.unwrap();
     assert!(backups[0].has_succeeded && backups[0].keep_ms.is_some(), "{backups:?}");
 }
+
+#[tokio::test]
+async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed_the_backup() {
+    let site = Site::new();
+    let mut one = site.machine("one", 1);
+    let backup = site.dir.path().join("backup");
+    fs::create_dir(&backup).unwrap();
+    let programs = ["controller", "drone"];
+    // The other branch has to wait out its quarantine before it can write.
+    let lease = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
+    one.init(&format!("--roles controller,drone --lease {lease} --files-backup file://{}", backup.display()));
+    one.start_only(&programs);
+    write(&one, "k", "old", "cluster://", &[]).await;
+    back_up(&one).await;
+    write(&one, "k", "real", "cluster://", &[]).await;
+    let real = one.client().get_cluster().await.unwrap().cluster_id.unwrap();
+    one.stop("controller", Signal::SIGTERM);
+    one.kill();
+
+    let data = one.dir.join("lib");
+    let survivor = site.dir.path().join("survivor");
+    fs::rename(&data, &survivor).unwrap();
+    begin(&mut one, "restore --yes --accept-loss", &programs).await;
+    printed(&one, "restore", "holdfast tokens list").await;
+    write(&one, "k", "rehearsed", "cluster://", &[]).await;
+    back_up(&one).await;
+    let rehearsal = one.client().get_cluster().await.unwrap().cluster_id.unwrap();
+    one.kill();
+    fs::remove_file(one.log("restore")).unwrap();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&survivor, &data).unwrap();
+
+    begin(&mut one, "restore --yes", &programs).await;
+    let said = printed(&one, "restore", "holdfast tokens list").await;
+    assert_eq!(one.client().get_cluster().await.unwrap().restored_from.unwrap().cluster_id, real);
+    assert_eq!(read(&one, "k", &[]).await, "real");
+    // Once for the state, and once for the files.
+    assert_eq!(said.matches(&rehearsal).count(), 2, "{said}");
+}

@@ -18,3 +18,18 @@ pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Resu
         _ => Err(CliError::Failed("nothing was done".to_owned())),
     }
 }
+
+/// Asks for one of `rows` rows that are numbered from 1, and returns its position, counted from 0.
+pub(crate) fn ask_number(question: &str, rows: usize, out: &Out) -> Result<usize, CliError> {
+    let stdin = std::io::stdin();
+    if !stdin.is_terminal() {
+        return Err(CliError::Usage(format!("{question} Run this command on a terminal to choose.")));
+    }
+    out.note(&format!("{question} Type a number from 1 to {rows}:"));
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(|error| CliError::io("reading the answer", error))?;
+    match answer.trim().parse::<usize>() {
+        Ok(number) if (1..=rows).contains(&number) => Ok(number - 1),
+        _ => Err(CliError::Failed("nothing was chosen".to_owned())),
+    }
+}

@@ -51,8 +51,8 @@ pub(crate) struct RestoreArgs {
     /// Go on although keys may lose writes
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// Confirm that the controllers that cannot be reached stay off, and ask nothing; a loss still needs
-    /// --accept-loss
+    /// Confirm that the controllers that cannot be reached stay off, take this machine's branch if
+    /// the sources have diverged, and ask nothing; a loss still needs --accept-loss
     #[arg(long)]
     pub(super) yes: bool,
     /// Bring this machine into the cluster that another one is restoring, which prints the value

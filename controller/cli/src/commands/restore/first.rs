@@ -73,7 +73,7 @@ async fn begin(
         here.stop_controller().await?;
         let state = match given {
             Some(state) => state,
-            None => state::newest(here, backup).await?,
+            None => state::newest(here, args, backup).await?,
         };
         // Saved settings may be older than some of the members.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
@@ -148,7 +148,7 @@ async fn finish(
     RestoreJournal { has_started: true, ..journal.clone() }.write(&here.layout)?;
     let lost = survivors::wait(here, &client, args, journal).await?;
     let awaited_members = client.get_cluster().await?.members.len();
-    let pending = stores::prepare(here, &client, backup, &lost).await?;
+    let pending = stores::prepare(here, args, &client, backup, &lost).await?;
     pending.get_consent(here, args, &journal.origin)?;
     // The operator may have taken long to decide.
     let members = client.get_cluster().await?.members;

@@ -11,6 +11,8 @@
 //! 2. The take-over waits for every machine that the operator has not given up.
 //! 3. A loss is listed, and needs consent, before the take-over.
 //! 4. The journal names the new cluster before that starts, so a repeated command makes no second one.
+//!
+//! [`holdfast_api::lineage`] has the rules for sources of several clusters.
 
 mod args;
 mod disk;

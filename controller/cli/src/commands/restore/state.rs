@@ -1,13 +1,15 @@
-//! Finds the newest state of the controllers. That is the one with the largest log index, which also grows
-//! from one restore to the next. `log_tail` has the exception.
+//! Finds the newest state of the controllers. Within a cluster that is the one with the largest log index, with
+//! the exception in `log_tail`. Among clusters, [`holdfast_api::lineage`] decides, or the operator if they have diverged.
 
+use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
-use crate::commands::snapshot::{check, fetch};
+use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
-use crate::common::{CliError, beside_this};
+use crate::common::{CliError, ask_number, beside_this};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
+use holdfast_api::lineage::{self, StatePosition};
 use holdfast_backup::{BackupError, Reader, Summary};
 use holdfast_files::Store;
 use holdfast_joining::token_digest;
@@ -27,7 +29,7 @@ pub(super) struct ChosenState {
     pub(super) summary: Summary,
     /// For people.
     pub(super) origin: String,
-    _fetched: Option<NamedTempFile>,
+    _fetched: Vec<NamedTempFile>,
 }
 
 pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliError> {
@@ -45,11 +47,15 @@ pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliE
     } else {
         format!("the backup of {made_at}")
     };
-    Ok(ChosenState { file: file.to_owned(), summary, origin, _fetched: None })
+    Ok(ChosenState { file: file.to_owned(), summary, origin, _fetched: Vec::new() })
 }
 
 /// The controller must be stopped.
-pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result<ChosenState, CliError> {
+pub(super) async fn newest(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    remote: Option<&Store>,
+) -> Result<ChosenState, CliError> {
     let dir = here.layout.data.join(BACKUPS);
     let failed = |error| CliError::io(format!("using {}", dir.display()), error);
     if let Err(why) = export(here, &dir).await {
@@ -57,30 +63,81 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     }
     let files = dir.read_dir().map_err(failed)?.flatten().map(|entry| entry.path());
     let mut files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|it| it == "backup")));
-    let mut fetched = None;
+    let own = last_position(&files);
+    let mut fetched = Vec::new();
     if let Some(store) = remote {
-        fetched = fetch::newest(store, u64::MAX, &dir, failed, &here.out).await?;
-        files.extend(fetched.as_ref().map(|file| file.path().to_owned()));
+        fetched = fetch::newest_of_each(store, u64::MAX, &dir, failed, &here.out).await?;
+        files.extend(fetched.iter().map(|file| file.path().to_owned()));
     }
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
     // A file without a readable header comes first, since it may have been the newest.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
+    let mut states: Vec<ChosenState> = Vec::new();
     for file in files {
+        let is_found = |id: &str| states.iter().any(|state| state.summary.cluster_id == id);
+        if open(&file).is_ok_and(|reader| is_found(&reader.header().cluster_id)) {
+            continue;
+        }
         match named(here, &file) {
-            Ok(state) => {
-                if let Some(chosen) = log_end(&file) {
-                    ends.iter().filter_map(|end| end.left_out_by(&chosen)).for_each(|it| here.out.note(&it));
-                }
-                return Ok(ChosenState { _fetched: fetched, ..state });
-            }
+            Ok(state) => states.push(state),
             Err(why) => here.out.note(&format!("warning: skipped a backup: {why}")),
         }
+    }
+    if let Some(number) = choose(here, args, &states, own.as_ref())? {
+        if let Some(chosen) = log_end(&states[number].file) {
+            ends.iter().filter_map(|end| end.left_out_by(&chosen)).for_each(|it| here.out.note(&it));
+        }
+        return Ok(ChosenState { _fetched: fetched, ..states.swap_remove(number) });
     }
     Err(CliError::Failed(format!(
         "there is no usable backup of the controllers in {}{}; name one with --backup FILE or --from URL",
         dir.display(),
         remote.map(|store| format!(" or {}", store.url())).unwrap_or_default()
     )))
+}
+
+/// Of the file that this machine has written last, which is the export if there is one.
+fn last_position(files: &[PathBuf]) -> Option<StatePosition> {
+    let headers = files.iter().filter_map(|file| Some(open(file).ok()?.header().clone()));
+    let last = headers.max_by_key(|header| header.made_at_ms)?;
+    Some(StatePosition { cluster_id: last.cluster_id, index: last.index })
+}
+
+/// Returns a position in `states`, which has one state of each cluster, or `None` if it is empty.
+fn choose(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    states: &[ChosenState],
+    own: Option<&StatePosition>,
+) -> Result<Option<usize>, CliError> {
+    let known = Vec::from_iter(states.iter().map(|state| state.summary.known_state()));
+    let tips = lineage::branches(&known);
+    if tips.len() < 2 {
+        return Ok(tips.first().copied());
+    }
+    let own = own.and_then(|own| lineage::own_branch(&known, own));
+    let own_row = tips.iter().position(|&tip| Some(tip) == own);
+    here.out
+        .note(&branches::text(tips.iter().map(|&tip| (&states[tip].summary, states[tip].origin.clone()))));
+    if let Some(row) = own_row {
+        here.out.note(&format!(
+            "This machine's is {}. With another, keys may still keep files that this machine has saved.",
+            row + 1
+        ));
+    }
+    let row = match own_row {
+        _ if !args.yes => ask_number("Which one do you restore?", tips.len(), &here.out)?,
+        Some(row) => row,
+        None => {
+            return Err(CliError::Failed(
+                "none of them is known to be this machine's. Choose one without --yes, or get it with \
+                 `holdfast snapshot fetch URL --at TIME` and pass it as --backup"
+                    .to_owned(),
+            ));
+        }
+    };
+    here.out.note(&format!("taking {}, and leaving out the others", row + 1));
+    Ok(Some(tips[row]))
 }
 
 /// Writes the stopped controller's state into `dir`, if it has one, with its log applied.

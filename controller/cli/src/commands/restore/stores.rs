@@ -4,6 +4,7 @@ use super::args::RestoreArgs;
 use super::survivors::GivenUp;
 use super::this_machine::ThisMachine;
 use crate::commands::cluster::when_done;
+use crate::commands::files::take_over::branch::BranchChoice;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
 use crate::common::stores::open_external;
@@ -80,6 +81,7 @@ pub(super) struct PendingStores {
 
 pub(super) async fn prepare(
     here: &ThisMachine,
+    args: &RestoreArgs,
     client: &Client,
     from: Option<&Store>,
     lost: &GivenUp,
@@ -97,11 +99,12 @@ pub(super) async fn prepare(
         urls.insert(CLUSTER_STORE.to_owned());
     }
     let records = take_over::records(client).await?;
-    let mut damaged = Vec::new();
+    let mut filled = backup::FillReport::default();
     let mut plan = TakeOverPlan::default();
     if urls.contains(CLUSTER_STORE) {
         if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
-            damaged = backup::fill(&records, from, &built_in, &here.out).await?;
+            let choice = BranchChoice::of_flag(args.yes);
+            filled = backup::fill(client, &records, from, &built_in, choice, &here.out).await?;
         }
         plan = when_done(|| client.prepare_files_take_over()).await?;
     }
@@ -113,7 +116,7 @@ pub(super) async fn prepare(
     let (mut stranded, others): (Vec<_>, Vec<_>) = records.into_iter().partition(is_stranded);
     stranded.retain(|record| urls.contains(&record.store));
     let losses = losses::text(&plan, &others).into_iter().chain(stranded_text(&stranded));
-    let losses = losses.chain(damaged.into_iter().map(|key| key.text)).collect();
+    let losses = losses.chain(filled.mixed).chain(filled.damaged.into_iter().map(|key| key.text)).collect();
     Ok(PendingStores { urls, plan, losses })
 }
 

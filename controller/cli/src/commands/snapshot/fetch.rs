@@ -1,11 +1,14 @@
 //! `holdfast snapshot fetch`: gets a backup of the controllers out of the target of `holdfast files backup`.
 
-use super::{check, is_standard_stream};
+use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, interrupt, progress};
+use holdfast_api::lineage;
+use holdfast_backup::{Reader, Summary};
 use holdfast_files::{FilesError, Store};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use tempfile::NamedTempFile;
@@ -19,11 +22,12 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let dir = target.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     let interrupted = interrupt::catch()?;
-    let partial = tokio::select! {
-        partial = newest(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out) => partial?,
+    let fetched = tokio::select! {
+        fetched = newest_of_each(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out) => fetched?,
         () = interrupted => return Err(CliError::Failed("interrupted: no backup was fetched".to_owned())),
     };
-    let partial = partial.ok_or_else(|| {
+    let mut fetched = fetched.into_iter();
+    let partial = fetched.next().ok_or_else(|| {
         CliError::Failed(format!(
             "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",
             store.url(),
@@ -31,6 +35,8 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
         ))
     })?;
     let summary = check(partial.path())?;
+    let earlier = fetched.filter_map(|file| check(file.path()).ok());
+    warn_of_branches(&Vec::from_iter(std::iter::once(summary.clone()).chain(earlier)), out);
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist(target).map_err(|error| failed(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
@@ -38,17 +44,33 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     out.result(&json!({ "file": target.to_string_lossy(), "backup": summary }), &text)
 }
 
-/// Writes the newest undamaged backup made by `at_ms` to a temporary file in `dir`, with the mode 0600.
-pub(crate) async fn newest(
+fn warn_of_branches(summaries: &[Summary], out: &Out) {
+    let tips = lineage::branches(&Vec::from_iter(summaries.iter().map(Summary::known_state)));
+    if tips.len() > 1 {
+        let tips = tips.into_iter().map(|number| &summaries[number]);
+        out.note(&branches::text(tips.map(|tip| (tip, format!("the backup of {}", time(tip.made_at))))));
+        out.note("warning: this is the backup that was stored last. For another, pass its time as --at");
+    }
+}
+
+/// Writes each cluster's newest undamaged backup made by `at_ms` to a temporary file in `dir`, with the mode
+/// 0600. The one that was stored last comes first.
+pub(crate) async fn newest_of_each(
     store: &Store,
     at_ms: u64,
     dir: &Path,
     failed: impl Fn(std::io::Error) -> CliError,
     out: &Out,
-) -> Result<Option<NamedTempFile>, CliError> {
+) -> Result<Vec<NamedTempFile>, CliError> {
+    let mut files = Vec::new();
+    let mut clusters = BTreeSet::new();
     let numbers = progress::until("reading the store", store.controller_backups()).await?;
     // Times are printed in whole seconds.
     for number in numbers.into_iter().filter(|made_at_ms| made_at_ms / 1000 <= at_ms / 1000) {
+        let cluster = progress::until("reading the store", cluster_of(store, number)).await?;
+        if clusters.contains(&cluster) {
+            continue;
+        }
         let mut partial = tempfile::Builder::new()
             .prefix(".holdfast-")
             .suffix(".part")
@@ -56,7 +78,10 @@ pub(crate) async fn newest(
             .map_err(&failed)?;
         let fetched = progress::until("fetching", store.get_controller_backup(number, &mut partial)).await;
         match fetched {
-            Ok(()) => return Ok(Some(partial)),
+            Ok(()) => {
+                clusters.insert(cluster);
+                files.push(partial);
+            }
             Err(FilesError::Damaged(why)) => {
                 out.note(&format!(
                     "the backup of {} is damaged, and is skipped: {}",
@@ -67,5 +92,14 @@ pub(crate) async fn newest(
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(None)
+    Ok(files)
+}
+
+/// Returns `None` if the backup's header cannot be read.
+async fn cluster_of(store: &Store, number: u64) -> Result<Option<String>, FilesError> {
+    match store.controller_backup_start(number).await {
+        Ok(start) => Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone())),
+        Err(FilesError::Damaged(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }

@@ -3,6 +3,7 @@
 //! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
 //! `holdfast-controller`, so that it needs no RocksDB itself.
 
+pub(crate) mod branches;
 pub(crate) mod fetch;
 mod retention;
 
@@ -303,8 +304,11 @@ fn spool_stdin(data_dir: &Path) -> Result<File, CliError> {
 
 fn shown(summary: &Summary) -> String {
     let members: Vec<String> = summary.members.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
+    let fork =
+        summary.restored_from.as_ref().map(|from| format!("{} at index {}", from.cluster_id, from.index));
     fields(&[
         ("cluster", summary.cluster_id.clone()),
+        ("restored from", fork.unwrap_or_default()),
         ("index", format!("{} (term {})", summary.index, summary.term)),
         ("cluster time", time(summary.cluster_time)),
         ("made at", format!("{} by member {}", time(summary.made_at), summary.member)),

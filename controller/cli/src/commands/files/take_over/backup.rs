@@ -1,12 +1,15 @@
 //! Copies from a backup of the files what the built-in store lacks. The take-over then finds it by listing.
 
+use super::branch::{self, BranchChoice};
 use super::is_complete;
 use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
-use crate::common::format::{clean, count, key};
-use crate::common::{CliError, Out, progress};
+use crate::common::format::{clean, count, key, time};
+use crate::common::{Cell, CliError, Out, progress, table};
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
+use holdfast_api::lineage::{FilesSources, StoreClaim};
+use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, Store};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -23,66 +26,125 @@ pub(crate) struct DamagedKey {
     pub(crate) has_earlier_save: bool,
 }
 
-/// Copies the claims, each key's last save, and the saves that have names in `records`. The cluster must not
-/// own the store yet.
+/// What the operator must know before the take-over.
+#[derive(Default)]
+pub(crate) struct FillReport {
+    pub(crate) damaged: Vec<DamagedKey>,
+    /// Lists the keys whose saves in the copies may be of another branch than the backup's.
+    pub(crate) mixed: Option<String>,
+}
+
+/// Copies the claims, each key's last save, and the saves that have names in `records`, as far as they are of
+/// the chosen branch. The cluster must not own the store yet.
 pub(crate) async fn fill(
+    client: &Client,
     records: &[FilesInfo],
     backup: &Store,
     built_in: &Store,
+    choice: BranchChoice,
     out: &Out,
-) -> Result<Vec<DamagedKey>, CliError> {
+) -> Result<FillReport, CliError> {
     let url = backup.url();
     let claims = backup.claims().await?;
     let index = Backup::open(backup).await?;
+    let cluster = client.get_cluster().await?;
+    let mut copies = once_open(|| built_in.claims()).await?;
+    // An interrupted take-over may have left this cluster's claim.
+    copies.retain(|(id, _)| Some(id) != cluster.cluster_id.as_ref());
+    let restored_from = cluster.restored_from.as_ref();
+    let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
+    let states = branch::states(sources, backup, out).await?;
+    let sources = FilesSources { states: &states, ..sources };
+    let taken = branch::choose(sources, records, &index, choice, out)?;
     let found = progress::until("listing the backup", index.keys()).await?;
     let records: HashMap<_, _> = records.iter().map(|it| ((&*it.namespace, &*it.name), it)).collect();
     let keys = Vec::from_iter(found.iter().map(|files| {
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    let until = Instant::now() + OPENING_TIMEOUT;
-    while let Err(error) = copy_claims(&claims, built_in).await {
-        if Instant::now() >= until {
-            return Err(error);
-        }
-        sleep(OPENING_POLL).await;
-    }
-    let (filled, failures) = each_key(&keys, |key| copy_key(key, &index, backup, built_in)).await;
+    // Another branch's claim would make its saves pass for an ancestor's when the command is repeated.
+    once_open(|| copy_claims(taken, built_in)).await?;
+    let from = BackupBranch { store: backup, index: &index, sources, taken };
+    let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
     failures.check("cannot copy", "The store is not taken over. Run this command again.")?;
     let copied = filled.iter().filter(|(_, it)| it.copied.is_some()).count();
     out.note(&format!("copied {} from {url}", count(copied as u64, "key")));
-    let damaged = filled.into_iter().filter_map(|(of, FilledKey { copied, damage })| {
+    let mixed = if sources.may_mix(taken) { mixed_text(&filled) } else { None };
+    let damaged = filled.into_iter().filter_map(|(of, FilledKey { copied, damage, .. })| {
         let (id, why) = damage?;
         let key = key(&of.namespace, &of.name);
         let instead = copied.map(|id| format!(", so the earlier save {id} is copied")).unwrap_or_default();
         let text = format!("{key}: the backup's save {id} is incomplete{instead}: {}", clean(&why));
         Some(DamagedKey { text, has_earlier_save: copied.is_some() })
     });
-    Ok(damaged.collect())
+    Ok(FillReport { damaged: damaged.collect(), mixed })
+}
+
+/// Repeats a request to the built-in store while a controller may still be opening its directory.
+async fn once_open<T, E, F: Future<Output = Result<T, E>>>(request: impl Fn() -> F) -> Result<T, E> {
+    let until = Instant::now() + OPENING_TIMEOUT;
+    loop {
+        match request().await {
+            Err(_) if Instant::now() < until => {}
+            result => return result,
+        }
+        sleep(OPENING_POLL).await;
+    }
+}
+
+fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
+    let mut keys = Vec::from_iter(
+        filled
+            .iter()
+            .filter_map(|(of, it)| Some((key(&of.namespace, &of.name), it.only_in_copies?, it.copied))),
+    );
+    keys.sort_unstable();
+    let rows = keys.iter().map(|(key, own, copied)| {
+        let result = if copied.is_some() { "the backup's replaces it" } else { "it stays" };
+        vec![
+            Cell::Left("KEY", key.clone()),
+            Cell::Left("SAVE", own.to_string()),
+            Cell::Left("MADE", time(own.sequence)),
+            Cell::Left("RESULT", result.to_owned()),
+        ]
+    });
+    let heading = "The controllers' copies are of another cluster than the backup, which lacks these saves. \
+                   Where one stays, `holdfast files restore KEY --from URL` gets the backup's:";
+    (!keys.is_empty()).then(|| format!("{heading}\n{}", table(rows)))
+}
+
+/// The part of a backup that is used.
+struct BackupBranch<'a> {
+    store: &'a Store,
+    index: &'a Backup,
+    sources: FilesSources<'a>,
+    taken: &'a [StoreClaim],
 }
 
 struct FilledKey {
     copied: Option<SaveId>,
     /// The newest save that was needed and could not be copied, with the cause.
     damage: Option<(SaveId, String)>,
+    /// The built-in store's newest save, if the backup lacks it.
+    only_in_copies: Option<SaveId>,
 }
 
-async fn copy_key(
-    of: &SourceKey,
-    index: &Backup,
-    backup: &Store,
-    built_in: &Store,
-) -> Result<FilledKey, CliError> {
+async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> Result<FilledKey, CliError> {
+    let &BackupBranch { store: backup, index, sources, taken } = from;
     let target = of.files_in(built_in);
     let own = match target.largest_id().await? {
         Some(id) if is_complete(&target, id).await? => Some(id),
         _ => None,
     };
     let kept = index.saves(&of.files_in(backup)).await?;
-    let mut filled =
-        FilledKey { copied: None, damage: kept.unreadable.clone().filter(|it| Some(it.0) > own) };
+    let is_wanted = |id: SaveId, head: Option<SaveId>| Some(id) > own && sources.admits(taken, id, head);
+    let mut filled = FilledKey {
+        copied: None,
+        damage: kept.unreadable.clone().filter(|it| is_wanted(it.0, None)),
+        only_in_copies: own.filter(|id| kept.saves.iter().all(|it| it.save.id != *id)),
+    };
     let mut is_deleted = false;
-    for save in kept.newest_first().into_iter().filter(|save| Some(save.id) > own) {
+    for save in kept.newest_first().into_iter().filter(|save| is_wanted(save.id, kept.head_id())) {
         match target.complete(save.id, None, verified(backup)).await {
             Ok(_) => filled.copied = Some(save.id),
             Err(FilesError::Damaged(why)) => _ = filled.damage.get_or_insert((save.id, why)),

@@ -1,6 +1,7 @@
 //! `holdfast files take-over`, which can first fill the built-in store from a backup.
 
 pub(crate) mod backup;
+pub(crate) mod branch;
 pub(crate) mod checkpoints;
 pub(crate) mod losses;
 
@@ -10,6 +11,7 @@ use crate::commands::cluster::when_done;
 use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, confirm};
+use branch::BranchChoice;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
@@ -52,7 +54,10 @@ pub(super) async fn run(
     if let Some(from) = &backup {
         refuse_if_owned(client, from).await?;
         let built_in = store::open(CLUSTER_STORE, access)?;
-        let damaged = backup::fill(&records(client).await?, from, &built_in, out).await?;
+        let choice = BranchChoice::of_flag(yes);
+        let backup::FillReport { damaged, mixed } =
+            backup::fill(client, &records(client).await?, from, &built_in, choice, out).await?;
+        mixed.iter().for_each(|text| out.note(text));
         damaged.iter().for_each(|key| out.note(&key.text));
         if damaged.iter().any(|key| !key.has_earlier_save) {
             return Err(CliError::Failed(

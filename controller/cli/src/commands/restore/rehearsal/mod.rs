@@ -45,7 +45,7 @@ pub(super) async fn run(
     let backup = stores::open_backup(&here, args.from.as_deref()).await?;
     let state = match &args.backup {
         Some(file) => state::named(&here, file)?,
-        None => state::newest(&here, backup.as_ref()).await?,
+        None => state::newest(&here, args, backup.as_ref()).await?,
     };
     let flags = snapshot::RestoreArgs {
         file: state.file.clone(),

@@ -1,0 +1,25 @@
+//! Shows states of the controllers that have diverged.
+
+use crate::common::format::time;
+use crate::common::{Cell, table};
+use holdfast_backup::Summary;
+
+/// Numbers the states from 1. Each comes with where it is from, for people.
+pub(crate) fn text<'a>(states: impl Iterator<Item = (&'a Summary, String)>) -> String {
+    let rows = states.enumerate().map(|(number, (summary, origin))| {
+        let fork =
+            summary.restored_from.as_ref().map(|from| format!("{} at {}", from.cluster_id, from.index));
+        vec![
+            Cell::Right("", (number + 1).to_string()),
+            Cell::Left("AS OF", time(summary.as_of)),
+            Cell::Left("SOURCE", origin),
+            Cell::Left("CLUSTER", summary.cluster_id.clone()),
+            Cell::Maybe("RESTORED FROM", fork.unwrap_or_default()),
+        ]
+    });
+    format!(
+        "These states have diverged, as after a rehearsal or a rollback. Each may have changes that the \
+         others lack:\n{}",
+        table(rows)
+    )
+}
