@@ -17,8 +17,8 @@ use serde_json::json;
 /// `Retry-After` of the kinds that it helps to retry, in seconds.
 const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
 
-/// `Retry-After` of an acquisition while the replicas' checksums differ, in seconds.
-const CHECKSUMS_RETRY_AFTER_S: u64 = 10;
+/// `Retry-After` of an acquisition that waits for an operator's decision, in seconds.
+const OPERATOR_RETRY_AFTER_S: u64 = 10;
 
 /// At most 64 characters of a string from the client, for an error message or a log line.
 pub fn shortened(text: &str) -> String {
@@ -187,10 +187,12 @@ impl From<Refusal> for Failure {
             | Refusal::LevelTooLow
             | Refusal::DroneRestarted(_) => ApiErrorKind::ChangeUnsafe,
             // Nothing was done. A retry helps only after an operator's decision, or after the quarantine.
-            Refusal::ChecksumsDiffer { .. } | Refusal::Restored { .. } => ApiErrorKind::NoLeader,
+            Refusal::ChecksumsDiffer { .. } | Refusal::Superseded { .. } | Refusal::Restored { .. } => {
+                ApiErrorKind::NoLeader
+            }
         };
         let retry_after_s = match &refusal {
-            Refusal::ChecksumsDiffer { .. } => Some(CHECKSUMS_RETRY_AFTER_S),
+            Refusal::ChecksumsDiffer { .. } | Refusal::Superseded { .. } => Some(OPERATOR_RETRY_AFTER_S),
             Refusal::Restored { wait_ms } | Refusal::BacksOff { wait_ms, .. } => Some(wait_ms.div_ceil(1000)),
             _ => None,
         };

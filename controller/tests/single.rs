@@ -309,6 +309,38 @@ async fn an_unacknowledged_spawn_is_sent_again_and_an_acknowledged_one_is_not() 
 }
 
 #[tokio::test]
+async fn an_operator_resumes_a_superseded_cluster() {
+    use holdfast_core::command::SuccessorCommand::{Judge, NoteOutage};
+    use holdfast_core::records::{Outage, RestoreOrigin};
+    let (server, _drone) = Server::start_with_drone().await;
+    assert_eq!(server.post("/ctrl/cluster/format-level", &json!({"level": 6})).await.0.as_u16(), 200);
+    let ended_at_ms = server.store.local().now_ms;
+    let outage = Outage { from_wall_ms: 100_000, to_wall_ms: 900_000, ended_at_ms };
+    let successor = RestoreOrigin {
+        cluster_id: "new".to_owned(),
+        from_cluster_id: server.store.cluster_id().to_owned(),
+        index: 200_000_000,
+        ran_ms: 700_000,
+    };
+    for command in [NoteOutage(outage), Judge { successor, wall_ms: 900_000 }] {
+        let proposal = Proposal { command: Command::Successor(command), idempotency: None };
+        server.store.propose(proposal, Duration::from_secs(5)).await.unwrap();
+    }
+    let request = json!({"key": {"name": "k"}, "spawn_config": process()});
+    let (status, answer) = server.post("/ctrl/connect", &request).await;
+    assert!(status.as_u16() == 503 && answer.to_string().contains("cluster new was restored"), "{answer}");
+    let (_, health) = server.get("/ctrl/health").await;
+    assert_eq!(health["problems"][0]["kind"], "superseded", "{health}");
+    for updated in [true, false] {
+        let (status, answer) = server.post("/ctrl/cluster/resume", &json!({})).await;
+        assert_eq!((status.as_u16(), answer), (200, json!({"updated": updated})));
+    }
+    let (status, answer) = server.post("/ctrl/connect", &request).await;
+    assert_eq!((status.as_u16(), &answer["spawned"]), (200, &json!(true)), "{answer}");
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn an_operator_decides_which_checksum_is_right() {
     let (server, _drone) = Server::start_with_drone().await;
     let request = json!({"key": {"name": "k"}, "spawn_config": process()});

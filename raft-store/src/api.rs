@@ -282,6 +282,16 @@ impl ChecksumState {
     }
 }
 
+/// A controller of another cluster, which a restore has left running beside this one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherCluster {
+    pub cluster_id: String,
+    /// The peer address at which a successor responds, or else the URL of a controller that has connected.
+    pub address: String,
+    /// Whether that cluster was restored in place of this one. Otherwise this is the restored one.
+    pub is_successor: bool,
+}
+
 /// A member, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {

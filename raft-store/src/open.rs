@@ -35,7 +35,7 @@ use crate::system::boot_clock::boot_ms;
 use crate::system::disk_fitness::DiskFitness;
 use crate::system::lifetime::Lifetime;
 use crate::system::raft_thread::RaftThread;
-use crate::tasks::{disk_watch, leader_duties, scrub};
+use crate::tasks::{disk_watch, leader_duties, scrub, successors};
 use crate::transport::client::RpcClients;
 use crate::transport::early_election;
 use crate::transport::empty_append_delay::Hurries;
@@ -95,6 +95,7 @@ impl Store {
         // They read the state, which the raft thread must not.
         replica.life.tasks.spawn(leader_duties::run(replica.clone()));
         replica.life.tasks.spawn(compare::run(replica.clone()));
+        replica.life.tasks.spawn(successors::run(replica.clone()));
         // Not on the raft thread either, which is one of those that it watches.
         let watch = disk_watch::start(&replica).map_err(|e| starting(&e))?;
         let scrub = scrub::start(&replica).map_err(|e| starting(&e))?;

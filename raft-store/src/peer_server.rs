@@ -120,7 +120,11 @@ impl PeerServer {
                 reply(&mut frames, endpoint.greeting(welcome)).await?;
             }
             Err(refusal) => {
-                reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal.clone()))).await?;
+                let mut response = Greeting::new(OpeningReply::Refused(refusal.clone()));
+                if hello.cluster_id != endpoint.me.cluster_id {
+                    endpoint.other_clusters.refuse(hello, &mut response);
+                }
+                reply(&mut frames, response).await?;
                 return Err(io::Error::other(refusal));
             }
         }

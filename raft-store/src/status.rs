@@ -1,6 +1,6 @@
 //! The status of a replica and its cluster, for `/metrics`, `/ctrl/ready` and `/ctrl/cluster`.
 
-use crate::api::{ChecksumStatus, MemberStatus, ReplicaStatus};
+use crate::api::{ChecksumStatus, MemberStatus, OtherCluster, ReplicaStatus};
 use crate::election::decide::Voters;
 use crate::election::explain::{narrow_link, no_leader};
 use crate::identity::naming::Naming;
@@ -242,6 +242,11 @@ impl Store {
             checksums: replica.checksums.status(),
             format_level: replica.endpoint.membership.format_level(),
         }
+    }
+
+    /// The controllers of other clusters that this replica has met in the last seconds, because of a restore.
+    pub fn other_clusters(&self) -> Vec<OtherCluster> {
+        self.replica.endpoint.other_clusters.recent()
     }
 
     /// Why this member serves no one any more, if it was removed from the cluster.

@@ -1,11 +1,15 @@
 //! Replicas that connect by TLS. Each listens on a loopback address of its own, so that its certificate is its own too.
 
+use crate::backups::{options, save};
 use crate::common;
-use crate::common::replicas::{Cluster, DEADLINE, register};
-use holdfast_core::command::Proposal;
+use crate::common::replicas::{Cluster, DEADLINE, propose, register};
+use holdfast_core::codec::FORMAT_LEVEL_SUCCESSORS;
+use holdfast_core::command::{Command, Proposal};
 use holdfast_raft_store::MemberChange;
+use holdfast_raft_store::restore::restore;
 use holdfast_tls::authority::{Authority, Issued};
 use holdfast_tls::{PeerFiles, PeerTls};
+use holdfast_types::time::WallTime;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -192,4 +196,52 @@ async fn certificates_are_replaced_under_load_and_new_members_join() {
     assert!(load.await.unwrap() > 0);
     secure.cluster.agree().await;
     secure.cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_members_that_return_after_a_restore_stop_and_both_clusters_name_each_other() {
+    let mut secure = Secure::plan(3);
+    let old = &mut secure.cluster;
+    old.form().await;
+    let end = Instant::now() + DEADLINE;
+    // The leader refuses until it has heard from all members.
+    while let Err(error) = old.store(1).raise_format_level(FORMAT_LEVEL_SUCCESSORS, DEADLINE).await {
+        assert!(Instant::now() < end, "{error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    // With a clock that is a minute behind, the outage below counts as that long.
+    propose(old.store(1), Command::WallClock { wall_ms: WallTime::now().wall_ms() - 60_000 }).await;
+    propose(old.store(1), Command::Tick).await;
+    old.store(1).linearizable(DEADLINE).await.unwrap();
+    let file = old.dir.path().join("backup");
+    let old_id = save(old.store(1), &file).await.cluster_id;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    new.addrs.insert(1, old.addrs[&1]);
+    new.dialled.insert(1, old.dialled[&1]);
+    new.certificates.insert(1, old.certificates[&1].clone());
+    let new_id = restore(&options(&file, &new)).await.unwrap().cluster_id;
+    new.open(1).await;
+    let ran_ms = || {
+        let point = new.store(1).local();
+        Some(point.view.restored().unwrap()?.origin(&new_id, point.now_ms)?.ran_ms)
+    };
+    common::eventually(ran_ms, |ms| ms.is_some_and(|ms| ms > 1_000)).await;
+    assert!(new.store(1).other_clusters().is_empty());
+
+    for id in [2, 3] {
+        old.open(id).await;
+    }
+    // In a controller, the entry with the leader's wall clock begins the term.
+    propose(old.store(2), Command::Tick).await;
+    let superseded_by = || old.store(2).local().view.successors().unwrap().superseded_by;
+    common::eventually(superseded_by, |by| by.as_ref() == Some(&new_id)).await;
+    for (store, other_id) in [(old.store(2), &new_id), (new.store(1), &old_id)] {
+        let names = || store.other_clusters().iter().any(|other| other.cluster_id == *other_id);
+        common::eventually(names, |names| *names).await;
+    }
+    assert_eq!(new.store(1).local().view.successors().unwrap().superseded_by, None);
+    old.stop_all().await;
+    new.stop_all().await;
 }

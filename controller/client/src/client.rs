@@ -418,6 +418,12 @@ impl Client {
         Ok(done.updated)
     }
 
+    /// Lets a cluster that a restore has stopped grant and renew keys again. Returns whether it was stopped.
+    pub async fn resume_cluster(&self) -> Result<bool, ClientError> {
+        let call = self.post_without_body(["ctrl", "cluster", "resume"]);
+        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+    }
+
     /// Raises the format level. Returns whether it was lower before.
     pub async fn raise_format_level(&self, level: u32) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;

@@ -25,8 +25,8 @@ pub use holdfast_api::http::{
     BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, Checksum, ChecksumAgreement, ClockOffset,
     ClockOffsets, ClusterInfo, ClusterState, DrainRequest, DrainResult, DroneInfo, DronePage, DroneState,
     InitCluster, InitResult, KeyInfo, KeyPage, KeyStatus, LiveCheck, LostRequest, MemberChangeResult,
-    MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName, NodeState, Permission, ReadyCheck,
-    RoundTrip, SetMember, StatusResponse,
+    MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName, NodeState, OtherClusterInfo, Permission,
+    ReadyCheck, RoundTrip, SetMember, StatusResponse,
 };
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
 pub use holdfast_api::lineage::StatePosition;

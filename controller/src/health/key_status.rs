@@ -61,6 +61,9 @@ fn why_free<R: ReadState>(
     if rules.is_suspended {
         return Ok("suspended until `holdfast keys allow-renewal`".to_owned());
     }
+    if let Some(by) = view.successors()?.superseded_by {
+        return Ok(format!("frozen, because cluster {by} was restored in place of this one"));
+    }
     if are_frozen(view, now_ms)? {
         return Ok(match view.quarantine_left_ms(now_ms)? {
             Some(ms) => format!("frozen for {} s more, because the cluster was restored", ms.div_ceil(1000)),

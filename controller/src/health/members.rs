@@ -2,6 +2,7 @@
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health, TWO_VOTERS};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A follower that lacks this many log entries has a problem.
 const LAG_MAX: u64 = 10_000;
@@ -21,6 +22,8 @@ impl Members {
     pub fn judge(&self) -> Health {
         let mut problems = if self.is_serving { Vec::new() } else { self.without_leader() };
         problems.extend(self.views().find_map(|view| disagreement(&view.checksum_agreement)));
+        problems.extend(self.own.superseded_by.as_deref().map(superseded));
+        problems.extend(self.other_clusters());
         for member in &self.own.members {
             if let Some(mut problem) = self.problem(member) {
                 problem.member = Some(member.id);
@@ -51,6 +54,35 @@ impl Members {
 
     fn is_running(&self, id: u64) -> bool {
         self.views().any(|view| reaches(view, id))
+    }
+
+    /// Names each cluster that a restore has left running beside this one.
+    fn other_clusters(&self) -> Vec<Finding> {
+        // A machine that has just joined this cluster no longer runs its old controller.
+        let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
+        let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
+        for other in self.views().flat_map(|view| &view.other_clusters) {
+            if !has_joined(&other.address) {
+                let cluster = (other.cluster_id.as_str(), other.is_successor);
+                clusters.entry(cluster).or_default().insert(&other.address);
+            }
+        }
+        let finding = |((id, is_successor), addresses): ((&str, bool), BTreeSet<&str>)| {
+            let at = Vec::from_iter(addresses).join(", ");
+            let (message, advice) = if is_successor {
+                (
+                    format!("cluster {id} was restored in place of this one, and runs at {at}"),
+                    "a key can run in both, so stop the controllers of one of them",
+                )
+            } else {
+                (
+                    format!("controllers of the old cluster {id} run beside this restored one, at {at}"),
+                    "a key can run in both, so stop them, or add them with `holdfast restore --join`",
+                )
+            };
+            Finding::of(Kind::OtherCluster, message).with_advice(advice)
+        };
+        clusters.into_iter().map(finding).collect()
     }
 
     /// Why no controller leads, and what to do.
@@ -152,6 +184,16 @@ fn named(ids: &[u64]) -> String {
     format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
 }
 
+fn superseded(by: &str) -> Finding {
+    let message = format!(
+        "this cluster grants and renews no key, because cluster {by} was restored while it had no leader"
+    );
+    Finding::of(Kind::Superseded, message).with_advice(
+        "move its machines to that cluster. To keep this one instead, stop that one and its backends, then \
+         run `holdfast cluster resume`",
+    )
+}
+
 /// What to do if the controllers' states differ.
 fn disagreement(of: &ChecksumAgreement) -> Option<Finding> {
     let index = of.index;
@@ -179,7 +221,7 @@ fn disagreement(of: &ChecksumAgreement) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::health::{PROBLEM_KINDS, verdict};
-    use holdfast_api::http::NoLeaderReason;
+    use holdfast_api::http::{NoLeaderReason, OtherClusterInfo};
     use serde_json::json;
 
     /// Members 1, 2, … with these roles, as seen by the first few, which each reach the listed members.
@@ -241,6 +283,25 @@ mod tests {
         assert!(said(&all).starts_with("WRONG STATE on member 2: remove it"));
         all.own.checksum_agreement.state = "split".into();
         assert!(said(&all).contains("decide with `holdfast cluster accept-checksum 0 CHECKSUM`"));
+    }
+
+    #[test]
+    fn a_cluster_beside_this_one_is_named_whichever_member_has_met_it() {
+        let other = |address: &str, is_successor| OtherClusterInfo {
+            cluster_id: "x".to_owned(),
+            address: address.to_owned(),
+            is_successor,
+        };
+        let mut all = members(&LED, &[&[1, 2, 3], &[1, 2, 3]]);
+        all.others[0].other_clusters = vec![other("https://b", false), other("https://c", false)];
+        assert!(said(&all).contains("old cluster x run beside this restored one, at https://b, https://c:"));
+        all.own.members[1].url = Some("https://b".to_owned());
+        all.own.members[2].url = Some("https://c".to_owned());
+        assert_eq!(said(&all), "", "both have joined");
+        all.own.other_clusters = vec![other("a:1", true)];
+        assert!(said(&all).starts_with("cluster x was restored in place of this one, and runs at a:1"));
+        all.own.superseded_by = Some("x".to_owned());
+        assert!(said(&all).lines().next().unwrap().ends_with("`holdfast cluster resume`"));
     }
 
     #[test]

@@ -29,7 +29,9 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 30] = [
+pub const PROBLEM_KINDS: [Kind; 32] = [
+    Kind::Superseded,
+    Kind::OtherCluster,
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,

@@ -84,9 +84,11 @@ pub async fn propose(app: &App, command: Command) -> Result<Answer, Failure> {
     Ok(answer)
 }
 
-/// Whether no key can be acquired at present: after a restore, or while the replicas' checksums differ.
+/// Whether no key can be acquired at present: after a restore, or until an operator decides.
 pub fn are_frozen<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
-    Ok(view.quarantine_left_ms(now_ms)?.is_some() || view.checksums()?.split.is_some())
+    Ok(view.quarantine_left_ms(now_ms)?.is_some()
+        || view.checksums()?.split.is_some()
+        || view.successors()?.superseded_by.is_some())
 }
 
 /// What starts are placed by.

@@ -68,6 +68,11 @@ impl ClusterClock {
     pub fn now_ms(&self, term: u64, boot_ms: u64) -> Option<u64> {
         self.led.as_ref().filter(|led| led.term == term).map(|led| led.now_ms(boot_ms))
     }
+
+    /// The cluster time at which `term` began, under the same condition.
+    pub fn base_ms(&self, term: u64) -> Option<u64> {
+        self.led.as_ref().filter(|led| led.term == term).map(|led| led.base_ms)
+    }
 }
 
 #[cfg(test)]

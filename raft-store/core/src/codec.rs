@@ -128,6 +128,8 @@ pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
 /// From this level on, a kept key can be reserved while its starts are paused, or while it has no files.
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
+/// From this level on, a cluster records its outages, and stops when a restore has superseded it.
+pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 6;
 

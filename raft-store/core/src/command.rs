@@ -10,6 +10,7 @@ mod key_settings;
 mod machines;
 mod released;
 mod renewals;
+mod successors;
 mod tls;
 
 pub use alarms::AlarmCommand;
@@ -18,6 +19,7 @@ pub use files::{CheckpointAction, CodeAction, FilesAction, FilesCommand};
 pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
 pub use renewals::{LockClient, Renew, RenewKey, RenewRound, RenewStep};
+pub use successors::SuccessorCommand;
 pub use tls::{OrderStep, TlsCommand};
 
 use crate::codec::{
@@ -25,9 +27,9 @@ use crate::codec::{
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
     FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
     FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS,
-    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
-    read_body, write_version,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_SUCCESSORS, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_TLS, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format,
+    decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{
@@ -355,6 +357,8 @@ pub enum Command {
     },
     /// Refuses all further renewals of a lock. It stays held until it is released or expires.
     StopLock(LockToken),
+    /// Concerns the clusters that restores have made from this one.
+    Successor(SuccessorCommand),
 }
 
 impl Command {
@@ -414,6 +418,7 @@ impl Command {
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::ClaimManaged { .. } | Self::StopLock(_) => FORMAT_LEVEL_STOPPED_LOCKS,
+            Self::Successor(_) => FORMAT_LEVEL_SUCCESSORS,
             Self::PutTemplate { template, .. } => template.level().max(FORMAT_LEVEL_TEMPLATES),
             Self::DeleteTemplate { .. }
             | Self::Keep { .. }

@@ -315,6 +315,7 @@ pub mod keys {
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     pub const ALARM_COUNTS: &[u8] = b"alarm_counts";
     pub const WALL_CLOCK: &[u8] = b"wall_clock";
+    pub const SUCCESSORS: &[u8] = b"successors";
     /// The number of access tokens, as a `u64`. Absent until `access_token_names` is filled.
     pub const ACCESS_TOKEN_COUNT: &[u8] = b"access_token_count";
     /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.

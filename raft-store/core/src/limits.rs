@@ -226,6 +226,10 @@ pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
 /// Most values that the record of a split names, one for each member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
+/// Outages in which a restore can supersede the cluster. The oldest is forgotten.
+pub const OUTAGES_KEPT: usize = 16;
+/// Restores whose verdicts are remembered: more than a cluster has members.
+pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. Beyond this, a leader accepts only an id next to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;
 

@@ -243,6 +243,12 @@ pub enum Refusal {
     NoSuchCode(SaveId),
     #[error("the holder of this key was told to stop: end the work, and then release the key")]
     Stopped,
+    /// `by` is the id of the restored cluster.
+    #[error(
+        "this cluster grants and renews no key, because cluster {by} was restored in its place: see \
+         \"holdfast cluster status\""
+    )]
+    Superseded { by: String },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

@@ -18,6 +18,7 @@ mod machine;
 mod placement;
 mod renewer;
 mod rounds;
+mod successors;
 mod template;
 mod tls;
 mod version;
@@ -38,6 +39,7 @@ pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, SchedulingState, StartRecord, Workload};
 pub use renewer::Renewer;
 pub use rounds::{Round, Rounds};
+pub use successors::{Outage, RestoreOrigin, SuccessorsRecord, TermStart};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
     TemplateRecord, issuer_id,
@@ -731,5 +733,17 @@ impl RestoredRecord {
     /// Where this cluster's history leaves its parent's.
     pub fn fork(&self) -> StatePosition {
         StatePosition { cluster_id: self.from_cluster_id.clone(), index: self.from_index }
+    }
+
+    /// What the cluster says of its origin at cluster time `now_ms`. `None` until it is formed.
+    pub fn origin(&self, cluster_id: &str, now_ms: u64) -> Option<RestoreOrigin> {
+        let quarantine_ms = self.quarantine_ms.max(self.lease.expiry_ms);
+        let formed_at_ms = self.acquisitions_from_ms?.saturating_sub(quarantine_ms);
+        Some(RestoreOrigin {
+            cluster_id: cluster_id.to_owned(),
+            from_cluster_id: self.from_cluster_id.clone(),
+            index: self.index,
+            ran_ms: now_ms.saturating_sub(formed_at_ms),
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! The transaction in which entries are applied.
 
-use crate::codec::{decode, encode_at};
+use crate::codec::{FORMAT_LEVEL_SUCCESSORS, decode, encode_at};
 use crate::kv::{ReadState, Row, StateError, Table, Writes, format_level, keys};
-use crate::records::{ChecksumsRecord, ClusterRecord, ProgressRecord};
+use crate::records::{ChecksumsRecord, ClusterRecord, ProgressRecord, SuccessorsRecord};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -13,6 +13,8 @@ pub struct Head {
     pub(crate) cluster: Option<ClusterRecord>,
     pub(crate) progress: ProgressRecord,
     pub(crate) checksums: ChecksumsRecord,
+    /// See [`SuccessorsRecord::superseded_by`].
+    pub(crate) superseded_by: Option<String>,
 }
 
 impl Head {
@@ -97,7 +99,10 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
         let cluster = read(keys::CLUSTER)?.map(|bytes| decode(&bytes)).transpose()?;
         let progress = read(keys::PROGRESS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
         let checksums = read(keys::CHECKSUMS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-        Ok(Head { format_level, cluster, progress, checksums })
+        let successors = if format_level < FORMAT_LEVEL_SUCCESSORS { None } else { read(keys::SUCCESSORS)? };
+        let successors: Option<SuccessorsRecord> = successors.map(|bytes| decode(&bytes)).transpose()?;
+        let superseded_by = successors.and_then(|record| record.superseded_by);
+        Ok(Head { format_level, cluster, progress, checksums, superseded_by })
     }
 
     pub(crate) fn put_head(&mut self, head: Head) {

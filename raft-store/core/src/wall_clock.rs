@@ -45,6 +45,11 @@ impl WallClockRecord {
     pub fn leaders_time(&self, now: ClusterTime) -> Option<WallTime> {
         self.offsets.last().map(|(_, offset_ms)| now.to_wall(*offset_ms))
     }
+
+    /// The wall clock of whoever led at that cluster time. `None` if no offset is that old.
+    pub fn time_at(&self, at: ClusterTime) -> Option<WallTime> {
+        self.offsets.iter().rfind(|(from, _)| *from <= at).map(|(_, offset_ms)| at.to_wall(*offset_ms))
+    }
 }
 
 impl<R: ReadState> View<R> {

@@ -867,6 +867,30 @@ fn stopped_locks(out: &mut String, record: KeyRecord) {
     part(out, "outcome", "stopped_in_round", &Outcome::Renewed(vec![RenewOutcome::Stopped]));
 }
 
+fn successors(out: &mut String) {
+    use holdfast_core::command::SuccessorCommand;
+    use holdfast_core::records::{Outage, RestoreOrigin, SuccessorsRecord};
+    let text = str::to_owned;
+    let outage = Outage { from_wall_ms: 1 << 40, to_wall_ms: 1 << 41, ended_at_ms: 300 };
+    let successor =
+        RestoreOrigin { cluster_id: text("new"), from_cluster_id: text("old"), index: 1 << 50, ran_ms: 300 };
+    line(out, "record", "restore_origin", &successor);
+    for (name, command) in [
+        ("note_outage", SuccessorCommand::NoteOutage(outage)),
+        ("judge_successor", SuccessorCommand::Judge { successor, wall_ms: 1 << 41 }),
+        ("resume", SuccessorCommand::Resume),
+    ] {
+        line_at(out, "proposal", name, &plain(Command::Successor(command)), 6);
+    }
+    let record = SuccessorsRecord {
+        outages: vec![outage],
+        judged: vec![text("new")],
+        superseded_by: Some(text("new")),
+    };
+    line(out, "record", "successors", &record);
+    part(out, "outcome", "superseded", &Outcome::Refused(Refusal::Superseded { by: text("new") }));
+}
+
 fn backups(out: &mut String) {
     use holdfast_core::records::{BackupChange, BackupsRecord};
     let mut record = BackupsRecord::default();
@@ -1506,6 +1530,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     template_code(&mut out);
     certificates(&mut out);
     stopped_locks(&mut out, locked);
+    successors(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

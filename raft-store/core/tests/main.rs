@@ -38,6 +38,7 @@ mod restored;
 mod rounds;
 mod scripts;
 mod show;
+mod successors;
 mod tally;
 mod tenants;
 mod time_limits;

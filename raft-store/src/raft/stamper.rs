@@ -93,6 +93,13 @@ impl Stamper {
         self.clock.lock().now_ms(term, (self.boot_ms)())
     }
 
+    /// The cluster time at which `term` began, and what [`Self::term_began`] has measured. `None` unless this
+    /// node has stamped an entry in that term, and in no later one.
+    pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
+        let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
+        Some((self.clock.lock().base_ms(term)?, leaderless_ms))
+    }
+
     /// Call it after a message of a leader, or while this node leads with a quorum.
     pub fn heard_of_leader(&self) {
         self.leader_heard_boot_ms.store((self.boot_ms)(), Ordering::Release);

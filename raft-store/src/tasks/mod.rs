@@ -3,3 +3,4 @@
 pub mod disk_watch;
 pub mod leader_duties;
 pub mod scrub;
+pub mod successors;

@@ -99,6 +99,7 @@ async fn dial_with(
         });
         let (frames, greeting) = opened?;
         endpoint.greeted(target, &greeting);
+        endpoint.other_clusters.learn(&endpoint.me.cluster_id, target, addr, &greeting);
         let Greeting { versions, content: reply, .. } = greeting;
         match reply {
             OpeningReply::Welcome { identity, starts, url } => {

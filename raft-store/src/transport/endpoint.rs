@@ -5,6 +5,7 @@ use super::confirmations::Confirmations;
 use super::contacts::{Contacts, Dial, Problem};
 use super::directory::Directory;
 use super::hello::{KnownSender, judge, lacks_level};
+use super::other_clusters::OtherClusters;
 use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
 use crate::cluster_view::membership::MembershipView;
@@ -31,6 +32,7 @@ pub struct Endpoint {
     knows_members: watch::Sender<bool>,
     pub directory: Directory,
     pub sightings: Sightings,
+    pub other_clusters: OtherClusters,
     pub contacts: Contacts,
     /// Who has accepted this member as its leader, and when.
     pub confirmations: Confirmations,
@@ -55,6 +57,7 @@ impl Endpoint {
             knows_members: watch::Sender::new(false),
             directory,
             sightings: Sightings::default(),
+            other_clusters: OtherClusters::default(),
             seen: watch::Sender::default(),
             refused: Mutex::default(),
             contacts: Contacts::default(),

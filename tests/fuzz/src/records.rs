@@ -35,6 +35,8 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<ActionRecord>(input).is_some()
         | binary::<IdempotencyRecord>(input).is_some()
         | binary::<RestoredRecord>(input).is_some()
+        | binary::<SuccessorsRecord>(input).is_some()
+        | binary::<RestoreOrigin>(input).is_some()
         | binary::<ProxiesRecord>(input).is_some()
         | binary::<AddressesRecord>(input).is_some()
         | binary::<CertificateRecord>(input).is_some()

@@ -23,12 +23,12 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::http::MaxTtl;
 use holdfast_api::http::{
     Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
-    MemberInfo, NoLeaderReason, RoundTrip, TransferLeader,
+    MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader,
 };
 use holdfast_api::schemas::words;
 use holdfast_core::checksums::show_value;
-use holdfast_core::command::Command;
-use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, ReplicaStatus};
+use holdfast_core::command::{Command, SuccessorCommand};
+use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, OtherCluster, ReplicaStatus};
 use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
 
@@ -111,6 +111,11 @@ pub fn routes() -> Vec<Route> {
         .answers::<DrainResult>(UPDATED)
         .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: there is no such choice to make.")
         .serve(Users::Admins, accept_checksum),
+        Operation::post("/ctrl/cluster/resume", "resumeCluster", "Resume a superseded cluster")
+            .about("First stop the cluster that was restored in its place, or a key can run in both.")
+            .answers::<DrainResult>(UPDATED)
+            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 6, where it never stops.")
+            .serve(Users::Admins, resume),
     ]
 }
 
@@ -164,7 +169,13 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
         no_leader: status
             .no_leader
             .map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail }),
+        superseded_by: point.view.successors()?.superseded_by,
+        other_clusters: app.store.other_clusters().into_iter().map(other_cluster).collect(),
     })
+}
+
+fn other_cluster(OtherCluster { cluster_id, address, is_successor }: OtherCluster) -> OtherClusterInfo {
+    OtherClusterInfo { cluster_id, address, is_successor }
 }
 
 async fn leaders(State(app): State<App>) -> Json<LeaderChanges> {
@@ -196,6 +207,10 @@ async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json
     let updated = app.store.raise_format_level(level, ORDER_DEADLINE).await;
     let updated = updated.map_err(|error| explained(&app, error))?;
     Ok(Json(DrainResult { updated, remaining: None }))
+}
+
+async fn resume(State(app): State<App>, write: Write) -> Updated {
+    update(&app, Command::Successor(SuccessorCommand::Resume), write).await
 }
 
 async fn raise_max_ttl(State(app): State<App>, write: Write) -> Updated {

@@ -91,6 +91,9 @@ pub enum FindingKind {
     ProxyProblem,
     CertificateWarning,
     Certificates,
+    // Problems after a restore.
+    Superseded,
+    OtherCluster,
 }
 
 impl fmt::Display for FindingKind {

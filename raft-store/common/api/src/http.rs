@@ -20,7 +20,7 @@ pub use clock::{ClockOffset, ClockOffsets};
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
     LeaderChanges, MaxTtl, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
-    RoundTrip, SetMember, TransferLeader,
+    OtherClusterInfo, RoundTrip, SetMember, TransferLeader,
 };
 pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, TOKEN_TTL_MS};
 

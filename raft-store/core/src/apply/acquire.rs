@@ -121,6 +121,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
     /// Why no free key can be acquired now, whichever it is.
     pub(super) fn keeps_keys_free(&self) -> Result<Option<Refusal>, StateError> {
+        if let Some(by) = &self.superseded_by {
+            return Ok(Some(Refusal::Superseded { by: by.clone() }));
+        }
         if let Some(split) = &self.checksums.split {
             // On some replica the key may be held (invariant 6).
             return Ok(Some(Refusal::ChecksumsDiffer { index: split.index }));

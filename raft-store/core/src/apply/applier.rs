@@ -30,6 +30,8 @@ pub(super) struct Applier<'s, 'b, R: ReadState + ?Sized> {
     pub(super) progress: ProgressRecord,
     /// Read by every entry that publishes a checksum; [`Self::put_checksums`] writes it.
     pub(super) checksums: ChecksumsRecord,
+    /// While it is set, no key is acquired or renewed ([`crate::records::SuccessorsRecord`]).
+    pub(super) superseded_by: Option<String>,
     /// `None` until the cluster is formed.
     pub(super) cluster: Option<ClusterRecord>,
     pub(super) tally: Tally,
@@ -56,7 +58,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
         txn: &'s mut Txn<'b, R>,
         at: Position,
         own_term_only: bool,
-        Head { format_level, cluster, progress, checksums }: Head,
+        Head { format_level, cluster, progress, checksums, superseded_by }: Head,
     ) -> Self {
         Self {
             txn,
@@ -66,6 +68,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
             format_level,
             progress,
             checksums,
+            superseded_by,
             cluster,
             tally: Tally::default(),
             replayed: false,
@@ -76,8 +79,9 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
     }
 
     pub(super) fn finish(self) -> (Head, Vec<Wakeup>, Tally) {
-        let Self { format_level, cluster, progress, checksums, tally, .. } = self;
-        (Head { format_level, cluster, progress, checksums }, self.wakeups.into_iter().collect(), tally)
+        let Self { format_level, cluster, progress, checksums, superseded_by, tally, .. } = self;
+        let head = Head { format_level, cluster, progress, checksums, superseded_by };
+        (head, self.wakeups.into_iter().collect(), tally)
     }
 
     pub(super) fn view(&self) -> View<&Txn<'b, R>> {

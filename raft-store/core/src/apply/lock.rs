@@ -69,7 +69,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if key.is_stopped {
             return refused(Refusal::Stopped);
         }
-        if !key.allow_renew {
+        if !key.allow_renew || self.superseded_by.is_some() {
             return refused(Refusal::RenewalPrevented);
         }
         let lease = match self.cluster()?.lock_lease(Some(expiry_ms), self.format_level) {

@@ -43,6 +43,7 @@ mod renew;
 mod reports;
 mod rounds;
 mod running_checksum;
+mod successors;
 mod sweep;
 mod templates;
 mod time_limits;
@@ -237,6 +238,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::RenewLocks { client, steps } => self.renew_locks(client, steps),
             Command::Unlock(held) => self.unlock(held),
             Command::StopLock(held) => self.stop_lock(held),
+            Command::Successor(command) => self.successor(command),
             Command::DeclareDroneLost { cluster, drone, incarnation } => {
                 self.declare_drone_lost(cluster, drone, incarnation)
             }

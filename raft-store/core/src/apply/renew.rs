@@ -102,6 +102,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if !self.is_held_by(item, paged.token, paged.expires_at_ms) {
             return RenewOutcome::NotHolder;
         }
+        if self.superseded_by.is_some() {
+            return RenewOutcome::Prevented;
+        }
         self.count_if_late(renewer, paged.expires_at_ms, lease);
         paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
         if !paged.is_in_round() {
@@ -168,7 +171,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if key.is_stopped {
             return Ok(RenewOutcome::Stopped);
         }
-        if !key.allow_renew && !planted(Bug::RenewalIgnoresPrevention) {
+        if (!key.allow_renew && !planted(Bug::RenewalIgnoresPrevention)) || self.superseded_by.is_some() {
             return Ok(RenewOutcome::Prevented);
         }
         key.mark_received();

@@ -29,6 +29,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         renewer: Renewer,
         request: &RenewRound,
     ) -> Result<Outcome, StateError> {
+        if self.superseded_by.is_some() {
+            // The proposer then renews by name, which gives each key its own refusal.
+            return Ok(Outcome::Updated(false));
+        }
         let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
         let mut rounds = self.view().rounds(renewer)?;
         let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);

@@ -37,7 +37,7 @@ use crate::outcome::{Holder, Outcome, Refusal};
 use crate::records::{
     AccessTokenRecord, BackendRecord, CertificateRecord, ChecksumsRecord, ClusterRecord, DroneRecord,
     IdempotencyRecord, KeyHolder, KeyRecord, LostDroneRecord, MemberIdsRecord, ProgressRecord, ProxiesRecord,
-    RestoredRecord,
+    RestoredRecord, SuccessorsRecord,
 };
 use holdfast_types::{BackendStatus, KeyConfig};
 
@@ -105,6 +105,10 @@ impl<R: ReadState> View<R> {
 
     pub fn checksums(&self) -> Result<ChecksumsRecord, StateError> {
         Ok(read(&self.0, Table::Meta, keys::CHECKSUMS)?.unwrap_or_default())
+    }
+
+    pub fn successors(&self) -> Result<SuccessorsRecord, StateError> {
+        Ok(read(&self.0, Table::Meta, keys::SUCCESSORS)?.unwrap_or_default())
     }
 
     pub fn member_ids(&self) -> Result<MemberIdsRecord, StateError> {

@@ -57,6 +57,12 @@ pub(crate) async fn run(
         ClusterCommand::AcceptChecksum { index, value } => {
             accept_checksum(client, Checksum { index, value }, out).await
         }
+        ClusterCommand::Resume => {
+            let updated = client.resume_cluster().await?;
+            let text =
+                if updated { "keys are granted and renewed again" } else { "the cluster is not stopped" };
+            out.result(&DrainResult { updated, remaining: None }, text)
+        }
         ClusterCommand::FormatLevel { level: None } => {
             let info = client.get_cluster().await?;
             out.result(&info, &format_levels(&info))

@@ -7,7 +7,7 @@ use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{
-    MemberLags, MemberProblem, MemberUnreachable, NoLeader, RestoreWait, StatesDiffer,
+    MemberLags, MemberProblem, MemberUnreachable, NoLeader, RestoreWait, StatesDiffer, Superseded,
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -164,7 +164,15 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
 fn degrades(problem: &Finding) -> bool {
     matches!(
         problem.known_kind(),
-        Some(NoLeader | StatesDiffer | MemberProblem | MemberUnreachable | MemberLags | RestoreWait)
+        Some(
+            NoLeader
+                | StatesDiffer
+                | MemberProblem
+                | MemberUnreachable
+                | MemberLags
+                | RestoreWait
+                | Superseded
+        )
     )
 }
 

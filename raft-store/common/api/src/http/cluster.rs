@@ -67,6 +67,24 @@ pub struct ClusterInfo {
     /// version 0.7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
+    /// The id of the cluster that was restored in place of this one, while this one grants and renews no key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub superseded_by: Option<String>,
+    /// The controllers of other clusters that this controller has met in the last seconds, after a restore.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_clusters: Vec<OtherClusterInfo>,
+}
+
+/// A controller of another cluster, which a restore has left running beside this one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct OtherClusterInfo {
+    /// The id of its cluster.
+    pub cluster_id: String,
+    /// Its peer address if it is a successor, and otherwise its URL.
+    pub address: String,
+    /// Whether its cluster was restored in place of this one. Otherwise this is the restored one.
+    pub is_successor: bool,
 }
 
 /// A replica.

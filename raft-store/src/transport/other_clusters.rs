@@ -1,0 +1,168 @@
+//! The clusters that a restore has left running beside this one, as refused hellos show them.
+//!
+//! The old cluster keeps dialling its member whose address the restored one has taken. That tells the
+//! restored cluster of the old one, and the refusal carries a [`RestoreOrigin`], which tells the old cluster.
+
+use super::wire::{Greeting, Hello};
+use crate::api::OtherCluster;
+use crate::identity::naming::MEMBERS_MAX;
+use holdfast_core::codec::{decode_small, encode};
+use holdfast_core::records::RestoreOrigin;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Number of the greeting's extension with the origin.
+const RESTORE_ORIGIN: u16 = 3;
+/// A controller that runs dials a silent member every second, and a dial takes up to 2.5 s.
+const FORGET_AFTER: Duration = Duration::from_secs(8);
+/// Longer ids and URLs are ignored.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// A successor that has responded at a member's address.
+#[derive(Clone)]
+struct Responder {
+    peer_addr: String,
+    origin: RestoreOrigin,
+    seen: Instant,
+}
+
+#[derive(Default)]
+pub struct OtherClusters {
+    /// `None` unless this cluster was restored. The raft thread must not read it from the state.
+    own: Mutex<Option<RestoreOrigin>>,
+    /// When each controller of another cluster has last connected, by its cluster's id and its URL.
+    callers: Mutex<BTreeMap<(String, String), Instant>>,
+    /// By member id.
+    responders: Mutex<BTreeMap<u64, Responder>>,
+}
+
+impl OtherClusters {
+    pub fn set_own(&self, origin: Option<RestoreOrigin>) {
+        *self.own.lock() = origin;
+    }
+
+    /// If this cluster was restored, records the hello of another cluster and adds the origin to its refusal.
+    pub fn refuse<T>(&self, hello: &Hello, refusal: &mut Greeting<T>) {
+        let Some(own) = self.own.lock().clone() else { return };
+        refusal.extensions.push((RESTORE_ORIGIN, encode(&own)));
+        let caller = (hello.cluster_id.clone(), hello.url.clone());
+        let mut callers = self.callers.lock();
+        callers.retain(|_, seen| seen.elapsed() < FORGET_AFTER);
+        let has_room = callers.len() < MEMBERS_MAX || callers.contains_key(&caller);
+        if has_room && hello.cluster_id.len().max(hello.url.len()) <= TEXT_BYTES_MAX {
+            callers.insert(caller, Instant::now());
+        }
+    }
+
+    /// Records whether a successor of `cluster_id` has sent this response from a member's address. An
+    /// unreadable extension counts as absent.
+    pub fn learn<T>(&self, cluster_id: &str, member: u64, peer_addr: &str, response: &Greeting<T>) {
+        let extension = response.extensions.iter().find(|(number, _)| *number == RESTORE_ORIGIN);
+        let origin = extension.and_then(|(_, bytes)| decode_small::<RestoreOrigin>(bytes).ok());
+        let successor = origin.filter(|origin| {
+            origin.cluster_id.len() <= TEXT_BYTES_MAX && origin.succeeds(cluster_id, self.own.lock().as_ref())
+        });
+        let mut responders = self.responders.lock();
+        responders.retain(|id, responder| *id != member && responder.seen.elapsed() < FORGET_AFTER);
+        if let Some(origin) = successor {
+            let responder = Responder { peer_addr: peer_addr.to_owned(), origin, seen: Instant::now() };
+            responders.insert(member, responder);
+        }
+    }
+
+    /// The successors that have responded lately, each with the member whose address it has.
+    pub fn successors(&self) -> Vec<(u64, RestoreOrigin)> {
+        let aged = |(member, Responder { mut origin, seen, .. }): (u64, Responder)| {
+            origin.ran_ms = origin.ran_ms.saturating_add(seen.elapsed().as_millis() as u64);
+            (member, origin)
+        };
+        self.recent_responders().map(aged).collect()
+    }
+
+    /// The controllers of other clusters that have connected or responded lately.
+    pub fn recent(&self) -> Vec<OtherCluster> {
+        let callers = self.callers.lock().clone();
+        let callers = callers.into_iter().filter(|(_, seen)| seen.elapsed() < FORGET_AFTER);
+        let callers = callers.map(|((cluster_id, address), _)| OtherCluster {
+            cluster_id,
+            address,
+            is_successor: false,
+        });
+        let responders = self.recent_responders().map(|(_, responder)| OtherCluster {
+            cluster_id: responder.origin.cluster_id,
+            address: responder.peer_addr,
+            is_successor: true,
+        });
+        callers.chain(responders).collect()
+    }
+
+    fn recent_responders(&self) -> impl Iterator<Item = (u64, Responder)> {
+        let responders = self.responders.lock().clone();
+        responders.into_iter().filter(|(_, responder)| responder.seen.elapsed() < FORGET_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::wire::Mode;
+    use super::*;
+    use crate::identity::naming::{DiskIdentity, Starts};
+
+    fn restored(cluster_id: &str, from_cluster_id: &str, index: u64) -> OtherClusters {
+        let others = OtherClusters::default();
+        others.set_own(Some(RestoreOrigin {
+            cluster_id: cluster_id.to_owned(),
+            from_cluster_id: from_cluster_id.to_owned(),
+            index,
+            ran_ms: 0,
+        }));
+        others
+    }
+
+    /// A member of `cluster_id` dials its member 1, and is refused there.
+    fn dial(caller: &OtherClusters, cluster_id: &str, responder: &OtherClusters) {
+        let hello = Hello {
+            cluster_id: cluster_id.to_owned(),
+            from: 2,
+            from_identity: DiskIdentity::random(),
+            starts: Starts::default(),
+            to: 1,
+            to_identity: DiskIdentity::random(),
+            url: "https://b".to_owned(),
+            mode: Mode::Rpc,
+        };
+        let mut refusal = Greeting::new(());
+        responder.refuse(&hello, &mut refusal);
+        caller.learn(cluster_id, 1, "a:1", &refusal);
+    }
+
+    #[test]
+    fn two_clusters_name_each_other_until_the_dials_end() {
+        let old = OtherClusters::default();
+        let new = restored("new", "old", 7);
+        dial(&old, "old", &new);
+        let named = |cluster_id: &str, address: &str, is_successor| OtherCluster {
+            cluster_id: cluster_id.to_owned(),
+            address: address.to_owned(),
+            is_successor,
+        };
+        assert_eq!(old.recent(), [named("new", "a:1", true)]);
+        assert_eq!(new.recent(), [named("old", "https://b", false)]);
+        old.responders.lock().values_mut().for_each(|responder| responder.seen -= FORGET_AFTER);
+        new.callers.lock().values_mut().for_each(|seen| *seen -= FORGET_AFTER);
+        assert!(old.recent().is_empty() && old.successors().is_empty() && new.recent().is_empty());
+    }
+
+    #[test]
+    fn only_a_restore_of_this_cluster_or_a_later_one_of_its_ancestor_is_a_successor() {
+        let here = restored("b", "a", 7);
+        for (from, index, expected) in [("b", 8, 1), ("a", 6, 0), ("a", 8, 1), ("stranger", 8, 0)] {
+            dial(&here, "b", &restored("c", from, index));
+            assert_eq!(here.successors().len(), expected, "{from} at {index}");
+        }
+        let never_restored = OtherClusters::default();
+        dial(&here, "b", &never_restored);
+        assert!(here.recent().is_empty() && never_restored.recent().is_empty());
+    }
+}
