@@ -11,7 +11,7 @@ use std::fmt::Debug;
 use std::process::ExitCode;
 
 use crate::scenarios::{self, Scenario};
-use crate::{Explored, Holdfast, Limits, Outcome, capture, check, copies, files, leases, levels};
+use crate::{Explored, Holdfast, Limits, Outcome, capture, check, copies, files, leases, levels, successors};
 use clap::Parser;
 use comfy_table::Table;
 
@@ -93,6 +93,7 @@ pub fn run() -> ExitCode {
             & explore(copies::restore::scenarios(), &options, &mut table)
             & explore(copies::lineage::scenarios(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
+            & explore(successors::scenarios(), &options, &mut table)
     };
     println!("{table}");
     if as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -133,6 +133,7 @@ mod recovery;
 mod run;
 pub mod scenarios;
 mod state;
+pub mod successors;
 mod symmetry;
 
 use std::sync::Arc;

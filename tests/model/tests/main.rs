@@ -10,6 +10,7 @@ mod leases;
 mod protocol;
 mod reductions;
 mod rounds;
+mod successors;
 mod variants;
 
 use holdfast_model::scenarios::Scenario;

@@ -1,0 +1,328 @@
+//! A model of the stop of a cluster that a restore has superseded, with the real decision of
+//! `raft-store/core/src/records/successors.rs`.
+//!
+//! The old cluster loses its leader up to twice, with or without a restart of its controllers. One restore
+//! is made at any time, and the old leader learns of it at any later time, also repeatedly. One thing may go
+//! wrong: a wall clock is set or differs, or the restored cluster is started late. Each step takes four
+//! seconds. Left out: Raft, idle clusters, and the checks of the transport, which are repeated here.
+
+use holdfast_core::records::{RestoreOrigin, SuccessorsRecord, TermStart};
+use holdfast_core::wall_clock::WallClockRecord;
+use holdfast_types::time::{ClusterTime, WallTime};
+use stateright::{Model, Property};
+
+use crate::Explored;
+use crate::scenarios::Scenario;
+
+const STEP_MS: u64 = 4_000;
+const START_MS: u64 = 1_000_000;
+const END_MS: u64 = START_MS + 8 * STEP_MS;
+/// How wrong a wall clock can be.
+const SKEW_MS: i64 = 16_000;
+/// A shorter time without a leader counts as having kept serving.
+const OUTAGE_MS: u64 = 10_000;
+const ELECTION_TIMEOUT_MS: u64 = 1_000;
+const LOSSES_MAX: u8 = 2;
+const OLD: &str = "old";
+
+/// The property. Wrong wall clocks around a restart excuse a stop for a restore from before that outage.
+pub const JUSTIFIED: &str = "a cluster stops only once, and for a restore of a voter during its outage";
+/// The opposite property.
+pub const STOPS: &str = "with right clocks, a cluster stops when it learns of such a restore";
+/// Reached when an operator has resumed a stopped cluster.
+pub const RESUMED: &str = "reached: a stopped cluster is resumed";
+
+/// What responds to the old leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Source {
+    /// A restore of the old cluster at a voter's address, over TLS.
+    Voter,
+    /// The same at the address of a learner or a removed member.
+    NoVoter,
+    /// A process without a certificate, which claims to be the first.
+    Plain,
+    /// A restore of an unrelated cluster at a voter's address.
+    Stranger,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Restore {
+    source: Source,
+    made_ms: u64,
+    /// The wall clock of its machine then.
+    wall_ms: u64,
+    started_ms: Option<u64>,
+    is_in_outage: bool,
+    is_before_election: bool,
+}
+
+/// One state. Times are real, unless their names say otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    now_ms: u64,
+    cluster_ms: u64,
+    /// How far the old leader's wall clock is ahead.
+    skew_ms: i64,
+    offsets: Vec<(u64, i64)>,
+    /// Since when there is no leader, and whether the next one is restarted meanwhile.
+    leaderless: Option<(u64, bool)>,
+    record: SuccessorsRecord,
+    restore: Option<Restore>,
+    losses: u8,
+    has_fault: bool,
+    has_restarted: bool,
+    has_learnt: bool,
+    has_resumed: bool,
+    has_stopped_wrongly: bool,
+    has_missed: bool,
+}
+
+/// One step. The numbers say how far a wall clock is ahead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SuccessorStep {
+    /// Time passes.
+    Wait,
+    /// The old cluster loses its leader.
+    LoseLeader {
+        /// Whether its controllers lose their monotonic clocks too.
+        restarts: bool,
+    },
+    /// The old cluster elects a leader.
+    Elect(i64),
+    /// The leader's wall clock is set.
+    SetClock(i64),
+    /// A cluster is restored and started.
+    Restore(Source, i64),
+    /// A voter is restored, and not yet started.
+    RestoreOnly,
+    /// That cluster is started.
+    Start,
+    /// The restored cluster responds to the old leader.
+    Learn,
+    /// An operator resumes the old cluster.
+    Resume,
+}
+
+/// A rule that is disabled, mostly by withholding its input from the decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Broken {
+    MeasuresOutagesByWallClocks,
+    CountsElections,
+    IgnoresRunTime,
+    IgnoresIndex,
+    IgnoresClusterTime,
+    ForgetsVerdicts,
+    Believes(Source),
+}
+
+/// The model.
+#[derive(Clone, Debug)]
+pub struct Successors {
+    broken: Option<Broken>,
+}
+
+impl State {
+    fn wall_ms(&self) -> u64 {
+        self.now_ms.saturating_add_signed(self.skew_ms)
+    }
+
+    fn wall_clock(&self) -> WallClockRecord {
+        let offsets =
+            self.offsets.iter().map(|(at_ms, offset_ms)| (ClusterTime::from_ms(*at_ms), *offset_ms));
+        WallClockRecord { offsets: offsets.collect() }
+    }
+
+    /// `None` if something has already gone wrong.
+    fn add_fault(&mut self) -> Option<()> {
+        (!std::mem::replace(&mut self.has_fault, true)).then_some(())
+    }
+
+    fn set_clock(&mut self, skew_ms: i64) -> Option<()> {
+        if skew_ms != 0 {
+            self.add_fault()?;
+            self.skew_ms = skew_ms;
+        }
+        Some(())
+    }
+
+    fn make_restore(&mut self, source: Source, skew_ms: i64, started_ms: Option<u64>) -> Option<()> {
+        if skew_ms != 0 || started_ms.is_none() {
+            self.add_fault()?;
+        }
+        self.restore = Some(Restore {
+            source,
+            made_ms: self.now_ms,
+            wall_ms: self.now_ms.saturating_add_signed(skew_ms),
+            started_ms,
+            is_in_outage: false,
+            is_before_election: false,
+        });
+        Some(())
+    }
+
+    fn pass_time(&mut self) {
+        if self.leaderless.is_none() {
+            let mut clock = self.wall_clock();
+            clock.note(ClusterTime::from_ms(self.cluster_ms), WallTime::from_ms(self.wall_ms()));
+            self.offsets =
+                clock.offsets.iter().map(|(at, offset_ms)| (at.cluster_ms(), *offset_ms)).collect();
+            self.cluster_ms += STEP_MS;
+        }
+        self.now_ms += STEP_MS;
+    }
+}
+
+impl Successors {
+    fn is(&self, broken: Broken) -> bool {
+        self.broken == Some(broken)
+    }
+
+    fn step(&self, state: &State, step: SuccessorStep) -> Option<State> {
+        let mut next = state.clone();
+        let leads = state.leaderless.is_none();
+        let may_restore = state.restore.is_none();
+        match step {
+            SuccessorStep::Wait => {}
+            SuccessorStep::LoseLeader { restarts } if leads && state.losses < LOSSES_MAX => {
+                next.leaderless = Some((state.now_ms, restarts));
+                next.losses += 1;
+                next.has_restarted |= restarts;
+            }
+            SuccessorStep::Elect(skew_ms) => {
+                next.set_clock(skew_ms)?;
+                self.elect(&mut next)?;
+            }
+            SuccessorStep::SetClock(skew_ms) if leads => next.set_clock(skew_ms)?,
+            SuccessorStep::Restore(source, skew_ms) if may_restore => {
+                next.make_restore(source, skew_ms, Some(state.now_ms))?
+            }
+            SuccessorStep::RestoreOnly if may_restore => next.make_restore(Source::Voter, 0, None)?,
+            SuccessorStep::Start => {
+                next.restore.as_mut().filter(|it| it.started_ms.is_none())?.started_ms = Some(state.now_ms)
+            }
+            SuccessorStep::Learn if leads => self.learn(&mut next)?,
+            SuccessorStep::Resume if leads => {
+                next.record.superseded_by.take()?;
+                next.has_resumed = true;
+            }
+            _ => return None,
+        }
+        next.pass_time();
+        Some(next)
+    }
+
+    fn elect(&self, state: &mut State) -> Option<()> {
+        let (since_ms, has_restarted) = state.leaderless.take()?;
+        let length_ms = state.now_ms - since_ms;
+        let is_measured = !has_restarted && !self.is(Broken::MeasuresOutagesByWallClocks);
+        let mut start = TermStart {
+            at_ms: state.cluster_ms,
+            wall_ms: state.wall_ms(),
+            previous_wall_ms: state.wall_clock().time_at(ClusterTime::from_ms(state.cluster_ms))?.wall_ms(),
+            leaderless_ms: is_measured.then_some(length_ms),
+        };
+        if self.is(Broken::CountsElections) {
+            start.previous_wall_ms -= OUTAGE_MS;
+            start.leaderless_ms = start.leaderless_ms.map(|ms| ms.max(OUTAGE_MS));
+        }
+        if let Some(outage) = start.outage(ELECTION_TIMEOUT_MS) {
+            state.record.note(outage);
+        }
+        if let Some(restore) = &mut state.restore {
+            restore.is_in_outage |= restore.made_ms > since_ms && length_ms >= OUTAGE_MS;
+            restore.is_before_election = true;
+        }
+        Some(())
+    }
+
+    fn learn(&self, state: &mut State) -> Option<()> {
+        let restore = state.restore?;
+        let wall_ms = state.wall_ms();
+        let is_stranger = restore.source == Source::Stranger;
+        let mut origin = RestoreOrigin {
+            cluster_id: "new".to_owned(),
+            from_cluster_id: if is_stranger { "stranger" } else { OLD }.to_owned(),
+            index: restore.wall_ms * 1000,
+            ran_ms: state.now_ms - restore.started_ms?,
+        };
+        let mut cluster_ms = state.cluster_ms;
+        match self.broken {
+            Some(Broken::IgnoresRunTime) => origin.ran_ms = wall_ms.saturating_sub(restore.wall_ms),
+            Some(Broken::IgnoresIndex) => origin.index = u64::MAX,
+            Some(Broken::IgnoresClusterTime) => cluster_ms = 0,
+            Some(Broken::ForgetsVerdicts) => state.record.judged.clear(),
+            _ => {}
+        }
+        let was_stopped = state.record.superseded_by.is_some();
+        let is_credible = matches!(restore.source, Source::Voter | Source::Stranger);
+        if (is_credible && origin.succeeds(OLD, None)) || self.is(Broken::Believes(restore.source)) {
+            state.record.judge(&origin, cluster_ms, wall_ms);
+        }
+        let is_stopped = state.record.superseded_by.is_some();
+        let is_news = restore.source == Source::Voter && !state.has_learnt;
+        let is_unknowable = state.skew_ms != 0 && state.has_restarted && restore.is_before_election;
+        let may_stop = is_news && (restore.is_in_outage || is_unknowable);
+        state.has_stopped_wrongly |= is_stopped && !was_stopped && !may_stop;
+        state.has_missed |= is_news && restore.is_in_outage && !state.has_fault && !is_stopped;
+        state.has_learnt = true;
+        Some(())
+    }
+}
+
+impl Explored for Successors {}
+
+impl Model for Successors {
+    type State = State;
+    type Action = SuccessorStep;
+
+    fn init_states(&self) -> Vec<State> {
+        vec![State { now_ms: START_MS, cluster_ms: START_MS, offsets: vec![(0, 0)], ..State::default() }]
+    }
+
+    fn actions(&self, state: &State, steps: &mut Vec<SuccessorStep>) {
+        use SuccessorStep::{Elect, Learn, LoseLeader, RestoreOnly, Resume, SetClock, Start, Wait};
+        if state.now_ms >= END_MS {
+            return;
+        }
+        steps.extend([Wait, Elect(0), RestoreOnly, Start, Learn, Resume]);
+        steps.extend([false, true].map(|restarts| LoseLeader { restarts }));
+        let sources = [Source::Voter, Source::NoVoter, Source::Plain, Source::Stranger];
+        steps.extend(sources.map(|source| SuccessorStep::Restore(source, 0)));
+        for skew_ms in [-SKEW_MS, SKEW_MS] {
+            steps.extend([Elect(skew_ms), SetClock(skew_ms), SuccessorStep::Restore(Source::Voter, skew_ms)]);
+        }
+    }
+
+    fn next_state(&self, state: &State, step: SuccessorStep) -> Option<State> {
+        self.step(state, step)
+    }
+
+    fn properties(&self) -> Vec<Property<Successors>> {
+        vec![
+            Property::always(JUSTIFIED, |_, state: &State| !state.has_stopped_wrongly),
+            Property::always(STOPS, |_, state: &State| !state.has_missed),
+            Property::sometimes(RESUMED, |_, state: &State| state.has_resumed),
+        ]
+    }
+}
+
+/// The rules, and the rules without each one.
+pub fn scenarios() -> Vec<Scenario<Successors>> {
+    let without = |name, broken| Scenario {
+        name,
+        model: Successors { broken: Some(broken) },
+        violates: Some(JUSTIFIED),
+    };
+    vec![
+        Scenario { name: "successors: stop", model: Successors { broken: None }, violates: None },
+        without("successors: outages by wall clocks", Broken::MeasuresOutagesByWallClocks),
+        without("successors: an election is an outage", Broken::CountsElections),
+        without("successors: trusts the restore's clock", Broken::IgnoresRunTime),
+        without("successors: ignores the restore's clock", Broken::IgnoresIndex),
+        without("successors: trusts the leader's clock", Broken::IgnoresClusterTime),
+        without("successors: judges a restore again", Broken::ForgetsVerdicts),
+        without("successors: believes a removed member", Broken::Believes(Source::NoVoter)),
+        without("successors: believes without TLS", Broken::Believes(Source::Plain)),
+        without("successors: believes any restored cluster", Broken::Believes(Source::Stranger)),
+    ]
+}
