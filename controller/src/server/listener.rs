@@ -6,6 +6,7 @@
 //! - A connection *waits* while its client has not sent a whole request, head and body. Otherwise it is busy.
 //! - A waiting connection is closed after [`IDLE_TIMEOUT`], counted from when it was opened, from the end of its last
 //!   response or from the end of a request's head. So a client that sends its request byte by byte gains no time.
+//!   A body gains time as it arrives, and loses none while its handler has not begun to read it.
 //! - When all slots are taken, a new connection gets the slot of the one that has waited longest, so requests
 //!   are served at once however many clients are silent. If all are busy, the new connection is closed, and
 //!   its client tries another controller.
@@ -30,6 +31,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -42,6 +44,8 @@ use tokio_util::task::TaskTracker;
 /// connection in their pool, used or not: a request that meets a connection which is just being closed has an unknown
 /// outcome.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
+/// What a byte of a body adds to that time, so that an upload of 1 kB/s is not cut off.
+const TIME_PER_BODY_BYTE: Duration = Duration::from_millis(1);
 /// Largest head of a request, and most bytes that are read ahead of what is handled.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long an evicted connection may take to close.
@@ -177,12 +181,20 @@ struct Connection {
     all: Arc<Connections>,
     /// Until when it may wait for its client. `None` while it is busy.
     deadline: Mutex<Option<Instant>>,
+    /// The handler has not asked for the body yet, as when an upload waits for a permit.
+    is_body_unread: AtomicBool,
     evicted: Arc<Notify>,
 }
 
 impl Connection {
     fn new(id: u64, all: Arc<Connections>) -> Self {
-        let this = Self { id, all, deadline: Mutex::default(), evicted: Arc::default() };
+        let this = Self {
+            id,
+            all,
+            deadline: Mutex::default(),
+            is_body_unread: AtomicBool::new(false),
+            evicted: Arc::default(),
+        };
         this.begin_waiting();
         this
     }
@@ -191,7 +203,15 @@ impl Connection {
         self.set_deadline(Some(Instant::now() + self.all.limits.idle));
     }
 
+    fn note_body(&self, bytes: usize) {
+        let gained = TIME_PER_BODY_BYTE.saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX));
+        if let Some(deadline) = self.deadline() {
+            self.set_deadline(Some((deadline + gained).min(Instant::now() + self.all.limits.idle)));
+        }
+    }
+
     fn stop_waiting(&self) {
+        self.is_body_unread.store(false, Relaxed);
         self.set_deadline(None);
     }
 
@@ -231,9 +251,14 @@ impl HttpBody for RequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        if self.connection.is_body_unread.swap(false, Relaxed) {
+            self.connection.begin_waiting();
+        }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if frame.is_none() {
-            self.connection.stop_waiting();
+        match &frame {
+            Some(Ok(frame)) => self.connection.note_body(frame.data_ref().map_or(0, Bytes::len)),
+            Some(Err(_)) => {}
+            None => self.connection.stop_waiting(),
         }
         Poll::Ready(frame)
     }
@@ -316,6 +341,7 @@ async fn serve_connection(
         if request.body().is_end_stream() {
             connection.stop_waiting();
         } else {
+            connection.is_body_unread.store(true, Relaxed);
             connection.begin_waiting();
         }
         request.extensions_mut().insert(ConnectInfo(from));
@@ -345,6 +371,9 @@ async fn serve_connection(
             }
             () = connection.evicted.notified() => if connection.deadline().is_some() { break },
             () = &mut timer => match connection.deadline() {
+                Some(_) if connection.is_body_unread.load(Relaxed) => {
+                    timer.as_mut().reset(Instant::now() + idle);
+                }
                 Some(deadline) if deadline <= Instant::now() => break,
                 Some(deadline) => timer.as_mut().reset(deadline),
                 // The next deadline is later than this by what the response still takes.
@@ -406,7 +435,15 @@ mod tests {
                 axum::body::to_bytes(body, usize::MAX).await.unwrap()
             }
         };
+        let queued = {
+            let finish = finish.clone();
+            async move |body: Body| {
+                finish.acquire().await.unwrap().forget();
+                axum::body::to_bytes(body, usize::MAX).await.unwrap().len().to_string()
+            }
+        };
         let router = Router::new()
+            .route("/queued", post(queued))
             .route("/", get(|| async { "fast" }))
             .route("/slow", any(slow))
             .route("/upload", post(upload));
@@ -514,6 +551,28 @@ mod tests {
         for sent in [b"", begun_head, REQUEST] {
             assert!(ends_after(sent).await >= idle);
         }
+    }
+
+    #[tokio::test]
+    async fn an_upload_may_queue_and_be_slow_but_not_trickle() {
+        let idle = Duration::from_millis(500);
+        let server = start_with(Limits { connections: 9, idle }).await;
+        let upload = async |piece: &[u8]| {
+            let mut stream = TcpStream::connect(server.addr).await.unwrap();
+            let length = 20 * piece.len();
+            let head = format!("POST /queued HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n");
+            stream.write_all(head.as_bytes()).await.unwrap();
+            tokio::time::sleep(2 * idle).await;
+            server.finish.add_permits(1);
+            for _ in 0..20 {
+                tokio::time::sleep(idle / 10).await;
+                // The connection may be closed already.
+                let _ = stream.write_all(piece).await;
+            }
+            read(&mut stream).await
+        };
+        assert!(upload(&[0; 1000]).await.ends_with("20000"));
+        assert_eq!(upload(&[0]).await, "");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::limits::transfers::{TransferPermit, Transfers};
 use crate::routes::files::stored_key;
 use axum::body::{Body, HttpBody};
 use axum::extract::{ConnectInfo, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -24,6 +24,7 @@ use holdfast_copies::{
 };
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -38,6 +39,8 @@ static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 
 static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(10, 4));
 /// An upload that sends nothing for this long loses its permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A larger download is handed to the connection in pieces. Its idle time counts from the last one.
+const PIECE_BYTES: usize = 256 << 10;
 /// Of a claim or a probe.
 const NOTE_BYTES_MAX: usize = 4_096;
 
@@ -134,7 +137,14 @@ impl AsRef<[u8]> for Download {
 /// The response with a part of an object that has `size` bytes.
 pub fn download(bytes: Bytes, size: u64, permit: Option<TransferPermit>) -> Response {
     let headers = [(CONTENT_TYPE.as_str(), OCTETS.to_owned()), (SIZE_HEADER, size.to_string())];
-    (headers, Bytes::from_owner(Download(bytes, permit))).into_response()
+    let bytes = Bytes::from_owner(Download(bytes, permit));
+    let len = bytes.len();
+    if len <= PIECE_BYTES {
+        return (headers, bytes).into_response();
+    }
+    let pieces = (0..len).step_by(PIECE_BYTES).map(move |at| bytes.slice(at..len.min(at + PIECE_BYTES)));
+    let body = Body::from_stream(futures::stream::iter(pieces).map(Ok::<_, Infallible>));
+    (headers, [(CONTENT_LENGTH, len.to_string())], body).into_response()
 }
 
 pub fn range(query: &QueryArgs) -> Result<Option<Range<u64>>, Failure> {
