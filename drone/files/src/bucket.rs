@@ -5,19 +5,22 @@
 
 use crate::error::{FilesError, Result};
 use crate::http;
+use crate::link::{Link, Turn};
 use crate::objects::{Folder, KEYS, Objects, READ_BYTES_MAX};
+use crate::traffic::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{Extensions, GetOptions, ObjectStore, ObjectStoreExt, PutOptions, PutPayload};
 use reqwest::Url;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) struct Bucket {
@@ -30,6 +33,7 @@ pub(crate) struct Bucket {
     checksummed: Option<AmazonS3>,
     requires_checksum: AtomicBool,
     prefix: Path,
+    link: Arc<Link>,
 }
 
 impl Bucket {
@@ -45,9 +49,10 @@ impl Bucket {
             return Err(invalid());
         }
         let prefix = Path::from_url_path(path).map_err(|_| invalid())?;
+        let link = Arc::new(Link::default());
         let (objects, checksummed, root): (Box<dyn ObjectStore>, _, _) =
             if parsed.scheme() == "s3" && !bucket.is_empty() {
-                let (plain, checksummed) = http::s3_clients(bucket, variables)?;
+                let (plain, checksummed) = http::s3_clients(bucket, variables, link.clone())?;
                 (Box::new(plain), Some(checksummed), None)
             } else if url.starts_with("file:///") && !path.is_empty() {
                 (Box::new(LocalFileSystem::new().with_fsync(true)), None, Some(format!("/{prefix}").into()))
@@ -61,6 +66,7 @@ impl Bucket {
             checksummed,
             requires_checksum: AtomicBool::new(false),
             prefix,
+            link,
         })
     }
 
@@ -100,11 +106,18 @@ impl Bucket {
 
     pub async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let path = self.path(name)?;
-        let error = match self.objects.get_opts(&path, GetOptions::new().with_range(range.clone())).await {
+        let object = path.filename().unwrap_or_default();
+        let (turn, extensions) = self.turn(Payload::of_read(object, range.as_ref())).await;
+        let options = GetOptions::new().with_range(range.clone()).with_extensions(extensions);
+        let error = match self.objects.get_opts(&path, options).await {
             Ok(found) if found.range.end - found.range.start > READ_BYTES_MAX => {
                 return Err(FilesError::Damaged(format!("the object {name} is larger than any save's")));
             }
-            Ok(found) => return found.bytes().await.map(Some).map_err(|error| failure(&error)),
+            Ok(found) => {
+                let bytes = found.bytes().await.map_err(|error| failure(&error))?;
+                turn.note_success(bytes.len());
+                return Ok(Some(bytes));
+            }
             Err(error) => error,
         };
         if http::is_missing_object(&error) {
@@ -134,6 +147,16 @@ impl Bucket {
         Ok(objects.iter().filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))).collect())
     }
 
+    /// Waits for room on the link. The extensions take the turn to the transport.
+    async fn turn(&self, payload: Payload) -> (Arc<Turn>, Extensions) {
+        // A directory shows no progress that a limit could follow.
+        let payload = if self.root.is_some() { Payload::Small } else { payload };
+        let turn = Arc::new(self.link.turn(payload).await);
+        let mut extensions = Extensions::new();
+        extensions.insert(turn.clone());
+        (turn, extensions)
+    }
+
     fn path(&self, name: &str) -> Result<Path> {
         Path::parse(format!("{}/{name}", self.prefix)).map_err(|error| FilesError::Invalid(error.to_string()))
     }
@@ -149,20 +172,23 @@ impl Objects for Bucket {
         self.require_root().await?;
         let path = self.path_in(folder, name)?;
         let payload = PutPayload::from_iter(pieces);
+        let bytes = payload.content_length();
+        let (turn, extensions) = self.turn(Payload::Upload(bytes as u64)).await;
+        let options = PutOptions { extensions, ..PutOptions::default() };
         let put = match &self.checksummed {
-            None => self.objects.put(&path, payload).await,
+            None => self.objects.put_opts(&path, payload, options).await,
             Some(checksummed) if self.requires_checksum.load(Ordering::Relaxed) => {
-                checksummed.put(&path, payload).await
+                checksummed.put_opts(&path, payload, options).await
             }
-            Some(checksummed) => match self.objects.put(&path, payload.clone()).await {
+            Some(checksummed) => match self.objects.put_opts(&path, payload.clone(), options.clone()).await {
                 Err(error) if http::requires_checksum(&error) => {
-                    let put = checksummed.put(&path, payload).await;
+                    let put = checksummed.put_opts(&path, payload, options).await;
                     put.inspect(|_| self.requires_checksum.store(true, Ordering::Relaxed))
                 }
                 put => put,
             },
         };
-        put.map(drop).map_err(|error| failure(&error))
+        put.map(|_| turn.note_success(bytes)).map_err(|error| failure(&error))
     }
 
     async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {

@@ -3,11 +3,15 @@
 //!
 //! Requests stay with one controller while it works. A slow request may be the link's fault, so it only
 //! triggers a readiness probe: the client switches if its controller fails that while another one passes.
+//! A transfer that is advancing stays where it is.
 //! Failures are not recorded in the shared list, since a full disk must not move the drone's session.
 
+use crate::connection::{CONNECT_TIMEOUT, MeteredClient, SendError};
 use crate::error::{FilesError, Result};
-use crate::http::{CONNECT_TIMEOUT, STALL_TIMEOUT, UPLOAD_BYTES_PER_SECOND_MIN, innermost};
+use crate::http::innermost;
+use crate::link::{Link, STALL_TIMEOUT, Turn};
 use crate::objects::{Folder, Objects, READ_BYTES_MAX, joined};
+use crate::traffic::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -17,11 +21,12 @@ use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, StatusCode};
+use std::error::Error;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 pub(crate) const FILES_PATH: &str = "/ctrl/files";
 pub const OBJECT_PATH: &str = "/ctrl/files/object";
@@ -58,7 +63,10 @@ pub struct ClusterAccess {
 
 #[derive(Clone)]
 pub(crate) struct Controllers {
+    /// For probes and the list of members.
     http: reqwest::Client,
+    transfers: MeteredClient,
+    link: Arc<Link>,
     access: ClusterAccess,
     /// The path above the routes `object` and `objects`.
     prefix: Arc<str>,
@@ -79,6 +87,7 @@ struct Request {
     path: &'static str,
     query: Vec<(&'static str, String)>,
     body: Option<Bytes>,
+    payload: Payload,
 }
 
 impl Request {
@@ -88,7 +97,7 @@ impl Request {
             other => vec![("folder", other.path())],
         };
         query.extend(object.map(|name| ("object", name.to_owned())));
-        Self { method, path, query, body: None }
+        Self { method, path, query, body: None, payload: Payload::Small }
     }
 }
 
@@ -138,8 +147,11 @@ impl Controllers {
             .build()
             .map_err(|error| FilesError::Invalid(format!("cannot set up the HTTP client: {error}")))?;
         let choice = Choice { url: None, heard_at: Instant::now(), preferred_checked_at: Instant::now() };
+        let link = Arc::new(Link::default());
         Ok(Self {
             http,
+            transfers: MeteredClient::new(access.tls.clone(), link.clone()),
+            link,
             access,
             prefix: prefix.into(),
             choice: Arc::new(Mutex::new(choice)),
@@ -201,29 +213,43 @@ impl Controllers {
         }
     }
 
-    async fn send(&self, controller: &str, request: &Request) -> std::result::Result<Reply, String> {
-        let failed = |error: reqwest::Error| {
-            let why = holdfast_tls::explain(&error).unwrap_or_else(|| innermost(&error).to_string());
-            format!("cannot reach {controller}: {why}")
+    /// As [`Self::replaced`], but not during progress: on a congested link, any probe may be the slowest.
+    async fn given_up(&self, url: &str, turn: &Turn) {
+        loop {
+            self.replaced(url).await;
+            if !turn.is_advancing() {
+                return;
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        controller: &str,
+        request: &Request,
+        turn: &Arc<Turn>,
+    ) -> std::result::Result<Reply, String> {
+        let failed = |error: SendError| match error {
+            SendError::Connect(error) => cannot_reach(controller, &error),
+            SendError::Lost(error) => cannot_reach(controller, &*error),
+            SendError::Stalled(_) => format!("{controller} does not respond"),
         };
-        let silent = |_| format!("{controller} does not respond");
         let url = format!("{controller}{}/{}", self.prefix, request.path);
         let builder = self.http.request(request.method.clone(), url);
         let mut builder = self.access.members.prepare(builder, controller).query(&request.query);
-        let mut time_limit = COPIES_TIMEOUT + STALL_TIMEOUT;
         if let Some(body) = request.body.clone() {
-            time_limit += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
             builder = builder.header(CONTENT_TYPE, OCTETS).body(body);
         }
-        let mut response = timeout(time_limit, builder.send()).await.map_err(silent)?.map_err(failed)?;
+        let built = builder.build().and_then(http::Request::<reqwest::Body>::try_from);
+        let built = built.map_err(|error| cannot_reach(controller, &error))?;
+        let sent = self.transfers.send(built, turn, COPIES_TIMEOUT + STALL_TIMEOUT).await;
+        let (head, mut incoming) = sent.map_err(failed)?.into_parts();
+        let response = reqwest::Response::from(http::Response::from_parts(head, Bytes::new()));
         if self.access.members.observe(&self.http, controller, &response).is_some() {
             return Err(format!("{controller} accepts only TLS"));
         }
-        let mut body =
-            Vec::with_capacity(response.content_length().unwrap_or(0).min(READ_BYTES_MAX) as usize);
-        while let Some(chunk) =
-            timeout(STALL_TIMEOUT, response.chunk()).await.map_err(silent)?.map_err(failed)?
-        {
+        let mut body = Vec::with_capacity(incoming.declared_len().min(READ_BYTES_MAX) as usize);
+        while let Some(chunk) = incoming.chunk().await.map_err(failed)? {
             body.extend_from_slice(&chunk);
             if body.len() as u64 > READ_BYTES_MAX {
                 return Err(format!("the response of {controller} is too long"));
@@ -235,6 +261,7 @@ impl Controllers {
 
     /// Returns a success, or the reply about a missing object. Every request may be repeated.
     async fn request(&self, request: Request) -> Result<Reply> {
+        let turn = Arc::new(self.link.turn(request.payload).await);
         let began = Instant::now();
         let mut failures = 0;
         let mut asked = Vec::new();
@@ -245,9 +272,12 @@ impl Controllers {
             let url = self.chosen().ok_or_else(|| FilesError::Store("no controller is known".into()))?;
             let why = tokio::select! {
                 biased;
-                sent = self.send(&url, &request) => match sent {
+                sent = self.send(&url, &request, &turn) => match sent {
                     Ok(reply) if reply.is_final() => {
                         self.choice.lock().heard_at = Instant::now();
+                        if reply.status.is_success() {
+                            turn.note_success(request.body.as_ref().unwrap_or(&reply.body).len());
+                        }
                         let is_good = reply.status.is_success() || reply.is_missing();
                         return if is_good { Ok(reply) } else { Err(FilesError::Store(reply.message())) };
                     }
@@ -258,7 +288,7 @@ impl Controllers {
                     Ok(reply) => refusal.insert(reply.message()).clone(),
                     Err(why) => why,
                 },
-                () = self.replaced(&url) => continue,
+                () = self.given_up(&url, &turn) => continue,
             };
             if self.chosen().as_ref() == Some(&url) {
                 asked.push(url);
@@ -277,7 +307,9 @@ impl Controllers {
     }
 
     async fn upload(&self, mut request: Request, pieces: Vec<Bytes>) -> Result<()> {
-        request.body = Some(joined(pieces));
+        let body = joined(pieces);
+        request.payload = Payload::Upload(body.len() as u64);
+        request.body = Some(body);
         match self.request(request).await? {
             reply if reply.is_missing() => Err(FilesError::Damaged(reply.message())),
             reply => Self::size_in(&reply).map(drop),
@@ -297,6 +329,7 @@ impl Controllers {
         range: Option<Range<u64>>,
     ) -> Result<Option<(Bytes, u64)>> {
         let mut request = Request::new(Method::GET, "object", folder, Some(name));
+        request.payload = Payload::of_read(name, range.as_ref());
         request.query.extend(
             range.iter().flat_map(|it| [("start", it.start.to_string()), ("end", it.end.to_string())]),
         );
@@ -305,6 +338,11 @@ impl Controllers {
             reply => Self::size_in(&reply).map(|size| Some((reply.body, size))),
         }
     }
+}
+
+fn cannot_reach(controller: &str, error: &(dyn Error + 'static)) -> String {
+    let why = holdfast_tls::explain(error).unwrap_or_else(|| innermost(error).to_string());
+    format!("cannot reach {controller}: {why}")
 }
 
 #[async_trait]

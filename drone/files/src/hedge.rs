@@ -1,4 +1,5 @@
-//! Hedges a request that has no response yet, since S3 ignores some requests and serves the next at once.
+//! Hedges a request that has neither a response nor progress, since S3 ignores some requests and serves the
+//! next at once.
 //!
 //! The first attempt goes on, because the link may be what is slow, so any request may arrive twice. Its
 //! failure ends the hedging and is left to [`crate::retry`]. Hedging is part of the transport because only
@@ -7,10 +8,12 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 /// As AWS advises for small requests.
 const WAIT_MIN: Duration = Duration::from_secs(2);
+/// How long after its last progress a request that is late counts as stalled, at most.
+const QUIET_MAX: Duration = Duration::from_secs(10);
 /// From this size on, an upload shows the link's rate, and repeating it takes a noticeable share of the link.
 const LARGE_BYTES: u64 = 256 << 10;
 const LARGE_HEDGES_MAX: usize = 2;
@@ -30,10 +33,11 @@ impl Default for Hedges {
 
 impl Hedges {
     /// Returns the first attempt's result, or a hedge's that comes sooner and `is_good`. Each uploads
-    /// `bytes`.
+    /// `bytes`. `quiet_since` tells when any of them has last made progress.
     pub async fn send<T, F: Future<Output = T>>(
         &self,
         bytes: u64,
+        quiet_since: impl Fn() -> Instant,
         attempt: impl Fn() -> F,
         is_good: impl Fn(&T) -> bool,
     ) -> T {
@@ -47,15 +51,23 @@ impl Hedges {
         };
         let later = async {
             let mut wait = self.first_wait(bytes);
-            sleep(wait).await;
+            let began = Instant::now();
+            stalled(began, wait, &quiet_since).await;
             let _permit = if bytes >= LARGE_BYTES { self.large.acquire().await.ok() } else { None };
+            // It may have resumed during the wait for the permit.
+            stalled(began, wait, &quiet_since).await;
             loop {
                 wait = wait.saturating_mul(2);
-                let next_at = Instant::now() + wait;
-                if let Some(result) = timeout_at(next_at, timed()).await.ok().filter(&is_good) {
+                let began = Instant::now();
+                let result = tokio::select! {
+                    biased;
+                    result = timed() => Some(result),
+                    () = stalled(began, wait, &quiet_since) => None,
+                };
+                if let Some(result) = result.filter(&is_good) {
                     return result;
                 }
-                sleep_until(next_at).await;
+                stalled(began, wait, &quiet_since).await;
             }
         };
         tokio::select! {
@@ -73,6 +85,18 @@ impl Hedges {
         let seen = took.saturating_sub(WAIT_MIN / 2).as_nanos() as u64 / bytes;
         let known = self.nanos_per_byte.load(Relaxed);
         self.nanos_per_byte.store(seen.max((3 * known + seen) / 4), Relaxed);
+    }
+}
+
+/// Resolves once an attempt has had its `wait` and makes no progress.
+async fn stalled(began: Instant, wait: Duration, quiet_since: &impl Fn() -> Instant) {
+    let mut due = began + wait;
+    loop {
+        sleep_until(due).await;
+        due = quiet_since() + wait.min(QUIET_MAX);
+        if due <= Instant::now() {
+            return;
+        }
     }
 }
 

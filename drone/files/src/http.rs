@@ -1,12 +1,16 @@
 //! The S3 client: its settings, its HTTP transport with timeouts, and what its errors mean.
 
+use crate::connection::{MeteredBody, MeteredClient, SendError};
 use crate::error::{FilesError, Result};
 use crate::hedge::Hedges;
+use crate::link::{Link, STALL_TIMEOUT, Turn};
+use crate::traffic::{Payload, Stall};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
 use holdfast_tls::ClientTls;
 use http_body_util::{BodyExt, Limited};
+use hyper::body::Frame;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -17,18 +21,10 @@ use reqwest::{StatusCode, Url};
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::time::Duration;
-use tokio::time::timeout;
+use std::sync::Arc;
 
 /// Names a file with a store's CAs. The store's own variable overrides that of the process.
 pub const CA_VARIABLE: &str = "SSL_CERT_FILE";
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request may be without a response, beyond the time for its upload. reqwest's own read timeout would also count the time of an upload.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Enough for a pack of 4 MiB at 7 KiB/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// An upload gets the time that it needs at this rate. Its progress cannot be seen, since buffers on the way may take it all at once.
-pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// Bounds an error's body, or a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 /// Most characters of a server's message that are shown.
@@ -38,6 +34,7 @@ const MESSAGE_CHARS_MAX: usize = 300;
 pub(crate) fn s3_clients(
     bucket: &str,
     variables: impl IntoIterator<Item = (String, String)>,
+    link: Arc<Link>,
 ) -> Result<(AmazonS3, AmazonS3)> {
     let invalid = |error: &dyn Error| FilesError::Invalid(format!("cannot set up the S3 client: {error}"));
     let mut builder = AmazonS3Builder::new();
@@ -56,8 +53,8 @@ pub(crate) fn s3_clients(
         let allows_http = is_true(setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)));
         check_endpoint(&endpoint, allows_http).map_err(|why| FilesError::Invalid(why.to_owned()))?;
     }
-    let connector =
-        Connector(ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?);
+    let tls = ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?;
+    let connector = Connector { tls, link };
     // Retries are left to `crate::retry`, which serves all kinds of stores.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(no_retries);
@@ -84,25 +81,29 @@ fn is_true(value: Option<String>) -> bool {
 }
 
 #[derive(Debug)]
-struct Connector(ClientTls);
+struct Connector {
+    tls: ClientTls,
+    link: Arc<Link>,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = holdfast_resolver::http::client(CONNECT_TIMEOUT)
-            .use_preconfigured_tls(self.0.config())
-            .https_only(!is_true(options.get_config_value(&ClientConfigKey::AllowHttp)))
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .timeout(REQUEST_TIMEOUT)
-            .build()
-            .map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })?;
-        Ok(HttpClient::new(Transport { client, hedges: Hedges::default() }))
+        Ok(HttpClient::new(Transport {
+            client: MeteredClient::new(self.tls.clone(), self.link.clone()),
+            link: self.link.clone(),
+            allows_http: is_true(options.get_config_value(&ClientConfigKey::AllowHttp)),
+            hedges: Hedges::default(),
+        }))
     }
 }
 
+/// A request that has waited for a [`Turn`] brings it in its extensions. It cannot wait here, because its
+/// signature would expire.
 #[derive(Debug)]
 struct Transport {
-    client: reqwest::Client,
+    client: MeteredClient,
+    link: Arc<Link>,
+    allows_http: bool,
     hedges: Hedges,
 }
 
@@ -110,17 +111,22 @@ struct Transport {
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
-        let is_good = |sent: &Result<reqwest::Response, _>| {
+        let is_good = |sent: &Result<http::Response<MeteredBody>, HttpError>| {
             sent.as_ref().is_ok_and(|it| {
                 !it.status().is_server_error() && it.status() != StatusCode::TOO_MANY_REQUESTS
             })
         };
         let bytes = request.body().content_length() as u64;
-        let response = self.hedges.send(bytes, || self.send(request.clone()), is_good).await?;
-        let (head, body) = http::Response::from(response).into_parts();
-        let frames = stream::try_unfold(body, |mut body| async move {
-            let frame = timeout(STALL_TIMEOUT, body.frame()).await.map_err(|_| stalled(STALL_TIMEOUT))?;
-            Ok(frame.transpose().map_err(transport_error)?.map(|frame| (frame, body)))
+        let turn = match request.extensions().get::<Arc<Turn>>() {
+            Some(turn) => turn.clone(),
+            None => Arc::new(self.link.turn(Payload::Small).await),
+        };
+        let attempt = || self.send(request.clone(), &turn);
+        let (head, body) =
+            self.hedges.send(bytes, || turn.quiet_since(), attempt, is_good).await?.into_parts();
+        let frames = stream::try_unfold((body, host_of(request.uri())), |(mut body, host)| async move {
+            let chunk = body.chunk().await.map_err(|error| transport_error(&host, &error))?;
+            Ok::<_, HttpError>(chunk.map(|chunk| (Frame::data(chunk), (body, host))))
         });
         let body = HttpResponseBody::new(http_body_util::StreamBody::new(frames));
         if head.status.is_success() && !is_listing {
@@ -156,16 +162,27 @@ fn redacted(document: &[u8], request: &http::HeaderMap) -> Bytes {
 
 impl Transport {
     /// Sends a request, and waits for the head of its response.
-    async fn send(&self, request: HttpRequest) -> Result<reqwest::Response, HttpError> {
-        let (head, body) = request.into_parts();
-        let limit =
-            STALL_TIMEOUT + Duration::from_secs(body.content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
-        let body = match body.as_bytes() {
+    async fn send(
+        &self,
+        request: HttpRequest,
+        turn: &Arc<Turn>,
+    ) -> Result<http::Response<MeteredBody>, HttpError> {
+        let host = host_of(request.uri());
+        let scheme = request.uri().scheme_str();
+        let is_allowed = scheme == Some("https") || (scheme == Some("http") && self.allows_http);
+        if !is_allowed {
+            let message = format!("cannot make a request to {host}: URL scheme is not allowed");
+            return Err(failed(HttpErrorKind::InvalidRequest, message));
+        }
+        let (mut head, body) = request.into_parts();
+        // hyper may keep the request for longer than its turn should last.
+        head.extensions.clear();
+        let body: reqwest::Body = match body.as_bytes() {
             Some(bytes) => bytes.clone().into(),
             None => reqwest::Body::wrap(body),
         };
-        let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers).body(body);
-        timeout(limit, request.send()).await.map_err(|_| stalled(limit))?.map_err(transport_error)
+        let sent = self.client.send(http::Request::from_parts(head, body), turn, STALL_TIMEOUT).await;
+        sent.map_err(|error| transport_error(&host, &error))
     }
 }
 
@@ -173,23 +190,29 @@ fn failed(kind: HttpErrorKind, message: impl Into<String>) -> HttpError {
     HttpError::new_boxed(kind, message.into().into())
 }
 
-fn stalled(after: Duration) -> HttpError {
-    failed(HttpErrorKind::Timeout, format!("no response for {} s", after.as_secs()))
+/// Errors name only the host, because the URL of a request for credentials may hold a token.
+fn host_of(uri: &http::Uri) -> String {
+    uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
 }
 
-/// Names only the host, because the URL of a request for credentials may hold a token.
-fn transport_error(error: reqwest::Error) -> HttpError {
-    let host = error.url().map_or("the store", Url::authority).to_owned();
-    let (kind, what) = match &error {
-        error if error.is_builder() => (HttpErrorKind::InvalidRequest, "cannot make a request to"),
-        error if error.is_connect() && error.is_timeout() => (HttpErrorKind::Timeout, "cannot connect to"),
-        error if error.is_connect() => (HttpErrorKind::Connect, "cannot connect to"),
-        _ => (HttpErrorKind::Interrupted, "lost the connection to"),
+fn transport_error(host: &str, error: &SendError) -> HttpError {
+    const LOST: &str = "lost the connection to";
+    let (kind, what, why) = match error {
+        SendError::Connect(error) => {
+            let is_timeout = find::<io::Error>(error).is_some_and(|it| it.kind() == ErrorKind::TimedOut);
+            let kind = if is_timeout { HttpErrorKind::Timeout } else { HttpErrorKind::Connect };
+            (kind, "cannot connect to", innermost(error).to_string())
+        }
+        SendError::Lost(error) => (HttpErrorKind::Interrupted, LOST, innermost(&**error).to_string()),
+        SendError::Stalled(stall @ Stall::Undelivered) => {
+            (HttpErrorKind::Interrupted, LOST, stall.to_string())
+        }
+        SendError::Stalled(stall) => return failed(HttpErrorKind::Timeout, stall.to_string()),
     };
     // Without credentials, `object_store` asks the cloud's metadata service, which has a link-local address.
     let advice =
         if host.starts_with("169.254.") { "; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" } else { "" };
-    failed(kind, format!("{what} {host}: {}{advice}", innermost(&error.without_url())))
+    failed(kind, format!("{what} {host}: {why}{advice}"))
 }
 
 pub(crate) fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {

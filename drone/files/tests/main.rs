@@ -24,5 +24,6 @@ mod live;
 mod ordinary_stores;
 mod random;
 mod saves;
+mod slow_link;
 mod store;
 mod transfers;
