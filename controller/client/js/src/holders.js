@@ -3,7 +3,7 @@
 import { HistoryGone, HoldfastError, Refused } from "./errors.js";
 import { backoffMs } from "./retries.js";
 import { parse, pause } from "./transport.js";
-import { KeyWaiter, isTransient } from "./waiting.js";
+import { KeyWaiter, isTransient, outageWarning } from "./waiting.js";
 
 /** @typedef {import("./index.js").Holder} Holder */
 /** @typedef {{ name: string, namespace: string }} KeyName */
@@ -77,13 +77,14 @@ export class Holders {
    */
   async *#observe({ name, namespace }, signal) {
     const filters = { namespace, prefix: name };
+    const warn = outageWarning(`the watch of the holder of ${name} is interrupted`);
     /** @type {import("./streams.js").Cursor | undefined} */
     let cursor;
     for (let failures = 1; ; failures += 1) {
       try {
         if (!cursor) {
           // A name sorts before all others that begin with it.
-          const { text, cluster } = await this.#get(["ctrl", "keys"], { ...filters, limit: 1 }, signal);
+          const { text, cluster } = await this.#get(["ctrl", "keys"], { ...filters, limit: 1 }, signal, warn);
           const { keys, index } = parse(text, { keys: "object", index: "number" }, "a controller");
           cursor = { position: index, cluster };
           yield keys[0]?.name === name ? holderOf(keys[0]) : null;
@@ -96,15 +97,20 @@ export class Holders {
         }
       } catch (error) {
         if (error instanceof HistoryGone) cursor = undefined;
-        else if (!isOutage(error)) throw error;
+        else if (isOutage(error)) warn(/** @type {Error} */ (error));
+        else throw error;
       }
       await pause(backoffMs(failures, Math.random()), signal);
     }
   }
 
-  /** @param {string[]} path @param {object} query @param {Signal} signal @returns {Promise<any>} */
-  #get(path, query, signal) {
-    return this.#transport.run({ method: "GET", path, query, withCluster: true }, this.#deadlineMs, signal);
+  /**
+   * @param {string[]} path @param {object} query @param {Signal} signal
+   * @param {(error: Error) => void} [onUnreached] @returns {Promise<any>}
+   */
+  #get(path, query, signal, onUnreached) {
+    const call = { method: "GET", path, query, withCluster: true, onUnreached };
+    return this.#transport.run(call, this.#deadlineMs, signal);
   }
 }
 

@@ -28,14 +28,22 @@ export class TokenFile {
     }
   }
 
-  /** @returns {string | undefined} Nothing if the file is being replaced, or is a pipe, which would block. */
+  /** @returns {string | undefined} As `read`, but nothing for a pipe, which would block. */
   readAgain() {
-    try {
-      return statSync(this.#path).isFile() ? this.read() : undefined;
-    } catch {
-      return undefined;
-    }
+    return statSync(this.#path, { throwIfNoEntry: false })?.isFile() === false ? undefined : this.read();
   }
+}
+
+/**
+ * Windows PowerShell's `>` writes UTF-16. Without a byte-order mark, a zero byte shows it.
+ *
+ * @param {Uint8Array} bytes
+ */
+function decode(bytes) {
+  const [first, second] = bytes;
+  const isLittleEndian = (first === 0xff && second === 0xfe) || second === 0;
+  const isBigEndian = (first === 0xfe && second === 0xff) || first === 0;
+  return new TextDecoder(isLittleEndian ? "utf-16le" : isBigEndian ? "utf-16be" : "utf-8").decode(bytes);
 }
 
 /** @param {string} path @returns {string} */
@@ -45,7 +53,7 @@ function readBounded(path) {
   try {
     for (let length = 0; length <= FILE_BYTES_MAX; ) {
       const count = readSync(file, buffer, length, buffer.length - length, null);
-      if (count === 0) return buffer.toString("utf8", 0, length);
+      if (count === 0) return decode(buffer.subarray(0, length));
       length += count;
     }
     throw new Error(`it must be at most ${FILE_BYTES_MAX} bytes`);

@@ -25,6 +25,8 @@ const AFTER_WAIT_MS = 12_000;
 const SILENCE_MS = 30_000;
 /** While a stream is open, the members are checked if no response has named their version for this long. */
 const MEMBERS_POLL_MS = 2_000;
+/** After how long a call that has reached no controller reports that. */
+const UNREACHED_MS = 2_000;
 /** Most queued calls in flight. Thousands of TLS handshakes at once would all time out. */
 const QUEUED_IN_FLIGHT_MAX = 32;
 /** With these statuses a gateway says that it has lost the controller. */
@@ -88,6 +90,8 @@ class Failure {
  *
  * A call with a `cluster` stays in that one if the client moves. With `withCluster`, the result is
  * `{ text, cluster }`. Once `isOutdated()` is true, `once` does not send the call again.
+ *
+ * `onUnreached(error)` is called before each retry once a call has reached no controller for `UNREACHED_MS`.
  */
 export class Transport {
   #controllers;
@@ -159,8 +163,13 @@ export class Transport {
     const retries = new Retries(giveUpAtMs, call.method !== "GET");
     let [url] = this.#controllers.order(performance.now());
     const causes = new Map();
+    const unreachable = () =>
+      new Unreachable(`no controller could be reached: ${[...causes.values()].join("; ")}`);
+    const beganMs = performance.now();
+    let hasReached = false;
     for (;;) {
       signal?.throwIfAborted();
+      const sentAtMs = performance.now();
       const answer = await this.#attemptAfresh(call, url, signal, () => {
         // The controller may as well have read the request before the connection broke.
         retries.recordUnknown();
@@ -173,12 +182,15 @@ export class Transport {
       const { message } = answer.error;
       if (next === Verdict.DONE) throw answer.error;
       causes.set(url, `${url}: ${message}`);
-      if (next === Verdict.UNREACHABLE) {
-        throw new Unreachable(`no controller could be reached: ${[...causes.values()].join("; ")}`);
-      }
+      if (next === Verdict.UNREACHABLE) throw unreachable();
       if (next === Verdict.OUTCOME_UNKNOWN || (call.isRepeatable === false && answer.outcome === Outcome.UNKNOWN)) {
         throw new OutcomeUnknown(`the request may or may not have taken effect: ${url}: ${message}`);
       }
+      // A controller is silent while it lets a request wait.
+      const mayHaveWaited = call.wait && answer.outcome === Outcome.UNKNOWN;
+      const hasWaited = mayHaveWaited && performance.now() - sentAtMs >= UNREACHED_MS / 2;
+      hasReached ||= hasWaited || answer.error instanceof Refused;
+      if (!hasReached && performance.now() - beganMs >= UNREACHED_MS) call.onUnreached?.(unreachable());
       await pause(next.delayMs, signal);
       url = next.url;
     }
@@ -244,7 +256,7 @@ export class Transport {
       const answer = await this.#read(call, url, cluster, await head);
       if (!(answer instanceof Failure)) return answer;
       const { status } = answer.error;
-      if (status === 401 || status === 403) answer.hasNewToken = this.#rereadToken(url) !== token;
+      if (status === 401 || status === 403) answer.hasNewToken = this.#rereadToken(url, answer) !== token;
       const isFault = answer.outcome === Outcome.UNKNOWN || answer.outcome === Outcome.NOT_CONNECTED;
       const hasResponded = answer.error instanceof Refused;
       if (isFault && !hasResponded && !answer.isStale && !signal?.aborted) cluster.recordFailure(url);
@@ -254,9 +266,16 @@ export class Transport {
     }
   }
 
-  #rereadToken(url) {
-    const token = this.#tokenFile?.readAgain();
-    if (token) this.#controllers.replaceToken(token);
+  /** Returns the token for `url`. If the file is unusable, the old one stays and `failure` says why. */
+  #rereadToken(url, failure) {
+    try {
+      const token = this.#tokenFile?.readAgain();
+      if (token) this.#controllers.replaceToken(token);
+    } catch (problem) {
+      const { status, code } = failure.error;
+      const message = `${failure.error.message}; no new token could be read: ${problem.message}`;
+      if (failure.error instanceof Refused) failure.error = new Refused(status, code, message);
+    }
     return this.#controllers.token(url);
   }
 

@@ -13,10 +13,9 @@ const WARN_EVERY_MS = 60_000;
 
 export class KeyWaiter {
   #transport;
-  #name;
   #deadlineMs;
   #signal;
-  #warnAtMs = 0;
+  #warn;
   /** @type {Refused | undefined} The last response that the key is still held. */
   lastHeld;
 
@@ -27,7 +26,7 @@ export class KeyWaiter {
    */
   constructor(transport, name, { waitMs, deadlineMs, signal }) {
     this.#transport = transport;
-    this.#name = name;
+    this.#warn = outageWarning(`still waiting for the key ${name}`);
     this.#deadlineMs = deadlineMs;
     this.#signal = signal;
     this.wait = new Wait(waitMs);
@@ -36,12 +35,13 @@ export class KeyWaiter {
   /** @param {object} call @returns {Promise<any>} What `Transport.run` returns. */
   async run(call) {
     const { wait } = this;
+    const onUnreached = wait.wholeMs > 0 ? this.#warn : undefined;
     for (;;) {
       const round = new Wait(ROUND_MS_MIN);
       const untilEndMs = Math.min(wait.leftMs + LAST_RETRY_MS, this.#deadlineMs);
       const deadlineMs = Math.max(this.#deadlineMs - wait.waitedMs, untilEndMs);
       try {
-        return await this.#transport.run({ ...call, wait }, deadlineMs, this.#signal);
+        return await this.#transport.run({ ...call, wait, onUnreached }, deadlineMs, this.#signal);
       } catch (error) {
         if (error instanceof Refused && error.code === "KeyHeld" && wait.leftMs > 0) this.lastHeld = error;
         else if (isTransient(error)) this.#outlast(/** @type {Error} */ (error));
@@ -61,10 +61,22 @@ export class KeyWaiter {
       if (!this.wait.anyUnknown || error instanceof OutcomeUnknown) throw error;
       throw new OutcomeUnknown(`the request may or may not have taken effect: ${error.message}`);
     }
-    if (bootMs() < this.#warnAtMs) return;
-    this.#warnAtMs = bootMs() + WARN_EVERY_MS;
-    process.emitWarning(`still waiting for the key ${this.#name}: ${error.message}`);
+    this.#warn(error);
   }
+}
+
+/**
+ * Returns a function that warns of an outage's cause, at most every `WARN_EVERY_MS`.
+ *
+ * @param {string} subject @returns {(error: Error) => void}
+ */
+export function outageWarning(subject) {
+  let nextAtMs = 0;
+  return (error) => {
+    if (bootMs() < nextAtMs) return;
+    nextAtMs = bootMs() + WARN_EVERY_MS;
+    process.emitWarning(`${subject}: ${error.message}`);
+  };
 }
 
 /**

@@ -36,6 +36,26 @@ test("an endless wait outlasts an outage, with one claim and one body", async (t
   assert.equal(process.emitWarning.mock.callCount(), 1);
 });
 
+test("a wait and a holder watch that reach no controller warn soon, and once", async (t) => {
+  const warn = t.mock.method(process, "emitWarning", silence);
+  const { url } = await fakeController(t, silence);
+  const client = new Client(url.replace("http:", "https:"));
+  const signal = AbortSignal.timeout(4_000);
+  const waiting = client.hold("k", noWork, { waitMs: Infinity, signal });
+  await Promise.allSettled([waiting, client.watchHolder("k", { signal }).next()]);
+  const warnings = warn.mock.calls.map((call) => call.arguments[0]).sort();
+  assert.equal(warnings.length, 2);
+  assert.match(warnings[0], /still waiting.*EPROTO/);
+  assert.match(warnings[1], /the watch.*EPROTO/);
+});
+
+test("a long wait whose connection breaks continues without a warning", async (t) => {
+  const warn = t.mock.method(process, "emitWarning", silence);
+  const fake = await fakeController(t, () => (fake.requests.length > 1 ? LEASE : sleep(2_200, "{")));
+  assert.equal(await new Client(fake.url).hold("k", tokenOf, { waitMs: Infinity }), 9);
+  assert.equal(warn.mock.callCount(), 0);
+});
+
 test("a connect says how long it has waited, and a refusal that comes at once is final", async (t) => {
   const fake = await fakeController(t, () => refused(409, "KeyHeld"));
   await assert.rejects(new Client(fake.url).connect("k"), { code: "KeyHeld" });

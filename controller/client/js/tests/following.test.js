@@ -157,6 +157,42 @@ test("a token file wins over HOLDFAST_TOKEN, and an option over both", async (t)
   }
 });
 
+function newTokenFile(t) {
+  const directory = mkdtempSync(`${tmpdir()}/holdfast-`);
+  t.after(() => rmSync(directory, { recursive: true }));
+  writeFileSync(`${directory}/token`, "filed");
+  return `${directory}/token`;
+}
+
+test("a token file may be UTF-16", async (t) => {
+  const { url, requests } = await fakeController(t, () => OK);
+  const tokenFile = newTokenFile(t);
+  for (const text of ["\ufefffiled\r\n", "filed"]) {
+    for (const bytes of [Buffer.from(text, "utf16le"), Buffer.from(text, "utf16le").swap16()]) {
+      writeFileSync(tokenFile, bytes);
+      await new Client(url, { tokenFile }).keys();
+      assert.equal(requests.at(-1).headers.authorization, "Bearer filed");
+      writeFileSync(tokenFile, bytes.subarray(0, -1));
+      assert.throws(() => new Client(url, { tokenFile }), /not usable/);
+    }
+  }
+});
+
+test("a token file that has become unusable keeps the token, and is named in refusals", async (t) => {
+  const granted = [200, { token: 9, renew_in_ms: 300, soft_in_ms: 1_000, hard_in_ms: 60_000 }];
+  const denied = refused(401, "Unauthorized");
+  const { url, requests } = await fakeController(t, (it) => (/acquire/.test(it.path) ? granted : denied));
+  const tokenFile = newTokenFile(t);
+  const client = new Client(url, { tokenFile });
+  const problem = `Unauthorized; no new token could be read: the token file ${tokenFile}`;
+  const namesFile = ({ stack }) => stack.includes(problem) && !stack.includes("secret");
+  writeFileSync(tokenFile, "secret\n# rotated\n");
+  await assert.rejects(client.hold("k", (lease) => lease.lost), namesFile);
+  rmSync(tokenFile);
+  await assert.rejects(client.keys(), namesFile);
+  assert.ok(requests.every(({ headers }) => headers.authorization === "Bearer filed"));
+});
+
 test("HOLDFAST_CA names the file of the default CA", async (t) => {
   const directory = mkdtempSync(`${tmpdir()}/holdfast-`);
   t.after(() => rmSync(directory, { recursive: true }));

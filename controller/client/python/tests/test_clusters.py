@@ -75,17 +75,39 @@ class TokenFileTest(unittest.TestCase):
         self.assertEqual(chosen, [("given", None), ("", None), ("env", None)])
         self.assertRaisesRegex(ValueError, "both", choose_token, "given", self.path)
 
-    def test_a_bad_file_is_an_error_at_first_and_ignored_later(self) -> None:
+    def test_a_bad_file_is_an_error_that_does_not_quote_it(self) -> None:
         for content in (b"", b"secret\nsecret", b"secret secret", b"secret\xff", b"secret" * 20_000):
             self.path.write_bytes(content)
             with self.assertRaises(ValueError) as raised:
                 choose_token(None, self.path)
             self.assertNotIn("secret", repr(raised.exception))
-            self.assertIsNone(reread_token(str(self.path)))
         self.path.unlink()
         self.assertRaises(FileNotFoundError, choose_token, None, self.path)
         os.mkfifo(self.path)
         self.assertIsNone(reread_token(str(self.path)))
+
+    def test_the_file_may_be_utf_16(self) -> None:
+        for encoding in ("utf-16-le", "utf-16-be"):
+            for text in ("\ufefffiled\r\n", "filed"):
+                self.path.write_bytes(text.encode(encoding))
+                self.assertEqual(choose_token(None, self.path)[0], "filed")
+            self.path.write_bytes("filed".encode(encoding)[:-1])
+            self.assertRaises(ValueError, choose_token, None, self.path)
+
+    def test_a_file_that_has_become_unusable_keeps_the_token_and_is_named_in_refusals(self) -> None:
+        granted = 200, {"token": 9, "renew_in_ms": 300, "soft_in_ms": 1_000, "hard_in_ms": 60_000}
+        problem = f"Unauthorized; no new token could be read: .*{self.path}"
+        denied = refused(401, "Unauthorized")
+        with FakeController(lambda request: granted if "acquire" in request.path else denied) as fake:
+            client = holdfast.Client(fake.url, token_file=self.path)
+            self.path.write_text("secret\n# rotated\n")
+            lease = client.hold("k")
+            self.assertTrue(lease.lost.wait(60))
+            self.assertRegex(str(lease.loss()), problem)
+            self.assertNotIn("secret", str(lease.loss()))
+            self.path.unlink()
+            self.assertRaisesRegex(holdfast.Refused, problem, client.keys)
+        self.assertEqual({request.headers["authorization"] for request in fake.requests}, {"Bearer filed"})
 
     def test_a_new_token_reaches_learned_members_but_no_url_with_its_own(self) -> None:
         controllers = Controllers([A, "http://own@b"], "old")

@@ -58,6 +58,30 @@ class WaitTest(unittest.TestCase):
         self.assertEqual(waited_ms, sorted(waited_ms))
         self.assertGreaterEqual(waited_ms[-1], 150)
 
+    def test_a_wait_and_a_holder_watch_that_reach_no_controller_warn_soon_and_once(self) -> None:
+        async def wait_and_watch(url: str) -> None:
+            async with holdfast.aio.Client(url) as client:
+                waits = client.hold("k", wait_s=None).__aenter__(), anext(client.watch_holder("k"))
+                with self.assertRaises(TimeoutError):
+                    await asyncio.wait_for(asyncio.gather(*waits), 4)
+
+        with socket.socket() as unused, self.assertLogs("holdfast") as logs:
+            unused.bind(("127.0.0.1", 0))
+            asyncio.run(wait_and_watch(f"http://127.0.0.1:{unused.getsockname()[1]}"))
+        waiting, watching = sorted(logs.output)
+        self.assertRegex(waiting, "still waiting.*ConnectionRefusedError")
+        self.assertRegex(watching, "the watch.*ConnectionRefusedError")
+
+    def test_a_long_wait_whose_connection_breaks_continues_without_a_warning(self) -> None:
+        def answer(_: Request) -> Reply:
+            if len(fake.requests) > 1:
+                return LEASE
+            time.sleep(2.2)
+            return b""
+
+        with FakeController(answer) as fake, self.assertNoLogs("holdfast"):
+            holdfast.Client(fake.url).hold("k", wait_s=None).close()
+
     def test_a_connect_asks_again_only_after_a_slice(self) -> None:
         replies = [refused(409, "KeyHeld"), refused(400, "InvalidRequest")]
         with FakeController(lambda _: replies[len(fake.requests) > 2]) as fake:

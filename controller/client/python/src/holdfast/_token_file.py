@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
+import stat
+from contextlib import suppress
 
 from ._controllers import bare_token
 
@@ -29,19 +32,23 @@ def choose_token(
 
 
 def reread_token(path: str) -> str | None:
-    """Returns the token that the file has now, or None if it has no valid one."""
-    try:
-        # Opening a pipe again could block forever.
-        return _read(path) if os.path.isfile(path) else None
-    except (OSError, ValueError):
-        return None
+    """Returns the token that the file has now, or None for a pipe, which could block forever."""
+    return _read(path) if stat.S_ISREG(os.stat(path).st_mode) else None
 
 
 def _read(path: str) -> str:
     with open(path, "rb") as file:
         content = file.read(TOKEN_FILE_BYTES_MAX + 1)
     # A decoding error would carry the file's content.
-    token = bare_token(content.decode(errors="replace"))
-    if not token or " " in token or len(content) > TOKEN_FILE_BYTES_MAX:
-        raise ValueError(f"the file {path} must contain one access token and nothing else")
-    return token
+    with suppress(ValueError):
+        token = bare_token(content.decode(_encoding(content)))
+        if token and " " not in token and len(content) <= TOKEN_FILE_BYTES_MAX:
+            return token
+    raise ValueError(f"the file {path} must contain one access token and nothing else")
+
+
+def _encoding(content: bytes) -> str:
+    """Windows PowerShell's `>` writes UTF-16. Without a byte-order mark, a zero byte shows it."""
+    if re.match(rb"\xff\xfe|[\x01-\x7f]\x00", content):
+        return "utf-16-le"
+    return "utf-16-be" if re.match(rb"\xfe\xff|\x00[\x01-\x7f]", content) else "utf-8"

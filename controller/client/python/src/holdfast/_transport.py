@@ -44,6 +44,8 @@ PROBE_S = 0.5
 PROBE_EVERY_S = 1.0
 #: Pause within a probe while the controller names no leader, in seconds.
 PROBE_POLL_S = 0.1
+#: After how long a call that has reached no controller reports that, in seconds.
+UNREACHED_S = 2.0
 LEADER_HEADER = "x-holdfast-leader"
 MEMBERS_HEADER = "x-holdfast-members"
 CLUSTER_HEADER = "x-holdfast-cluster"
@@ -159,6 +161,8 @@ class Call:
     is_repeatable: bool = True
     #: The only cluster that it is meant for. By default it follows the client when that moves.
     cluster: Cluster | None = None
+    #: Called before each retry once it has reached no controller for `UNREACHED_S`.
+    on_unreached: Callable[[Unreachable], None] | None = None
 
     def target(self, prefix: str) -> str:
         """Path and query below the path of a controller's URL."""
@@ -335,7 +339,8 @@ class Transport:
         # A kept connection can be closed just as it is used, and the outcome is then unknown.
         may_reuse = call.is_repeatable and not call.stream
         causes: dict[str, str] = {}
-        has_moved = False
+        has_moved = has_reached = False
+        began_s = boot_s()
         while True:
             cancel.check()
             attempts.last_sent_s = boot_s()
@@ -366,10 +371,17 @@ class Transport:
                     self.learn_members(url, cancel)
                     raise attempt.error from None
                 causes[url] = f"{url}: {attempt}"
+                unreachable = Unreachable(f"no controller could be reached: {'; '.join(causes.values())}")
                 if decision is Verdict.UNREACHABLE:
-                    raise Unreachable(f"no controller could be reached: {'; '.join(causes.values())}") from None
+                    raise unreachable from None
                 if decision is Verdict.OUTCOME_UNKNOWN:
                     raise OutcomeUnknown(f"the request may or may not have taken effect: {url}: {attempt}") from None
+                # A controller is silent while it lets a request wait.
+                may_have_waited = call.wait is not None and attempt.outcome is Outcome.UNKNOWN
+                has_waited = may_have_waited and boot_s() - attempts.last_sent_s >= UNREACHED_S / 2
+                has_reached |= has_waited or isinstance(attempt.error, Refused)
+                if call.on_unreached and not has_reached and boot_s() - began_s >= UNREACHED_S:
+                    call.on_unreached(unreachable)
             assert isinstance(decision, Again)
             cancel.sleep(decision.delay_s)
             url = decision.url
@@ -454,11 +466,16 @@ class Transport:
                         self._controllers.own_response(cluster)
                     elif attempt.outcome is not Outcome.GARBLED and not isinstance(attempt, _Stale):
                         self._controllers.no_response(url, cluster)
-                if attempt.status not in (401, 403) or self._reread_token(url) == token:
+                if attempt.status not in (401, 403) or self._reread_token(url, attempt.error) == token:
                     raise
 
-    def _reread_token(self, url: str) -> str | None:
-        token = reread_token(self._token_file) if self._token_file else None
+    def _reread_token(self, url: str, refusal: HoldfastError) -> str | None:
+        """Returns the token for `url`. If the file is unusable, the old one stays and `refusal` says why."""
+        token = None
+        try:
+            token = reread_token(self._token_file) if self._token_file else None
+        except (OSError, ValueError) as problem:
+            refusal.args = (f"{refusal}; no new token could be read: {problem}",)
         with self._lock:
             if token:
                 self._controllers.shared_token = token

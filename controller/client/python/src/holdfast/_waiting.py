@@ -21,6 +21,19 @@ SLICE_S = 20.0
 _log = logging.getLogger("holdfast")
 
 
+class OutageWarning:
+    """Logs the cause of an outage, at most every `WARN_EVERY_S`."""
+
+    def __init__(self, subject: str) -> None:
+        self._subject = subject
+        self._next_at_s = 0.0
+
+    def log(self, error: HoldfastError) -> None:
+        if boot_s() >= self._next_at_s:
+            _log.warning("%s: %s", self._subject, error)
+            self._next_at_s = boot_s() + WARN_EVERY_S
+
+
 def is_transient(error: BaseException) -> bool:
     """Whether the error says nothing about the key, and may pass."""
     if isinstance(error, Refused):
@@ -44,8 +57,8 @@ def run_waiting(
     transport: Transport, call: Call, cancel: Cancellation, deadline_s: float, wait: Wait, attempts: Attempts
 ) -> Answer:
     """Sends `call` until it succeeds, is refused for good, or both the wait and `deadline_s` are over."""
-    call = replace(call, wait=wait)
-    warn_at_s = 0.0
+    warning = OutageWarning("still waiting for the key")
+    call = replace(call, wait=wait, on_unreached=warning.log if wait.whole_ms else None)
     while True:
         this_round = Wait(ROUND_S_MIN)
         round_s = max(deadline_s - wait.waited_s(), min(deadline_s, wait.left_s() + LAST_RETRY_S))
@@ -63,7 +76,6 @@ def run_waiting(
                 if may_pass and attempts.any_unknown and not isinstance(error, OutcomeUnknown):
                     raise OutcomeUnknown(f"the request may or may not have taken effect: {error}") from None
                 raise
-            if may_pass and boot_s() >= warn_at_s:
-                _log.warning("still waiting for the key: %s", error)
-                warn_at_s = boot_s() + WARN_EVERY_S
+            if may_pass:
+                warning.log(error)
         cancel.sleep(min(this_round.left_s(), wait.left_s()))

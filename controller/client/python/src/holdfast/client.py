@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import itertools
-import logging
 import os
 import random
 import socket
@@ -12,6 +11,7 @@ import uuid
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent import futures
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Self, Unpack
 
@@ -19,7 +19,7 @@ from . import _sse
 from ._acquire import acquire
 from ._clusters import Cluster
 from ._controllers import Controllers
-from ._deadlines import Wait, boot_s
+from ._deadlines import Wait
 from ._exec import ExecOutput, Execution, communicate
 from ._holders import holder_after, holder_in_page, holder_of_key
 from ._keeper import Keeper
@@ -28,7 +28,7 @@ from ._management import Management
 from ._retries import backoff_s
 from ._token_file import choose_token
 from ._transport import WAIT_S_MAX, Answer, Attempts, Call, Cancellation, Transport, converted
-from ._waiting import WARN_EVERY_S, is_outage, run_waiting
+from ._waiting import OutageWarning, is_outage, run_waiting
 from .errors import BackendEnded, BadAnswer, ClusterGone, HistoryGone, HoldfastError, Refused
 from .types import (
     STATUSES,
@@ -46,8 +46,6 @@ from .types import (
 DEADLINE_S_DEFAULT = 30.0
 #: The listing from whose index a watch begins now.
 _LIST_ONE = Call("GET", ("ctrl", "keys"), {"limit": "1"})
-
-_log = logging.getLogger("holdfast")
 
 
 class Client(Management):
@@ -353,12 +351,13 @@ class Client(Management):
     def _holders(self, name: str, namespace: str) -> Generator[Holder | None, None, None]:
         """As `watch_holder`, but a value may repeat."""
         listing = Call("GET", ("ctrl", "keys"), {"namespace": namespace, "prefix": name, "limit": "1"})
+        run = partial(self._run_through_outages, OutageWarning("the watch of a key's holder is interrupted"))
         while True:
-            page = self._run_through_outages(listing)
+            page = run(listing)
             holder = page.read(partial(holder_in_page, name))
             yield holder
             index = page.read(lambda it: it.get("index"))
-            events = self._key_events(namespace, name, index, page.cluster, self._run_through_outages)
+            events = self._key_events(namespace, name, index, page.cluster, run)
             with closing(events), suppress(HistoryGone):
                 for event in events:
                     if event.name == name:
@@ -366,8 +365,8 @@ class Client(Management):
                         yield holder
             self._cancel.sleep(backoff_s(1, random.random()))
 
-    def _run_through_outages(self, call: Call) -> Answer:
-        warn_at_s = 0.0
+    def _run_through_outages(self, warning: OutageWarning, call: Call) -> Answer:
+        call = replace(call, on_unreached=warning.log)
         rounds = 0
         while True:
             try:
@@ -375,9 +374,7 @@ class Client(Management):
             except HoldfastError as error:
                 if not is_outage(error):
                     raise
-                if boot_s() >= warn_at_s:
-                    _log.warning("the watch of a key's holder is interrupted: %s", error)
-                    warn_at_s = boot_s() + WARN_EVERY_S
+                warning.log(error)
             rounds += 1
             self._cancel.sleep(backoff_s(rounds, random.random()))
 
