@@ -31,7 +31,7 @@ use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
 use crate::state::wakeups::Wakeups;
 use crate::store::Store;
-use crate::system::boot_clock::boot_ms;
+use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::system::disk_fitness::DiskFitness;
 use crate::system::lifetime::Lifetime;
 use crate::system::raft_thread::RaftThread;
@@ -394,8 +394,7 @@ async fn watch_leader(replica: Arc<Replica>) {
             let leader = if replica.removed().is_none() { leader } else { None };
             let info = leader.map(|id| LeaderInfo { id, url: replica.endpoint.directory.url_of(id) });
             if leads_with_quorum(&now, &replica.election) {
-                replica.stamper.term_began(now.current_term);
-                replica.stamper.heard_of_leader();
+                replica.stamper.led_quorum(now.current_term, wall_ms(), replica.config.election_timeout_ms);
             }
             replica.leader.send_if_modified(|known| {
                 let changed = *known != info;

@@ -39,7 +39,7 @@ pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, SchedulingState, StartRecord, Workload};
 pub use renewer::Renewer;
 pub use rounds::{Round, Rounds};
-pub use successors::{Outage, RestoreOrigin, SuccessorsRecord, TermStart};
+pub use successors::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
     TemplateRecord, issuer_id,

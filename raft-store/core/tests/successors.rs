@@ -6,7 +6,7 @@ use holdfast_core::command::{
     Command, FormCluster, FromDrone, Lock, LockToken, Renew, RenewKey, RenewRound, SuccessorCommand,
 };
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{Outage, RestoreOrigin};
+use holdfast_core::records::{Outage, RestoreOrigin, TermStart};
 use holdfast_types::KeyConfig;
 
 const FORMED_MS: u64 = 1_000_000;
@@ -89,4 +89,26 @@ fn a_restore_before_or_after_an_outage_stops_nothing() {
         assert_eq!(run(&mut replica, judge(name, made_s)), Outcome::Updated(true));
         assert!(matches!(run(&mut replica, lock(name)), Outcome::Locked { .. }), "{name}");
     }
+}
+
+#[test]
+fn an_outage_counts_only_from_when_an_idle_leader_would_have_ticked() {
+    let from_wall_ms = |wall_ms| {
+        let start = TermStart { at_ms: 7, wall_ms, previous_wall_ms: 100_000, leaderless_ms: None };
+        start.outage(1_000).map(|outage| outage.from_wall_ms)
+    };
+    assert_eq!([112_000, 160_000].map(from_wall_ms), [None, Some(103_000)]);
+}
+
+#[test]
+fn a_restore_that_only_its_own_wall_clock_dates_in_an_outage_stops_nothing() {
+    let mut replica = after_outage();
+    // Either its controller was down for a while, or it was made at 2,065 s by a clock that was behind.
+    let mut command = judge("new", 2_030);
+    let Command::Successor(SuccessorCommand::Judge { successor, .. }) = &mut command else {
+        panic!("another command")
+    };
+    successor.ran_ms = 5_000;
+    assert_eq!(run(&mut replica, command), Outcome::Updated(true));
+    assert!(matches!(run(&mut replica, lock("free")), Outcome::Locked { .. }));
 }

@@ -3,12 +3,22 @@
 use crate::system::boot_clock::boot_ms;
 use holdfast_core::clock::ClusterClock;
 use holdfast_core::command::Stamp;
+use holdfast_core::records::{Outage, QuorumGap};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A new leader adds at most this much of the time since the last entry to cluster time. That covers an
 /// election, while a longer outage does not make drones count as lost.
 const GAP_COUNTED_MS_MAX: u64 = 1_000;
+
+/// The last time that this node led a quorum.
+#[derive(Clone, Copy)]
+struct LedQuorum {
+    term: u64,
+    boot_ms: u64,
+    /// The last outage within that term.
+    outage: Option<Outage>,
+}
 
 /// This node's [`ClusterClock`] and its inputs.
 pub struct Stamper {
@@ -25,6 +35,7 @@ pub struct Stamper {
     pub leader_heard_boot_ms: AtomicU64,
     /// The last term that this node led, and how long it had heard of no leader when that term began.
     outage: Mutex<Option<(u64, Option<u64>)>>,
+    quorum: Mutex<Option<LedQuorum>>,
 }
 
 impl Default for Stamper {
@@ -44,6 +55,7 @@ impl Stamper {
             last_applied_ms: AtomicU64::default(),
             leader_heard_boot_ms: AtomicU64::default(),
             outage: Mutex::default(),
+            quorum: Mutex::default(),
         }
     }
 
@@ -100,6 +112,28 @@ impl Stamper {
         Some((self.clock.lock().base_ms(term)?, leaderless_ms))
     }
 
+    /// Call it at least once in each election timeout while this node leads `term` with a quorum. A leader
+    /// can keep its term through a partition or a pause, so a long gap between two calls is an outage.
+    pub fn led_quorum(&self, term: u64, wall_ms: u64, election_timeout_ms: u64) {
+        self.term_began(term);
+        self.heard_of_leader();
+        let boot_ms = (self.boot_ms)();
+        let at_ms = self.now_ms(term);
+        let mut quorum = self.quorum.lock();
+        let before = (*quorum).filter(|before| before.term == term);
+        let outage = before.zip(at_ms).and_then(|(before, at_ms)| {
+            let gap = QuorumGap { at_ms, wall_ms, length_ms: boot_ms.saturating_sub(before.boot_ms) };
+            gap.outage(election_timeout_ms).or(before.outage)
+        });
+        *quorum = Some(LedQuorum { term, boot_ms, outage });
+    }
+
+    /// The milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage within that term.
+    pub fn last_quorum(&self, term: u64) -> Option<(u64, Option<Outage>)> {
+        let last = (*self.quorum.lock()).filter(|last| last.term == term)?;
+        Some(((self.boot_ms)().saturating_sub(last.boot_ms), last.outage))
+    }
+
     /// Call it after a message of a leader, or while this node leads with a quorum.
     pub fn heard_of_leader(&self) {
         self.leader_heard_boot_ms.store((self.boot_ms)(), Ordering::Release);
@@ -124,6 +158,22 @@ mod tests {
             BOOT_MS.set(500 + silent_ms);
             assert_eq!(stamper.stamp(2, 0).cluster_time_ms, 10_000 + counted_ms);
         }
+    }
+
+    #[test]
+    fn a_long_time_without_a_quorum_within_one_term_is_an_outage() {
+        let stamper = Stamper::with_clock(|| BOOT_MS.get());
+        let led = |term, boot_ms| {
+            BOOT_MS.set(boot_ms);
+            stamper.stamp(term, 50_000);
+            stamper.led_quorum(term, 900_000 + boot_ms, 1_000);
+            stamper.last_quorum(term).unwrap().1
+        };
+        assert_eq!([led(2, 1_000), led(2, 10_000)], [None, None]);
+        let outage = Outage { from_wall_ms: 911_000, to_wall_ms: 939_000, ended_at_ms: 88_000 };
+        assert_eq!([led(2, 40_000), led(2, 41_000)], [Some(outage); 2]);
+        // Another node may have led in between.
+        assert_eq!(led(4, 90_000), None);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What the leader does by itself: it forms a new cluster, keeps cluster time moving while keys are held, sweeps, and
 //! ends backends whose time is over.
 
+use super::successors::can_be_superseded;
 use crate::replica::Replica;
 use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::transport::wire::ProposeRefusal;
@@ -16,7 +17,8 @@ use std::time::Duration;
 
 /// How often the leader checks whether something is due.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// A leader of held keys proposes a tick when no entry was applied for this long.
+/// A leader proposes a tick when no entry was applied for this long, if keys are held or a restore can
+/// supersede the cluster. `QUIET_MS_MAX` of the records of successors relies on it.
 const TICK_AFTER_MS: u64 = 1_000;
 /// When no entry was applied for this long, the leader proposes ticks up to the next index at which checksums are published,
 /// so that what was written last is compared too.
@@ -104,7 +106,10 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         propose(replica, form(replica), Some(wall_ms())).await;
         return Ok(());
     }
-    if let Some(tick) = due_tick(&view, boot_ms().saturating_sub(last_applied.1))? {
+    let quiet_ms = boot_ms().saturating_sub(last_applied.1);
+    // After a restart only the log tells when there was a leader, so idle time would count as an outage.
+    let idle_tick = (quiet_ms >= TICK_AFTER_MS && can_be_superseded(replica)).then_some(Command::Tick);
+    if let Some(tick) = due_tick(&view, quiet_ms)?.or(idle_tick) {
         propose(replica, tick, None).await;
     }
     let quiet = boot_ms().saturating_sub(last_applied.1) >= COMPARE_AFTER_MS;

@@ -16,6 +16,12 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Deadline of each proposal; what is still due is proposed again.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Whether a restore can stop this cluster. Without TLS, whoever gets a voter's address could do that.
+pub fn can_be_superseded(replica: &Replica) -> bool {
+    let endpoint = &replica.endpoint;
+    endpoint.tls.is_some() && endpoint.membership.format_level() >= FORMAT_LEVEL_SUCCESSORS
+}
+
 /// Runs until the replica stops.
 pub async fn run(replica: Arc<Replica>) {
     let watch = async {
@@ -41,29 +47,44 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
     let now_ms = live_ms.unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
     let own = view.restored()?.and_then(|it| it.origin(&replica.naming.cluster_id, now_ms));
     endpoint.other_clusters.set_own(own);
-    let may_propose = replica.leads(&metrics) && replica.disk.may_lead();
-    if !may_propose || endpoint.membership.format_level() < FORMAT_LEVEL_SUCCESSORS {
+    if !replica.leads(&metrics) || !replica.disk.may_lead() {
+        return Ok(());
+    }
+    if !can_be_superseded(replica) {
+        // The leader before this term wrote no ticks while idle, so its last entry dates no outage.
+        *examined_term = Some(term);
         return Ok(());
     }
     // A verdict is final, so the outage must be recorded first.
     if *examined_term != Some(term) {
         let Some((at_ms, leaderless_ms)) = replica.stamper.term_start(term) else { return Ok(()) };
         if let Some(outage) = outage_before(replica, &view, term, at_ms, leaderless_ms)?
-            && !propose(replica, SuccessorCommand::NoteOutage(outage)).await
+            && !propose(replica, Command::Successor(SuccessorCommand::NoteOutage(outage))).await
         {
             return Ok(());
         }
         *examined_term = Some(term);
     }
-    // Without TLS, whoever gets a voter's address could stop the cluster.
-    if endpoint.tls.is_none() {
+    let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
+    // An outage may be under way, which is recorded only at its end.
+    if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
+        return Ok(());
+    }
+    if let Some(outage) = outage
+        && view.successors()?.lacks(&outage)
+    {
+        // Only a commit in this term proves that no other leader has served meanwhile.
+        if propose(replica, Command::Tick).await && replica.metrics().current_term == term {
+            propose(replica, Command::Successor(SuccessorCommand::NoteOutage(outage))).await;
+        }
         return Ok(());
     }
     for (member, successor) in endpoint.other_clusters.successors() {
         let is_voter = metrics.membership_config.membership().voter_ids().any(|id| id == member);
         if is_voter && !view.successors()?.judged.contains(&successor.cluster_id) {
             // One at a time, since the ages of the others would be stale after the wait.
-            propose(replica, SuccessorCommand::Judge { successor, wall_ms: wall_ms() }).await;
+            let judge = SuccessorCommand::Judge { successor, wall_ms: wall_ms() };
+            propose(replica, Command::Successor(judge)).await;
             break;
         }
     }
@@ -86,7 +107,7 @@ fn outage_before<R: ReadState>(
 }
 
 /// Returns whether the command is known to be applied.
-async fn propose(replica: &Replica, command: SuccessorCommand) -> bool {
-    let bytes = replica.encode(&Proposal { command: Command::Successor(command), idempotency: None });
+async fn propose(replica: &Replica, command: Command) -> bool {
+    let bytes = replica.encode(&Proposal { command, idempotency: None });
     replica.write_entry(bytes, None, PROPOSE_DEADLINE).await.is_ok()
 }

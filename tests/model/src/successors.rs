@@ -1,12 +1,13 @@
 //! A model of the stop of a cluster that a restore has superseded, with the real decision of
 //! `raft-store/core/src/records/successors.rs`.
 //!
-//! The old cluster loses its leader up to twice, with or without a restart of its controllers. One restore
-//! is made at any time, and the old leader learns of it at any later time, also repeatedly. One thing may go
-//! wrong: a wall clock is set or differs, or the restored cluster is started late. Each step takes four
-//! seconds. Left out: Raft, idle clusters, and the checks of the transport, which are repeated here.
+//! The old cluster is idle, and up to twice loses its leader or only its quorum. One restore is made at any
+//! time, and the old leader learns of it at any later time, also repeatedly. One thing may go wrong: a wall
+//! clock is set or differs, or the restored cluster is started late, which looks the same as being down for a
+//! while. Each step takes five seconds. Left out: Raft, and the checks of the transport, which are repeated
+//! here.
 
-use holdfast_core::records::{RestoreOrigin, SuccessorsRecord, TermStart};
+use holdfast_core::records::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
 use holdfast_core::wall_clock::WallClockRecord;
 use holdfast_types::time::{ClusterTime, WallTime};
 use stateright::{Model, Property};
@@ -14,13 +15,15 @@ use stateright::{Model, Property};
 use crate::Explored;
 use crate::scenarios::Scenario;
 
-const STEP_MS: u64 = 4_000;
+const STEP_MS: u64 = 5_000;
 const START_MS: u64 = 1_000_000;
 const END_MS: u64 = START_MS + 8 * STEP_MS;
 /// How wrong a wall clock can be.
-const SKEW_MS: i64 = 16_000;
+const SKEW_MS: i64 = 20_000;
 /// A shorter time without a leader counts as having kept serving.
-const OUTAGE_MS: u64 = 10_000;
+const OUTAGE_MS: u64 = 3 * STEP_MS;
+/// The age of an idle leader's last tick.
+const QUIET_MS: u64 = 1_000;
 const ELECTION_TIMEOUT_MS: u64 = 1_000;
 const LOSSES_MAX: u8 = 2;
 const OLD: &str = "old";
@@ -45,6 +48,17 @@ pub enum Source {
     Stranger,
 }
 
+/// How the old cluster stops serving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Loss {
+    /// Its leader is lost.
+    Leader,
+    /// Its controllers are restarted, and lose their monotonic clocks.
+    Restart,
+    /// Its leader is cut off or paused, and keeps its term.
+    Quorum,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Restore {
     source: Source,
@@ -64,8 +78,8 @@ pub struct State {
     /// How far the old leader's wall clock is ahead.
     skew_ms: i64,
     offsets: Vec<(u64, i64)>,
-    /// Since when there is no leader, and whether the next one is restarted meanwhile.
-    leaderless: Option<(u64, bool)>,
+    /// Since when there is no leader, and why.
+    leaderless: Option<(u64, Loss)>,
     record: SuccessorsRecord,
     restore: Option<Restore>,
     losses: u8,
@@ -82,12 +96,9 @@ pub struct State {
 pub enum SuccessorStep {
     /// Time passes.
     Wait,
-    /// The old cluster loses its leader.
-    LoseLeader {
-        /// Whether its controllers lose their monotonic clocks too.
-        restarts: bool,
-    },
-    /// The old cluster elects a leader.
+    /// The old cluster stops serving.
+    Lose(Loss),
+    /// The old cluster elects a leader, or its leader regains a quorum.
     Elect(i64),
     /// The leader's wall clock is set.
     SetClock(i64),
@@ -108,6 +119,8 @@ pub enum SuccessorStep {
 enum Broken {
     MeasuresOutagesByWallClocks,
     CountsElections,
+    WritesNothingWhileIdle,
+    IgnoresLostQuorum,
     IgnoresRunTime,
     IgnoresIndex,
     IgnoresClusterTime,
@@ -161,7 +174,7 @@ impl State {
     }
 
     fn pass_time(&mut self) {
-        if self.leaderless.is_none() {
+        if self.leaderless.is_none_or(|(_, loss)| loss == Loss::Quorum) {
             let mut clock = self.wall_clock();
             clock.note(ClusterTime::from_ms(self.cluster_ms), WallTime::from_ms(self.wall_ms()));
             self.offsets =
@@ -183,10 +196,10 @@ impl Successors {
         let may_restore = state.restore.is_none();
         match step {
             SuccessorStep::Wait => {}
-            SuccessorStep::LoseLeader { restarts } if leads && state.losses < LOSSES_MAX => {
-                next.leaderless = Some((state.now_ms, restarts));
+            SuccessorStep::Lose(loss) if leads && state.losses < LOSSES_MAX => {
+                next.leaderless = Some((state.now_ms, loss));
                 next.losses += 1;
-                next.has_restarted |= restarts;
+                next.has_restarted |= loss == Loss::Restart;
             }
             SuccessorStep::Elect(skew_ms) => {
                 next.set_clock(skew_ms)?;
@@ -212,20 +225,9 @@ impl Successors {
     }
 
     fn elect(&self, state: &mut State) -> Option<()> {
-        let (since_ms, has_restarted) = state.leaderless.take()?;
+        let (since_ms, loss) = state.leaderless.take()?;
         let length_ms = state.now_ms - since_ms;
-        let is_measured = !has_restarted && !self.is(Broken::MeasuresOutagesByWallClocks);
-        let mut start = TermStart {
-            at_ms: state.cluster_ms,
-            wall_ms: state.wall_ms(),
-            previous_wall_ms: state.wall_clock().time_at(ClusterTime::from_ms(state.cluster_ms))?.wall_ms(),
-            leaderless_ms: is_measured.then_some(length_ms),
-        };
-        if self.is(Broken::CountsElections) {
-            start.previous_wall_ms -= OUTAGE_MS;
-            start.leaderless_ms = start.leaderless_ms.map(|ms| ms.max(OUTAGE_MS));
-        }
-        if let Some(outage) = start.outage(ELECTION_TIMEOUT_MS) {
+        if let Some(outage) = self.outage(state, loss, length_ms) {
             state.record.note(outage);
         }
         if let Some(restore) = &mut state.restore {
@@ -233,6 +235,27 @@ impl Successors {
             restore.is_before_election = true;
         }
         Some(())
+    }
+
+    fn outage(&self, state: &State, loss: Loss, length_ms: u64) -> Option<Outage> {
+        if loss == Loss::Quorum {
+            let gap = QuorumGap { at_ms: state.cluster_ms, wall_ms: state.wall_ms(), length_ms };
+            return if self.is(Broken::IgnoresLostQuorum) { None } else { gap.outage(ELECTION_TIMEOUT_MS) };
+        }
+        let is_measured = loss == Loss::Leader && !self.is(Broken::MeasuresOutagesByWallClocks);
+        let lost_wall_ms = state.wall_clock().time_at(ClusterTime::from_ms(state.cluster_ms))?.wall_ms();
+        let is_silent = self.is(Broken::WritesNothingWhileIdle);
+        let mut start = TermStart {
+            at_ms: state.cluster_ms,
+            wall_ms: state.wall_ms(),
+            previous_wall_ms: if is_silent { START_MS } else { lost_wall_ms - QUIET_MS },
+            leaderless_ms: is_measured.then_some(length_ms),
+        };
+        if self.is(Broken::CountsElections) {
+            start.previous_wall_ms -= OUTAGE_MS;
+            start.leaderless_ms = start.leaderless_ms.map(|ms| ms.max(OUTAGE_MS));
+        }
+        start.outage(ELECTION_TIMEOUT_MS)
     }
 
     fn learn(&self, state: &mut State) -> Option<()> {
@@ -280,12 +303,12 @@ impl Model for Successors {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<SuccessorStep>) {
-        use SuccessorStep::{Elect, Learn, LoseLeader, RestoreOnly, Resume, SetClock, Start, Wait};
+        use SuccessorStep::{Elect, Learn, Lose, RestoreOnly, Resume, SetClock, Start, Wait};
         if state.now_ms >= END_MS {
             return;
         }
         steps.extend([Wait, Elect(0), RestoreOnly, Start, Learn, Resume]);
-        steps.extend([false, true].map(|restarts| LoseLeader { restarts }));
+        steps.extend([Loss::Leader, Loss::Restart, Loss::Quorum].map(Lose));
         let sources = [Source::Voter, Source::NoVoter, Source::Plain, Source::Stranger];
         steps.extend(sources.map(|source| SuccessorStep::Restore(source, 0)));
         for skew_ms in [-SKEW_MS, SKEW_MS] {
@@ -317,6 +340,11 @@ pub fn scenarios() -> Vec<Scenario<Successors>> {
         Scenario { name: "successors: stop", model: Successors { broken: None }, violates: None },
         without("successors: outages by wall clocks", Broken::MeasuresOutagesByWallClocks),
         without("successors: an election is an outage", Broken::CountsElections),
+        without("successors: an idle leader writes nothing", Broken::WritesNothingWhileIdle),
+        Scenario {
+            violates: Some(STOPS),
+            ..without("successors: a lost quorum is no outage", Broken::IgnoresLostQuorum)
+        },
         without("successors: trusts the restore's clock", Broken::IgnoresRunTime),
         without("successors: ignores the restore's clock", Broken::IgnoresIndex),
         without("successors: trusts the leader's clock", Broken::IgnoresClusterTime),

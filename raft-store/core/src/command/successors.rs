@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 /// Changes the [`crate::records::SuccessorsRecord`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum SuccessorCommand {
-    /// The leader's term has ended this outage.
+    /// This outage has ended.
     NoteOutage(Outage),
     /// A successor has responded to the leader at a voter's address, over TLS.
     Judge {

@@ -1,8 +1,9 @@
 //! Decides whether a restore has superseded this cluster, which then neither grants nor renews keys.
 //!
 //! A *successor* is a cluster that a restore has made from this one. It supersedes this cluster only if this
-//! one had no leader when the restore was made. Stopping a cluster by mistake is worse than reporting two,
-//! so each wall clock is checked against a monotonic one where there is one, and a doubt means no.
+//! one had no leader with a quorum when the restore was made. Stopping a cluster by mistake is worse than
+//! reporting two, so each wall clock is checked against a monotonic one where there is one, and a doubt
+//! means no.
 //!
 //! Nothing but wall clocks can measure an outage in which the controllers were restarted. If those are wrong,
 //! a restore from before such an outage can count as made in it. `tests/model/src/successors.rs` has a
@@ -16,6 +17,9 @@ use bincode::{Decode, Encode};
 const OUTAGE_MS_MIN: u64 = 10_000;
 /// So is one of fewer election timeouts. Noticing that the leader is gone takes up to four.
 const OUTAGE_TIMEOUTS_MIN: u64 = 5;
+/// How long a leader can have served after the time of its last entry, in milliseconds. An idle one ticks
+/// about every second, and the recorded offset of its wall clock can be off by another.
+const QUIET_MS_MAX: u64 = 3_000;
 
 impl OneVersion for SuccessorsRecord {}
 impl OneVersion for RestoreOrigin {}
@@ -59,16 +63,35 @@ impl TermStart {
     pub fn outage(&self, election_timeout_ms: u64) -> Option<Outage> {
         let by_wall_ms = self.wall_ms.saturating_sub(self.previous_wall_ms);
         let length_ms = self.leaderless_ms.map_or(by_wall_ms, |ms| ms.min(by_wall_ms));
-        let length_ms_min = election_timeout_ms.saturating_mul(OUTAGE_TIMEOUTS_MIN).max(OUTAGE_MS_MIN);
-        (length_ms >= length_ms_min).then_some(Outage {
-            from_wall_ms: self.wall_ms - length_ms,
-            to_wall_ms: self.wall_ms,
-            ended_at_ms: self.at_ms,
-        })
+        Outage::ending(self.at_ms, self.wall_ms, length_ms.saturating_sub(QUIET_MS_MAX), election_timeout_ms)
     }
 }
 
-/// A time in which the cluster had no leader.
+/// The time between two checks in one term at which a leader had a quorum. It checks at least once in each
+/// election timeout, unless it is paused.
+#[derive(Debug, Clone, Copy)]
+pub struct QuorumGap {
+    /// The cluster time of the later check.
+    pub at_ms: u64,
+    /// The leader's wall clock then.
+    pub wall_ms: u64,
+    /// Measured by its monotonic clock.
+    pub length_ms: u64,
+}
+
+impl QuorumGap {
+    /// The outage in this gap. There may have been a quorum for an election timeout at each end.
+    pub fn outage(&self, election_timeout_ms: u64) -> Option<Outage> {
+        Outage::ending(
+            self.at_ms.saturating_sub(election_timeout_ms),
+            self.wall_ms.saturating_sub(election_timeout_ms),
+            self.length_ms.saturating_sub(election_timeout_ms.saturating_mul(2)),
+            election_timeout_ms,
+        )
+    }
+}
+
+/// A time in which the cluster certainly had no leader with a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Outage {
     pub from_wall_ms: u64,
@@ -77,6 +100,16 @@ pub struct Outage {
 }
 
 impl Outage {
+    /// `None` if it is as short as an election.
+    fn ending(at_ms: u64, wall_ms: u64, length_ms: u64, election_timeout_ms: u64) -> Option<Self> {
+        let length_ms_min = election_timeout_ms.saturating_mul(OUTAGE_TIMEOUTS_MIN).max(OUTAGE_MS_MIN);
+        (length_ms >= length_ms_min).then_some(Self {
+            from_wall_ms: wall_ms.saturating_sub(length_ms),
+            to_wall_ms: wall_ms,
+            ended_at_ms: at_ms,
+        })
+    }
+
     /// Whether the restore was made in this outage. `now_ms` and `wall_ms` are the leader's two clocks.
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
         // Unlike the index, this does not depend on the wall clock of the machine that has restored.
@@ -100,9 +133,14 @@ pub struct SuccessorsRecord {
 }
 
 impl SuccessorsRecord {
+    /// Whether neither this outage nor a later one is recorded.
+    pub fn lacks(&self, outage: &Outage) -> bool {
+        self.outages.last().is_none_or(|last| last.ended_at_ms < outage.ended_at_ms)
+    }
+
     /// Records an outage, unless it or a later one is recorded.
     pub fn note(&mut self, outage: Outage) {
-        if self.outages.last().is_none_or(|last| last.ended_at_ms < outage.ended_at_ms) {
+        if self.lacks(&outage) {
             push_bounded(&mut self.outages, outage, OUTAGES_KEPT);
         }
     }
