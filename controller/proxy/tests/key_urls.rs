@@ -258,7 +258,7 @@ async fn a_request_whose_time_runs_out_is_told_what_it_has_waited_for() {
         ("ending", "its drone is silent", "still ending"),
         ("backs_off", "last backend has failed", "will start again"),
         ("no_drone", "no drone can take", "No machine"),
-        ("frozen", "restored", "recovers"),
+        ("frozen", "has replaced this one", "recovers"),
         ("starting", "still starting", "is starting"),
     ] {
         set_waiting(&controller, reason);

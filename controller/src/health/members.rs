@@ -72,12 +72,17 @@ impl Members {
             let (message, advice) = if is_successor {
                 (
                     format!("cluster {id} was restored in place of this one, and runs at {at}"),
-                    "a key can run in both, so stop the controllers of one of them",
+                    if self.own.superseded_by.is_some() {
+                        "leave that machine as it is, unless you keep this cluster"
+                    } else {
+                        "a key can run in both, so stop the controllers of one of them"
+                    },
                 )
             } else {
                 (
                     format!("controllers of the old cluster {id} run beside this restored one, at {at}"),
-                    "a key can run in both, so stop them, or add them with `holdfast restore --join`",
+                    "a key can run in both, so run `holdfast leave --force` on their machines. To add those \
+                     again, run the `holdfast join` command that `holdfast join-tokens create` prints here",
                 )
             };
             Finding::of(Kind::OtherCluster, message).with_advice(advice)
@@ -189,8 +194,10 @@ fn superseded(by: &str) -> Finding {
         "this cluster grants and renews no key, because cluster {by} was restored while it had no leader"
     );
     Finding::of(Kind::Superseded, message).with_advice(
-        "move its machines to that cluster. To keep this one instead, stop that one and its backends, then \
-         run `holdfast cluster resume`",
+        "on each machine that is still in this cluster, run `holdfast leave --force`, and then the \
+         `holdfast join` command that `holdfast join-tokens create` prints in the restored one. To keep this \
+         cluster instead, stop the restored controllers and their backends, then run \
+         `holdfast cluster resume`",
     )
 }
 
@@ -295,6 +302,7 @@ mod tests {
         let mut all = members(&LED, &[&[1, 2, 3], &[1, 2, 3]]);
         all.others[0].other_clusters = vec![other("https://b", false), other("https://c", false)];
         assert!(said(&all).contains("old cluster x run beside this restored one, at https://b, https://c:"));
+        assert!(said(&all).contains("run `holdfast leave --force` on their machines"));
         all.own.members[1].url = Some("https://b".to_owned());
         all.own.members[2].url = Some("https://c".to_owned());
         assert_eq!(said(&all), "", "both have joined");
@@ -302,6 +310,15 @@ mod tests {
         assert!(said(&all).starts_with("cluster x was restored in place of this one, and runs at a:1"));
         all.own.superseded_by = Some("x".to_owned());
         assert!(said(&all).lines().next().unwrap().ends_with("`holdfast cluster resume`"));
+    }
+
+    #[test]
+    fn a_superseded_cluster_advises_no_repair_of_the_machine_that_was_restored() {
+        let mut all = members(&LED, &[&[1, 2], &[1, 2]]);
+        assert!(said(&all).contains("holdfast machines remove"));
+        all.own.superseded_by = Some("x".to_owned());
+        let said = said(&all);
+        assert!(said.lines().count() == 1 && said.contains("`holdfast leave --force`"), "{said}");
     }
 
     #[test]

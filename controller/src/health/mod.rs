@@ -72,6 +72,12 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
+    // A superseded cluster takes the restored machines for dead, and its advice to remove them would mislead.
+    if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
+        problems.retain(|problem| {
+            matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))
+        });
+    }
     problems.sort_by_cached_key(|problem| {
         PROBLEM_KINDS.iter().position(|kind| Some(*kind) == problem.known_kind())
     });

@@ -49,7 +49,8 @@ pub(crate) enum Own {
     )]
     FilesUnavailable,
     #[error(
-        "no key can be started at present: the cluster was just restored, or its replicas' checksums differ"
+        "no key can be started: a restored cluster has replaced this one, this one was just restored, or its \
+         replicas' checksums differ. `holdfast cluster status` says whether an operator must act"
     )]
     Frozen,
     #[error("this key's previous backend is still ending, or its drone is silent")]

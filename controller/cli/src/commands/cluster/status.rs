@@ -7,7 +7,8 @@ use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{
-    MemberLags, MemberProblem, MemberUnreachable, NoLeader, RestoreWait, StatesDiffer, Superseded,
+    MemberLags, MemberProblem, MemberUnreachable, NoLeader, OtherCluster, RestoreWait, StatesDiffer,
+    Superseded,
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -113,7 +114,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut findings =
         verdict.as_ref().map_or_else(|_| without_verdict(&view), |health| health.problems.clone());
     let is_no_leader = |problem: &Finding| problem.known_kind() == Some(NoLeader);
-    if source.is_some() && !findings.iter().any(is_no_leader) {
+    if source.is_some() && !explains_failed_read(&findings) {
         findings.insert(0, Finding::of(NoLeader, "there is no leader, so no key can be acquired or renewed"));
     }
     let serving = !findings.iter().any(is_no_leader);
@@ -158,6 +159,12 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
         views,
         drones,
     })
+}
+
+/// Whether the findings say why the leader's view could not be read. A restored controller at a member's URL
+/// can refuse that request although this cluster has a leader.
+fn explains_failed_read(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }
 
 /// Whether a problem concerns the controllers' replicated log.
@@ -319,14 +326,15 @@ fn round_trip_ms(from: &ClusterInfo, to: u64) -> Option<f64> {
 
 fn shown(status: &Status) -> String {
     let Status { view, problems, notes, views, drones, .. } = status;
-    let verdict = match (status.serving, status.healthy) {
+    let is_serving = status.serving && view.superseded_by.is_none();
+    let verdict = match (is_serving, status.healthy) {
         (false, _) => "NOT SERVING",
         (true, false) => "NOT HEALTHY",
         (true, true) => "healthy",
     };
     let problems: String = problems.iter().map(|problem| format!("\n- {}", clean(problem))).collect();
     let still_serving =
-        (status.serving && !status.healthy).then_some("the cluster has a leader, and still serves requests");
+        (is_serving && !status.healthy).then_some("the cluster has a leader, and still serves requests");
     let notes = still_serving.into_iter().chain(notes.iter().map(String::as_str));
     let notes: String = notes.map(|note| format!("\nnote: {}", clean(note))).collect();
     let measured_by = if view.members.len() > 1 { view.answered_by } else { None };
@@ -454,7 +462,17 @@ mod tests {
         assert!(
             shown(&status).starts_with("NOT HEALTHY\n- a problem\nnote: the cluster has a leader, and still")
         );
-        assert!(shown(&Status { serving: false, ..status }).starts_with("NOT SERVING\n- a problem\n\n"));
+        let mut status = Status { serving: false, ..status };
+        assert!(shown(&status).starts_with("NOT SERVING\n- a problem\n\n"));
+        status.serving = true;
+        status.view.superseded_by = Some("new".to_owned());
+        assert!(shown(&status).starts_with("NOT SERVING\n- a problem\n\n"));
+    }
+
+    #[test]
+    fn a_refusal_beside_a_restored_cluster_is_not_taken_for_a_missing_leader() {
+        let explains = |kind| explains_failed_read(&[Finding::of(kind, "a problem")]);
+        assert_eq!([Superseded, OtherCluster, MemberLags].map(explains), [true, true, false]);
     }
 
     #[test]
