@@ -58,7 +58,7 @@ through() { curl -fsS --max-time 120 --cacert "$work/proxy-ca.pem" --connect-to 
 
 # restore_with FLAGS NUMBER...: restores on the first machine, while these machines' old controllers still run.
 restore_with() {
-    local m first cluster
+    local m first cluster consent=
     show 1 "holdfast restore --yes $1" && fail "the restore has begun beside old controllers"
     said 'a controller of the old cluster responds'
     for m in "${@:2}"; do on "$m" 'systemctl disable --quiet --now holdfast-controller@1'; done
@@ -67,7 +67,10 @@ restore_with() {
     first=$!
     wait_until "$WAIT_S" grep -q -- '--join ' "$work/restore.log" || fail "it prints no command: $(cat "$work/restore.log")"
     cluster=$(grep -m 1 -Po -- '--join \K[^@]+' "$work/restore.log")
-    for m in "${@:2}"; do EDIT="s/CLUSTER/$cluster/" follow "$m" operating/machines Restore 3; done
+    [[ $1 != *--accept-loss* ]] || consent=' --accept-loss'
+    for m in "${@:2}"; do
+        EDIT="s/CLUSTER.*/&$consent/; s/CLUSTER/$cluster/" follow "$m" operating/machines Restore 3
+    done
     wait "$first" || fail "the restore has failed: $(cat "$work/restore.log")"
     step "10.0.0.1 has printed meanwhile"
     sed 's/^/    /' "$work/restore.log"

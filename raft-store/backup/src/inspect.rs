@@ -30,6 +30,9 @@ pub struct Summary {
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
+    /// The cluster time at which a restored cluster was formed. It continues that of `restored_from`.
+    #[serde(skip)]
+    pub formed_at_ms: Option<u64>,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,
     pub voters: Vec<u64>,
@@ -102,6 +105,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         made_at: header.made_at_ms,
         as_of: as_of.map_or(header.cluster_time_ms, |time| time.wall_ms()),
         restored_from: counts.restored_from,
+        formed_at_ms: counts.formed_at_ms,
         members: header.members,
         voters: header.voters,
         lease: header.lease,
@@ -126,6 +130,7 @@ struct Counts {
     progress: Option<ProgressRecord>,
     acquisitions_from_ms: Option<u64>,
     restored_from: Option<StatePosition>,
+    formed_at_ms: Option<u64>,
     wall_clock: WallClockRecord,
     keys: u64,
     backends: u64,
@@ -147,6 +152,8 @@ impl Counts {
                 let restored = decode::<RestoredRecord>(&row.value).map_err(bad)?;
                 self.acquisitions_from_ms = restored.acquisitions_from_ms;
                 self.restored_from = Some(restored.fork());
+                self.formed_at_ms =
+                    restored.acquisitions_from_ms.map(|ms| ms.saturating_sub(restored.quarantine_ms));
             }
             Table::Meta if row.key == keys::WALL_CLOCK => {
                 self.wall_clock = decode(&row.value).map_err(bad)?

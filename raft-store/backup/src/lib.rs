@@ -26,11 +26,13 @@ mod files;
 pub mod format0;
 mod inspect;
 mod reader;
+mod settings;
 mod writer;
 
 pub use files::each_files_record;
 pub use inspect::{Summary, inspect};
 pub use reader::{BackupError, Reader};
+pub use settings::differing_settings;
 pub use writer::Writer;
 
 use bincode::{Decode, Encode};

@@ -185,3 +185,25 @@ fn a_backup_of_a_newer_program_is_refused_by_name() {
     let refused = inspect(bytes.as_slice()).unwrap_err().to_string();
     assert!(refused.starts_with("the backup has rows of the table future, which"), "{refused}");
 }
+
+#[test]
+fn settings_differ_by_what_users_have_set_and_not_by_leases_or_rung_alarms() {
+    use holdfast_core::codec::encode_at;
+    use holdfast_core::records::{Keep, KeyRules};
+
+    let differing = |table: Table, value: Vec<u8>| {
+        let (mut writer, mut bytes) = Writer::new(&header(0));
+        bytes.extend(writer.row(table, b"k", &value).unwrap().unwrap_or_default());
+        bytes.extend(writer.finish());
+        Vec::from_iter(differing_settings(&bytes[..], &backup(0)[..]).unwrap())
+    };
+    let kept = |is_by_alarm: bool| {
+        let keep =
+            Keep { template: "t".into(), tag: String::new(), due: None, quick_ends: 0, last_backend: None };
+        encode_at(&KeyRules { keep: Some(keep), is_suspended: false, is_by_alarm }, 5)
+    };
+    assert!(differing(Table::Keys, key_record(1, 0)).is_empty());
+    assert!(differing(Table::KeyRules, kept(true)).is_empty());
+    assert_eq!(differing(Table::KeyRules, kept(false)), ["kept or suspended keys"]);
+    assert_eq!(differing(Table::Hosts, vec![1]), ["host names"]);
+}

@@ -261,3 +261,29 @@ async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed
     // Once for the state, and once for the files.
     assert_eq!(said.matches(&rehearsal).count(), 2, "{said}");
 }
+
+#[tokio::test]
+async fn a_machine_with_changes_that_the_restored_state_lacks_joins_only_with_consent() {
+    let site = Site::new();
+    let [mut one, mut two] = [site.machine("one", 1), site.machine("two", 2)];
+    let token = one.init("--roles controller");
+    one.start();
+    one.wait_for_voters(1).await;
+    two.join(&token, "--roles controller");
+    two.start_only(&["controller"]);
+    two.wait_for_voters(2).await;
+    let state = site.dir.path().join("state");
+    one.cli(&format!("snapshot save {}", state.display()));
+    wait_slowly("a change", LONG, async || run(&mut one.cli_command("keys env k A=1"))).await;
+    one.kill();
+    two.kill();
+
+    begin(&mut one, &format!("restore --yes --backup {}", state.display()), &["controller"]).await;
+    let said = printed(&one, "restore", &format!("@{}\n", one.address)).await;
+    let join = said.lines().find_map(|line| line.strip_prefix("  holdfast ")).unwrap();
+    let refusal = run(&mut two.local(&format!("{join} --yes"))).unwrap_err();
+    assert!(refusal.contains("lost: keys' variables.") && refusal.contains("restore.json"), "{refusal}");
+    assert!(two.dir.join("lib/controller-1/state").exists());
+    begin(&mut two, &format!("{join} --accept-loss"), &["controller"]).await;
+    printed(&two, "restore", "of the restored cluster").await;
+}

@@ -48,7 +48,7 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(super) above_token: Option<u64>,
-    /// Go on although keys may lose writes
+    /// Go on although keys may lose writes, or --join gives up changes that only this machine has
     #[arg(long)]
     pub(super) accept_loss: bool,
     /// Confirm that the controllers that cannot be reached stay off, take this machine's branch if

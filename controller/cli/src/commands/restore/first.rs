@@ -6,7 +6,7 @@ use super::this_machine::ThisMachine;
 use super::{fence, state, stores, survivors, unfinished};
 use crate::commands::cluster::when_free;
 use crate::commands::snapshot;
-use crate::common::format::duration;
+use crate::common::format::{duration, time};
 use crate::common::{CliError, confirm, fields};
 use crate::machine::checks::failure;
 use crate::machine::install::tolerance;
@@ -83,7 +83,12 @@ async fn begin(
         }
         off.extend(also_off);
         controllers.extend(members);
-        here.out.note(&format!("restoring the state of {}, at index {}", state.origin, state.summary.index));
+        here.out.note(&format!(
+            "restoring the state of {}, at index {}, as of {}",
+            state.origin,
+            state.summary.index,
+            time(state.summary.as_of)
+        ));
         here.set_controller_aside()?;
         let flags = snapshot::RestoreArgs {
             file: state.file.clone(),

@@ -1,8 +1,8 @@
 //! `holdfast restore --join`: adds a surviving controller, with its replica of the files, to the new cluster.
 
-use super::args::NewCluster;
+use super::args::{NewCluster, RestoreArgs};
 use super::this_machine::ThisMachine;
-use super::unfinished;
+use super::{left_behind, unfinished};
 use crate::commands::cluster::{wait_for_vote, when_free};
 use crate::common::CliError;
 use crate::machine::checks::failure;
@@ -19,7 +19,11 @@ use tokio::time::{Instant, sleep};
 /// How long the controller may take to catch up.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewCluster) -> Result<(), CliError> {
+pub(super) async fn run(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    NewCluster { id, address }: &NewCluster,
+) -> Result<(), CliError> {
     let client = here.admin(format!("https://{}", SocketAddr::new(*address, API_PORT)))?;
     let cluster = client.get_cluster().await.map_err(|error| match error.kind() {
         Some(ApiErrorKind::Unauthorized) => failure(&["the restored cluster does not know this machine: it was \
@@ -34,9 +38,13 @@ pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewClus
         )]));
     }
     let change = SetMember { id: None, peer_addr: here.machine.peer_addr() };
+    let is_member = cluster.members.iter().any(|member| member.peer_addr == change.peer_addr);
+    if !is_member {
+        here.stop_controller().await.map_err(unfinished)?;
+        left_behind::get_consent(here, args, &client).await?;
+    }
     let join = async {
-        if !cluster.members.iter().any(|member| member.peer_addr == change.peer_addr) {
-            here.stop_controller().await?;
+        if !is_member {
             here.set_controller_aside()?;
         }
         here.start().await?;

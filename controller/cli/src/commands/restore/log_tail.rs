@@ -30,6 +30,12 @@ impl LogEnd {
         (later.map(|other| other.index).fold(self.index, u64::min), self.term)
     }
 
+    /// Whether this log may have entries that a restore of its cluster at `fork_index` lacks. The restored
+    /// state's term is not recorded, but is below the new cluster's.
+    pub(super) fn may_exceed(&self, fork_index: u64, new_clusters_term: u64) -> bool {
+        self.index > fork_index || self.term >= new_clusters_term
+    }
+
     /// Says what a restore from `chosen` leaves out of this log, if it is the longer one.
     pub(super) fn left_out_by(&self, chosen: &Self) -> Option<String> {
         (self.is_overruled_by(chosen) && self.index >= chosen.index).then(|| {
@@ -48,6 +54,13 @@ mod tests {
 
     fn backup(cluster_id: &str, term: u64, index: u64) -> LogEnd {
         LogEnd { cluster_id: cluster_id.to_owned(), term, index, is_exported: false }
+    }
+
+    #[test]
+    fn a_log_may_exceed_a_restored_state_if_it_is_longer_or_of_a_later_term() {
+        let logs = [(3, 99), (3, 100), (3, 101), (4, 99)];
+        let found = logs.map(|(term, index)| backup("a", term, index).may_exceed(100, 4));
+        assert_eq!(found, [false, false, true, true]);
     }
 
     #[test]

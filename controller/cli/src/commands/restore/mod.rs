@@ -20,6 +20,7 @@ mod fence;
 mod first;
 mod follow;
 mod journal;
+mod left_behind;
 mod log_tail;
 mod rehearsal;
 mod state;
@@ -43,7 +44,7 @@ pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -
     disk::check_mounted(&layout)?;
     let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;
     match &args.join {
-        Some(cluster) => follow::run(&here, cluster).await,
+        Some(cluster) => follow::run(&here, &args, cluster).await,
         None => first::run(&here, &args).await,
     }
 }

@@ -58,7 +58,7 @@ pub(super) async fn newest(
 ) -> Result<ChosenState, CliError> {
     let dir = here.layout.data.join(BACKUPS);
     let failed = |error| CliError::io(format!("using {}", dir.display()), error);
-    if let Err(why) = export(here, &dir).await {
+    if let Err(why) = export(here, &dir).await.and_then(|file| file.map_or(Ok(()), |file| keep(file, &dir))) {
         here.out.note(&format!("warning: the old controller's state cannot be used: {why}"));
     }
     let files = dir.read_dir().map_err(failed)?.flatten().map(|entry| entry.path());
@@ -140,11 +140,11 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// Writes the stopped controller's state into `dir`, if it has one, with its log applied.
-async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
+/// Writes the stopped controller's state to a temporary file in `dir`, if it has one, with its log applied.
+pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<NamedTempFile>> {
     let data_dir = here.layout.data.join(CONTROLLER_DATA);
     if !data_dir.join("state").exists() {
-        return Ok(());
+        return Ok(None);
     }
     let program = beside_this("holdfast-controller").map_err(|error| io::Error::other(error.to_string()))?;
     let partial = NamedTempFile::with_prefix_in(".holdfast-", dir)?;
@@ -163,6 +163,11 @@ async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
     if !said.is_empty() {
         here.out.note(&format!("warning: the old controller's state may lack acknowledged changes: {said}"));
     }
+    Ok(Some(partial))
+}
+
+/// Makes an export one of the backups in `dir`.
+fn keep(partial: NamedTempFile, dir: &Path) -> io::Result<()> {
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
     partial.as_file().sync_all()?;
     partial.persist(dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))?;

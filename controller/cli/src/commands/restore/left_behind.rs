@@ -1,0 +1,95 @@
+//! Finds out what a machine gives up by `holdfast restore --join`. The first machine cannot, since it reads no
+//! other machine's state.
+
+use super::args::RestoreArgs;
+use super::log_tail::LogEnd;
+use super::state;
+use super::this_machine::ThisMachine;
+use crate::commands::snapshot::{check, save_temporary};
+use crate::common::format::time;
+use crate::common::{CliError, confirm};
+use crate::machine::layout::{BACKUPS, RESTORE_JOURNAL};
+use holdfast_backup::{Summary, differing_settings};
+use holdfast_client::Client;
+use std::io::{BufReader, IsTerminal};
+
+/// The controller must be stopped. `client` is one of the new cluster.
+pub(super) async fn get_consent(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    client: &Client,
+) -> Result<(), CliError> {
+    let Some(loss) = find(here, client).await? else { return Ok(()) };
+    here.out.note(&loss);
+    if args.accept_loss {
+        return Ok(());
+    }
+    let instead = format!(
+        "To restore from this machine instead, run `systemctl disable --now holdfast-controller@1` on the new \
+         cluster's machines, delete {} on the first, and run `holdfast restore` here. They then join with \
+         --accept-loss.",
+        here.layout.path(RESTORE_JOURNAL).display()
+    );
+    if args.yes || !std::io::stdin().is_terminal() {
+        return Err(CliError::Failed(format!(
+            "this machine has not joined, and its data is unchanged. {instead}\nTo join all the same, add \
+             --accept-loss"
+        )));
+    }
+    confirm(&instead, "Join, and accept the loss?", "and --accept-loss", &here.out)
+}
+
+/// Says what this machine's old state has and the new cluster lacks, if anything.
+async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
+    // The export is not kept: a few more heartbeats would look like a branch to the next restore.
+    let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
+    let checked = exported.map_err(|error| error.to_string()).and_then(|file| match file {
+        Some(file) => Ok(Some((check(file.path()).map_err(|error| error.to_string())?, file))),
+        None => Ok(None),
+    });
+    let checked = checked.unwrap_or_else(|why| {
+        here.out.note(&format!(
+            "warning: the old controller's state cannot be compared with the restored one: {why}"
+        ));
+        None
+    });
+    let Some((own, own_file)) = checked else { return Ok(None) };
+    let (new_file, new) = save_temporary(client).await?;
+    let Some(fork) = new.restored_from.as_ref().filter(|_| own.cluster_id != new.cluster_id) else {
+        return Ok(None);
+    };
+    if own.cluster_id != fork.cluster_id {
+        return Ok(Some(format!(
+            "This machine's state, as of {}, is of another branch: of cluster {}, while the restored one is of \
+             {}. Its changes would be lost. Files that this branch has saved here would stay, and could \
+             replace the restored ones; to keep them out, run `holdfast leave --force`, and join as a new \
+             machine.",
+            time(own.as_of),
+            own.cluster_id,
+            fork.cluster_id
+        )));
+    }
+    let end =
+        LogEnd { cluster_id: own.cluster_id.clone(), term: own.term, index: own.index, is_exported: true };
+    if !end.may_exceed(fork.index, new.term) {
+        return Ok(None);
+    }
+    let kinds = differing_settings(BufReader::new(own_file.as_file()), BufReader::new(new_file.as_file()))
+        .map_err(|error| CliError::Failed(format!("comparing the states: {error}")))?;
+    Ok((!kinds.is_empty()).then(|| {
+        format!(
+            "This machine's state is newer than the restored one, and its changes of these would be lost: {}.\n  \
+             this machine's: as of {}, at index {}\n  the restored:   as of about {}, at index {}",
+            Vec::from_iter(kinds).join(", "),
+            time(own.as_of),
+            own.index,
+            time(restored_as_of(&own, &new)),
+            fork.index
+        )
+    }))
+}
+
+/// The new cluster knows that time only as cluster time, which `own` converts.
+fn restored_as_of(own: &Summary, new: &Summary) -> u64 {
+    own.as_of.saturating_sub(own.cluster_time.saturating_sub(new.formed_at_ms.unwrap_or(new.cluster_time)))
+}

@@ -1,0 +1,61 @@
+//! Compares what users have set in two backups, and ignores what a cluster changes by itself or in a restore.
+
+use crate::{BackupError, Reader, Row};
+use holdfast_core::codec::decode;
+use holdfast_core::kv::{StateError, Table};
+use holdfast_core::records::{AlarmRecord, KeyRules, TemplateRecord};
+use holdfast_types::files::FilesRecord;
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+
+/// Names the kinds of settings in which two backups differ, for people. Saves of files are not compared.
+pub fn differing_settings(one: impl Read, other: impl Read) -> Result<BTreeSet<&'static str>, BackupError> {
+    Ok(digests(one)?.symmetric_difference(&digests(other)?).map(|(kind, _)| *kind).collect())
+}
+
+fn digests(source: impl Read) -> Result<BTreeSet<(&'static str, Vec<u8>)>, BackupError> {
+    let mut hashers: BTreeMap<&'static str, Sha256> = BTreeMap::new();
+    let mut reader = Reader::open(source)?;
+    while let Some(rows) = reader.next_rows()? {
+        for row in &rows {
+            let found = setting(row).map_err(|error| {
+                BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
+            })?;
+            let Some((kind, value)) = found else { continue };
+            let hasher = hashers.entry(kind).or_default();
+            for part in [&row.key, &value] {
+                hasher.update((part.len() as u64).to_le_bytes());
+                hasher.update(part);
+            }
+        }
+    }
+    Ok(hashers.into_iter().map(|(kind, hasher)| (kind, hasher.finalize().to_vec())).collect())
+}
+
+/// Returns the row's kind, and the part of its value that a user has set.
+fn setting(row: &Row) -> Result<Option<(&'static str, Vec<u8>)>, StateError> {
+    let whole = |kind: &'static str| Some((kind, row.value.clone()));
+    Ok(match row.table {
+        Table::AccessTokens => whole("access tokens"),
+        Table::Machines => whole("machines"),
+        Table::KeySettings => whole("keys' variables"),
+        Table::Hosts => whole("host names"),
+        Table::TlsPems => whole("certificates"),
+        Table::Templates => {
+            Some(("templates", decode::<TemplateRecord>(&row.value)?.version.to_le_bytes().to_vec()))
+        }
+        Table::Alarms => Some(("alarms", decode::<AlarmRecord>(&row.value)?.at_ms.to_le_bytes().to_vec())),
+        Table::KeyRules => {
+            let rules = decode::<KeyRules>(&row.value)?;
+            let keep = rules.operators_keep().map(|keep| (&keep.template, &keep.tag));
+            let value = format!("{keep:?} {}", rules.is_suspended);
+            rules.is_by_operator().then_some(("kept or suspended keys", value.into_bytes()))
+        }
+        Table::Files => {
+            let saves = decode::<FilesRecord>(&row.value)?.checkpoints.saves;
+            (!saves.is_empty()).then(|| ("checkpoints or code", format!("{saves:?}").into_bytes()))
+        }
+        _ => None,
+    })
+}
