@@ -252,6 +252,9 @@ async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed
     one.kill();
     fs::remove_file(one.log("restore")).unwrap();
     fs::remove_dir_all(&data).unwrap();
+    // With no machine left the branch looks like the successor, so its parent is named.
+    let said = String::from_utf8(one.local("restore --rehearse").output().unwrap().stderr).unwrap();
+    assert!(said.contains(&format!("{rehearsal}, which was itself restored from cluster {real}")), "{said}");
     fs::rename(&survivor, &data).unwrap();
 
     begin(&mut one, "restore --yes", &programs).await;

@@ -4,8 +4,9 @@
 //! and writes later. So they order two things only within one *history*: a cluster, and each of its ancestors
 //! up to the state that was restored.
 //!
-//! A state names only its parent. A relation that the known states do not show counts as a divergence, which
-//! costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is needed.
+//! A state names only its parent. A relation that neither the known states nor a backup's claims show counts
+//! as a divergence, which costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is needed,
+//! except for [`link_by_claims`], since it has no clock.
 
 use crate::files::SaveId;
 use serde::{Deserialize, Serialize};
@@ -58,6 +59,26 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
 /// A cluster's id, and the epoch in which it has claimed a store. A store and its backup keep the claims of
 /// their owner's ancestors, the earliest first.
 pub type StoreClaim = (String, u64);
+
+/// Where no state of a parent is known, puts the nearest ancestor in `claims` in its place. `as_of_ms` has the
+/// wall-clock time of each state.
+///
+/// Claims do not say where a branch began. But its indexes begin at the wall clock in microseconds, so an
+/// ancestor's state from after that time has diverged, and is not linked.
+pub fn link_by_claims(states: &[KnownState], as_of_ms: &[u64], claims: &[StoreClaim]) -> Vec<KnownState> {
+    let state_of = |id: &str| states.iter().zip(as_of_ms).find(|(state, _)| state.at.cluster_id == id);
+    let ancestor = |state: &KnownState| {
+        let parent = state.restored_from.as_ref().filter(|it| state_of(&it.cluster_id).is_none())?;
+        let earlier = &claims[..claims.iter().position(|(id, _)| *id == parent.cluster_id)?];
+        let (found, at_ms) = earlier.iter().rev().find_map(|(id, _)| state_of(id))?;
+        (*at_ms <= parent.index / 1000).then(|| found.at.clone())
+    };
+    let link = |state: &KnownState| KnownState {
+        at: state.at.clone(),
+        restored_from: ancestor(state).or_else(|| state.restored_from.clone()),
+    };
+    states.iter().map(link).collect()
+}
 
 fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
     claims.iter().any(|(id, _)| id == cluster_id)
@@ -133,6 +154,19 @@ mod tests {
         assert_eq!(branches(&[root(5), child.clone(), grandchild.clone()]), [2]);
         assert_eq!(branches(&[root(6), child, grandchild.clone()]), [0, 2]);
         assert_eq!(branches(&[root(5), grandchild]), [0, 1]);
+    }
+
+    #[test]
+    fn claims_link_a_state_to_its_grandparent_unless_that_went_on_after_the_fork() {
+        let states = [state(at("a", 5), None), state(at("c", 30_000), Some(at("b", 20_007)))];
+        let tips = |root_ms: u64, ids: &[&str]| {
+            let claims: Vec<StoreClaim> = ids.iter().map(|id| id.to_string()).zip(1..).collect();
+            branches(&link_by_claims(&states, &[root_ms, 31], &claims))
+        };
+        assert_eq!(tips(10, &["a", "b", "c"]), [1]);
+        assert_eq!(tips(21, &["a", "b", "c"]), [0, 1]);
+        assert_eq!(tips(10, &["a", "x"]), [0, 1]);
+        assert_eq!(tips(10, &["b", "c"]), [0, 1]);
     }
 
     #[test]

@@ -6,10 +6,10 @@ use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
-use crate::common::{CliError, ask_number, beside_this};
+use crate::common::{CliError, ask_number, beside_this, confirm};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
-use holdfast_api::lineage::{self, StatePosition};
+use holdfast_api::lineage::{self, KnownState, StatePosition};
 use holdfast_backup::{BackupError, Reader, Summary};
 use holdfast_files::Store;
 use holdfast_joining::token_digest;
@@ -65,10 +65,13 @@ pub(super) async fn newest(
     let mut files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|it| it == "backup")));
     let own = last_position(&files);
     let mut fetched = Vec::new();
+    let mut claims = Vec::new();
     if let Some(store) = remote {
+        claims = store.claims().await?;
         fetched = fetch::newest_of_each(store, u64::MAX, &dir, failed, &here.out).await?;
         files.extend(fetched.iter().map(|file| file.path().to_owned()));
     }
+    let is_fetched = |file: &Path| fetched.iter().any(|it| it.path() == file);
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
     // A file without a readable header comes first, since it may have been the newest.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
@@ -83,7 +86,18 @@ pub(super) async fn newest(
             Err(why) => here.out.note(&format!("warning: skipped a backup: {why}")),
         }
     }
-    if let Some(number) = choose(here, args, &states, own.as_ref())? {
+    let known = branches::linked(states.iter().map(|state| &state.summary), &claims);
+    if let Some(number) = choose(here, args, &states, &known, own.as_ref())? {
+        let KnownState { at, restored_from } = &known[number];
+        let parent = restored_from
+            .as_ref()
+            .and_then(|from| states.iter().find(|state| state.summary.cluster_id == from.cluster_id));
+        if let Some(parent) = parent
+            && own.is_none_or(|own| own.cluster_id != at.cluster_id)
+        {
+            let store = remote.filter(|_| is_fetched(&parent.file));
+            confirm_branch(here, args, &states[number], parent, store)?;
+        }
         if let Some(chosen) = log_end(&states[number].file) {
             ends.iter().filter_map(|end| end.left_out_by(&chosen)).for_each(|it| here.out.note(&it));
         }
@@ -108,14 +122,14 @@ fn choose(
     here: &ThisMachine,
     args: &RestoreArgs,
     states: &[ChosenState],
+    known: &[KnownState],
     own: Option<&StatePosition>,
 ) -> Result<Option<usize>, CliError> {
-    let known = Vec::from_iter(states.iter().map(|state| state.summary.known_state()));
-    let tips = lineage::branches(&known);
+    let tips = lineage::branches(known);
     if tips.len() < 2 {
         return Ok(tips.first().copied());
     }
-    let own = own.and_then(|own| lineage::own_branch(&known, own));
+    let own = own.and_then(|own| lineage::own_branch(known, own));
     let own_row = tips.iter().position(|&tip| Some(tip) == own);
     here.out
         .note(&branches::text(tips.iter().map(|&tip| (&states[tip].summary, states[tip].origin.clone()))));
@@ -138,6 +152,44 @@ fn choose(
     };
     here.out.note(&format!("taking {}, and leaving out the others", row + 1));
     Ok(Some(tips[row]))
+}
+
+/// A restore for practice looks like its parent's successor, so only the operator can tell which it was.
+/// `store` has the parent's state, unless this machine has it.
+fn confirm_branch(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    chosen: &ChosenState,
+    parent: &ChosenState,
+    store: Option<&Store>,
+) -> Result<(), CliError> {
+    let how = match store {
+        Some(store) => format!(
+            "get its state with `holdfast snapshot fetch {} --at {}`, and pass that as --backup",
+            store.url(),
+            time(parent.summary.made_at)
+        ),
+        None => format!("pass --backup {}", real_path(&parent.file).display()),
+    };
+    let text = format!(
+        "The newest state, as of {}, is of cluster {}, which was itself restored from cluster {}, whose last \
+         state is as of {}. If that restore was only for practice, you want the earlier cluster: {how}. The \
+         keys may still get the later cluster's files; `holdfast files generations URL KEY` lists earlier ones.",
+        time(chosen.summary.as_of),
+        chosen.summary.cluster_id,
+        parent.summary.cluster_id,
+        time(parent.summary.as_of)
+    );
+    if args.yes || args.rehearse {
+        here.out.note(&text);
+        return Ok(());
+    }
+    confirm(&text, "Restore the newest state?", "to restore the newest state", &here.out)
+}
+
+/// A rehearsal has links to this machine's backups in its temporary directory.
+fn real_path(file: &Path) -> PathBuf {
+    file.canonicalize().unwrap_or_else(|_| file.to_owned())
 }
 
 /// Writes the stopped controller's state to a temporary file in `dir`, if it has one, with its log applied.

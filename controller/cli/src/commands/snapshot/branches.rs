@@ -1,8 +1,18 @@
-//! Shows states of the controllers that have diverged.
+//! Links states of the controllers, and shows those that have diverged.
 
 use crate::common::format::time;
 use crate::common::{Cell, table};
+use holdfast_api::lineage::{KnownState, StoreClaim, link_by_claims};
 use holdfast_backup::Summary;
+
+/// The states in the same order, linked as far as the `claims` of a backup allow.
+pub(crate) fn linked<'a>(
+    states: impl Iterator<Item = &'a Summary>,
+    claims: &[StoreClaim],
+) -> Vec<KnownState> {
+    let (known, as_of_ms): (Vec<_>, Vec<_>) = states.map(|it| (it.known_state(), it.as_of)).unzip();
+    link_by_claims(&known, &as_of_ms, claims)
+}
 
 /// Numbers the states from 1. Each comes with where it is from, for people.
 pub(crate) fn text<'a>(states: impl Iterator<Item = (&'a Summary, String)>) -> String {

@@ -4,7 +4,7 @@ use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, interrupt, progress};
-use holdfast_api::lineage;
+use holdfast_api::lineage::{self, StoreClaim};
 use holdfast_backup::{Reader, Summary};
 use holdfast_files::{FilesError, Store};
 use serde_json::json;
@@ -36,7 +36,9 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     })?;
     let summary = check(partial.path())?;
     let earlier = fetched.filter_map(|file| check(file.path()).ok());
-    warn_of_branches(&Vec::from_iter(std::iter::once(summary.clone()).chain(earlier)), out);
+    let summaries = Vec::from_iter(std::iter::once(summary.clone()).chain(earlier));
+    // Without the claims, the worst result is a needless warning.
+    warn_of_branches(&summaries, &store.claims().await.unwrap_or_default(), out);
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist(target).map_err(|error| failed(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
@@ -44,8 +46,8 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     out.result(&json!({ "file": target.to_string_lossy(), "backup": summary }), &text)
 }
 
-fn warn_of_branches(summaries: &[Summary], out: &Out) {
-    let tips = lineage::branches(&Vec::from_iter(summaries.iter().map(Summary::known_state)));
+fn warn_of_branches(summaries: &[Summary], claims: &[StoreClaim], out: &Out) {
+    let tips = lineage::branches(&branches::linked(summaries.iter(), claims));
     if tips.len() > 1 {
         let tips = tips.into_iter().map(|number| &summaries[number]);
         out.note(&branches::text(tips.map(|tip| (tip, format!("the backup of {}", time(tip.made_at))))));
