@@ -146,6 +146,7 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
     let rehearsal = format!("{restore} --backup {elsewhere}/state --rehearse");
     let verdict = run(&mut one.local(&rehearsal)).unwrap();
     assert!(verdict.contains("1 would come back, 0 would go back, 0 would be missing"), "{verdict}");
+    assert!(verdict.contains("not counted: whatever was written after"), "{verdict}");
     assert!(run(&mut one.local(&restore)).unwrap_err().contains("--backup FILE"));
     begin(&mut one, &format!("{restore} --backup {elsewhere}/state"), &["controller", "drone"]).await;
     printed(&one, "restore", "holdfast tokens list").await;
@@ -200,6 +201,11 @@ async fn a_rehearsal_changes_nothing_and_tells_a_usable_backup_from_a_damaged_on
         }
     }
     assert_eq!(rehearse(&spare, &settings), (1, "missing".to_owned()));
+    let damaged = one.dir.join("lib/backups/damaged.backup");
+    fs::write(&damaged, "damaged").unwrap();
+    let said = one.local("restore --rehearse --from none").env("TMPDIR", &temporary).output().unwrap().stderr;
+    let said = String::from_utf8(said).unwrap();
+    assert!(said.contains("/damaged.backup") && !said.contains("holdfast-rehearsal-"), "{said}");
     for dir in [&spare.dir, &temporary] {
         assert_eq!(dir.read_dir().unwrap().count(), 0, "{dir:?}");
     }

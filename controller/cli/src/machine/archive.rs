@@ -80,6 +80,13 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
 pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machine, CliError> {
     let (root, settings) = paths(layout);
     let record = tar(&root, archive, &["-xO", &format!("{settings}/{RECORD}")]).await;
+    let (elsewhere, hint) = match layout.trial_dir {
+        Some(_) => ("etc/holdfast", "without --dir; leave that out here too"),
+        None => ("etc", "with --dir; pass the same --dir here"),
+    };
+    if record.is_err() && tar(&root, archive, &["-t", &format!("{elsewhere}/{RECORD}")]).await.is_ok() {
+        return Err(CliError::Failed(format!("{} was saved {hint}", archive.display())));
+    }
     // The parser's own message may quote a secret.
     let parse = |text: String| serde_json::from_str(&text).map_err(|_| format!("its {RECORD} is not valid"));
     record.and_then(parse).map_err(|why| {
@@ -121,4 +128,21 @@ pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -
         .and_then(|dir| Ok(nix::unistd::syncfs(&dir)?))
         .map_err(|error| CliError::io("syncing the settings", error))?;
     machine.write(layout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_archive_that_was_saved_with_dir_asks_for_that_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("etc")).unwrap();
+        std::fs::write(dir.path().join("etc").join(RECORD), "{}").unwrap();
+        let archive = dir.path().join("machine.tar");
+        tar(dir.path().to_str().unwrap(), &archive, &["-c", "etc"]).await.unwrap();
+        let layout = Layout { settings: "/etc/holdfast".into(), data: PathBuf::new(), trial_dir: None };
+        let said = machine_in(&layout, &archive).await.err().unwrap().to_string();
+        assert!(said.contains("pass the same --dir"), "{said}");
+    }
 }

@@ -83,7 +83,14 @@ pub(super) async fn newest(
         }
         match named(here, &file) {
             Ok(state) => states.push(state),
-            Err(why) => here.out.note(&format!("warning: skipped a backup: {why}")),
+            Err(why) => {
+                let source = match remote.filter(|_| is_fetched(&file)) {
+                    Some(store) => store.url().to_string(),
+                    None => real_path(&file).display().to_string(),
+                };
+                let why = why.to_string().replace(&file.display().to_string(), &source);
+                here.out.note(&format!("warning: skipped a backup: {why}"));
+            }
         }
     }
     let known = branches::linked(states.iter().map(|state| &state.summary), &claims);
@@ -103,10 +110,11 @@ pub(super) async fn newest(
         }
         return Ok(ChosenState { _fetched: fetched, ..states.swap_remove(number) });
     }
+    let local = (!args.rehearse).then(|| dir.display().to_string());
+    let places = local.into_iter().chain(remote.map(|store| store.url().to_string()));
     Err(CliError::Failed(format!(
-        "there is no usable backup of the controllers in {}{}; name one with --backup FILE or --from URL",
-        dir.display(),
-        remote.map(|store| format!(" or {}", store.url())).unwrap_or_default()
+        "there is no usable backup of the controllers{}; name one with --backup FILE or --from URL",
+        Vec::from_iter(places.map(|place| format!(" in {place}"))).join(" or")
     )))
 }
 

@@ -66,6 +66,13 @@ impl RehearsalVerdict {
             ("newest save", saves.map(|save| save.as_of_ms).max().map(dated).unwrap_or_default()),
             ("keys' files", tally(&keys)),
             ("templates' code", if code.is_empty() { String::new() } else { tally(&code) }),
+            (
+                "later writes",
+                format!(
+                    "not counted: whatever was written after {} may be lost too",
+                    time(self.state_made_at_ms)
+                ),
+            ),
             ("credentials", credentials.to_owned()),
             ("wait", format!("keys can be acquired {} after the start", duration(self.quarantine_ms))),
         ])];
