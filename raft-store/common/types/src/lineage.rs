@@ -5,8 +5,8 @@
 //! up to the state that was restored.
 //!
 //! A state names only its parent. A relation that neither the known states nor a backup's claims show counts
-//! as a divergence, which costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is needed,
-//! except for [`link_by_claims`], since it has no clock.
+//! as a divergence, which costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is
+//! needed, except for [`link_by_claims`], since it has no clock.
 
 use crate::files::SaveId;
 use serde::{Deserialize, Serialize};
@@ -60,8 +60,8 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
 /// their owner's ancestors, the earliest first.
 pub type StoreClaim = (String, u64);
 
-/// Where no state of a parent is known, puts the nearest ancestor in `claims` in its place. `as_of_ms` has the
-/// wall-clock time of each state.
+/// Where no state of a parent is known, puts the nearest ancestor in `claims` in its place. `as_of_ms` has
+/// the wall-clock time of each state.
 ///
 /// Claims do not say where a branch began. But its indexes begin at the wall clock in microseconds, so an
 /// ancestor's state from after that time has diverged, and is not linked.

@@ -1,5 +1,5 @@
-//! Finds out what a machine gives up by `holdfast restore --join`. The first machine cannot, since it reads no
-//! other machine's state.
+//! Finds out what a machine gives up by `holdfast restore --join`. The first machine cannot, since it reads
+//! no other machine's state.
 
 use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
@@ -25,9 +25,9 @@ pub(super) async fn get_consent(
         return Ok(());
     }
     let instead = format!(
-        "To restore from this machine instead, run `systemctl disable --now holdfast-controller@1` on the new \
-         cluster's machines, delete {} on the first, and run `holdfast restore` here. They then join with \
-         --accept-loss.",
+        "To restore from this machine instead, run `systemctl disable --now holdfast-controller@1` on the \
+         new cluster's machines, delete {} on the first, and run `holdfast restore` here. They then join \
+         with --accept-loss.",
         here.layout.path(RESTORE_JOURNAL).display()
     );
     if args.yes || !std::io::stdin().is_terminal() {
@@ -60,8 +60,8 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
     };
     if own.cluster_id != fork.cluster_id {
         return Ok(Some(format!(
-            "This machine's state, as of {}, is of another branch: of cluster {}, while the restored one is of \
-             {}. Its changes would be lost. Files that this branch has saved here would stay, and could \
+            "This machine's state, as of {}, is of another branch: of cluster {}, while the restored one \
+             is of {}. Its changes would be lost. Files that this branch has saved here stay, and could \
              replace the restored ones; to keep them out, run `holdfast leave --force`, and join as a new \
              machine.",
             time(own.as_of),
@@ -78,7 +78,8 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
         .map_err(|error| CliError::Failed(format!("comparing the states: {error}")))?;
     Ok((!kinds.is_empty()).then(|| {
         format!(
-            "This machine's state is newer than the restored one, and its changes of these would be lost: {}.\n  \
+            "This machine's state is newer than the restored one, and changes of these would be \
+             lost: {}.\n  \
              this machine's: as of {}, at index {}\n  the restored:   as of about {}, at index {}",
             Vec::from_iter(kinds).join(", "),
             time(own.as_of),

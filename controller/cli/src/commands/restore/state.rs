@@ -182,7 +182,8 @@ fn confirm_branch(
     let text = format!(
         "The newest state, as of {}, is of cluster {}, which was itself restored from cluster {}, whose last \
          state is as of {}. If that restore was only for practice, you want the earlier cluster: {how}. The \
-         keys may still get the later cluster's files; `holdfast files generations URL KEY` lists earlier ones.",
+         keys may still get the later cluster's files; `holdfast files generations URL KEY` lists \
+         earlier ones.",
         time(chosen.summary.as_of),
         chosen.summary.cluster_id,
         parent.summary.cluster_id,
