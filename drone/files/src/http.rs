@@ -125,7 +125,7 @@ impl HttpService for Transport {
         let (head, body) =
             self.hedges.send(bytes, || turn.quiet_since(), attempt, is_good).await?.into_parts();
         let frames = stream::try_unfold((body, host_of(request.uri())), |(mut body, host)| async move {
-            let chunk = body.chunk().await.map_err(|error| transport_error(&host, &error))?;
+            let chunk = body.chunk().await.map_err(|error| body_error(&host, &error))?;
             Ok::<_, HttpError>(chunk.map(|chunk| (Frame::data(chunk), (body, host))))
         });
         let body = HttpResponseBody::new(http_body_util::StreamBody::new(frames));
@@ -193,6 +193,17 @@ fn failed(kind: HttpErrorKind, message: impl Into<String>) -> HttpError {
 /// Errors name only the host, because the URL of a request for credentials may hold a token.
 fn host_of(uri: &http::Uri) -> String {
     uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
+}
+
+/// A store that has begun to respond is alive, so silence in a body is worth a retry. Silence before the
+/// response is not: that request has had its duplicates.
+fn body_error(host: &str, error: &SendError) -> HttpError {
+    match error {
+        SendError::Stalled(stall @ Stall::Silent(_)) => {
+            failed(HttpErrorKind::Interrupted, format!("a download from {host} has stalled: {stall}"))
+        }
+        _ => transport_error(host, error),
+    }
 }
 
 fn transport_error(host: &str, error: &SendError) -> HttpError {
@@ -317,4 +328,17 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     let said =
         server_message(body).map(|message| format!("; the server says \"{message}\"")).unwrap_or_default();
     format!("{what} ({status} {code}){advice}{said}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_is_transient_only_within_a_body() {
+        let silence = SendError::Stalled(Stall::Silent(STALL_TIMEOUT));
+        assert!(is_transient(&body_error("store", &silence)));
+        assert!(!is_transient(&transport_error("store", &silence)));
+        assert!(!is_transient(&body_error("store", &SendError::Stalled(Stall::Trickle))));
+    }
 }

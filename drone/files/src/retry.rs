@@ -88,6 +88,7 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
 mod tests {
     use super::RequestKind::{Read, Write};
     use super::*;
+    use crate::link::STALL_TIMEOUT;
 
     #[test]
     fn a_request_is_repeated_until_its_kind_or_itself_has_failed_for_too_long() {
@@ -103,5 +104,16 @@ mod tests {
         assert!(faults.note_failure(Read, &mut None, later));
         faults.note_success(Write);
         assert!(!faults.note_failure(Write, &mut first, later));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_download_that_always_stalls_is_retried_once() {
+        let began = Instant::now();
+        let stall = || async {
+            sleep(STALL_TIMEOUT).await;
+            Err::<(), _>(FilesError::Transient("stalled".to_owned()))
+        };
+        assert!(with_retries(None, Read, stall).await.is_err());
+        assert_eq!(began.elapsed().as_secs() / STALL_TIMEOUT.as_secs(), 2);
     }
 }
