@@ -15,12 +15,13 @@ const AGE_MS_MAX: u64 = 26 * HOUR_MS;
 pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     let mut all = Vec::new();
     for (url, target) in record.targets {
-        let age_ms_max =
-            if record.scheduled.as_ref() == Some(&url) { SCHEDULED_AGE_MS_MAX } else { AGE_MS_MAX };
+        let scheduled = record.scheduled.as_ref() == Some(&url);
+        let age_ms_max = if scheduled { SCHEDULED_AGE_MS_MAX } else { AGE_MS_MAX };
         // A clock that was far ahead must not keep a backup young.
         let age_ms = now.wall_ms().abs_diff(target.since_wall_ms);
         all.push(BackupStatus {
             target: url,
+            scheduled,
             has_succeeded: target.has_succeeded,
             age_ms,
             overdue: age_ms > age_ms_max,
@@ -34,7 +35,6 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
 /// A single run by hand, or a mistyped target, yields only a note. So unless the machines' timers have the
 /// target, a failure is a problem only after an earlier success, and its age only if it keeps generations.
 pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
-    let scheduled = record.scheduled.clone();
     let mut problems = Vec::new();
     let mut notes = Vec::new();
     for backup in statuses(record, now) {
@@ -55,10 +55,9 @@ pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
         );
         let failure = backup.failure.as_ref().map(|why| format!(", and the last run has failed ({why})"));
         let message = last + &failure.unwrap_or_default();
-        let is_scheduled = scheduled.as_ref() == Some(target);
-        if backup.failure.is_some() && (is_scheduled || backup.has_succeeded) {
+        if backup.failure.is_some() && (backup.scheduled || backup.has_succeeded) {
             problems.push(Finding::of(Kind::BackupFailed, message).with_advice(advice));
-        } else if backup.overdue && (is_scheduled || backup.keep_ms.is_some()) {
+        } else if backup.overdue && (backup.scheduled || backup.keep_ms.is_some()) {
             problems.push(Finding::of(Kind::BackupOverdue, message).with_advice(advice));
         } else {
             notes.push(Finding::of(Kind::BackupAge, message));

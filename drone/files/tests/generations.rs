@@ -1,7 +1,7 @@
 //! Runs of a backup between two directories, with a clock that the test sets.
 
 use crate::common::{BLOCK, Bench, MIB, noise};
-use holdfast_files::{Backup, BackupReport, BackupRun, BackupSettings, FilesError, NewSave, Source};
+use holdfast_files::{Backup, BackupReport, BackupRun, BackupSettings, FilesError, NewSave, Source, Store};
 use holdfast_types::files::{Save, SaveFormat, SaveKind};
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,6 +15,7 @@ struct BackedUpKey {
     target: Bench,
     /// Only the next run is given this.
     keep_ms: Option<u64>,
+    initial_keep_ms: u64,
     reads_all: bool,
     epoch: u64,
     checkpoints: BTreeMap<String, Save>,
@@ -27,6 +28,7 @@ impl BackedUpKey {
             source: Bench::new().await,
             target: Bench::new().await,
             keep_ms,
+            initial_keep_ms: 0,
             reads_all: false,
             epoch: 1,
             checkpoints: BTreeMap::new(),
@@ -62,6 +64,7 @@ impl BackedUpKey {
     async fn begin(&self, hour: u64, head: Option<Save>) -> BackupRun<'_> {
         let settings = BackupSettings {
             keep_ms: self.keep_ms,
+            initial_keep_ms: self.initial_keep_ms,
             reads_all: self.reads_all,
             cluster_id: self.epoch.to_string(),
             cluster_ms: hour * HOUR_MS,
@@ -322,4 +325,26 @@ async fn reading_everything_removes_the_damaged_backups_of_the_controllers() {
     assert_eq!(key.try_run(1, None).await.problems.len(), 2);
     assert_eq!(key.backup().await.verify_rest(&[]).await.unwrap(), [""; 0]);
     assert_eq!(store.controller_backups().await.unwrap(), [whole]);
+}
+
+#[tokio::test]
+async fn only_a_new_backup_gets_the_initial_retention() {
+    let mut key = BackedUpKey::keeping(0).await;
+    key.initial_keep_ms = WEEK_HOURS * HOUR_MS;
+    let head = key.save(None).await;
+    let runs = [(None, WEEK_HOURS), (Some(2), 2), (None, 2), (Some(0), 0), (None, 0)];
+    for (hour, (given_hours, kept_hours)) in (1..).zip(runs) {
+        key.keep_ms = given_hours.map(|hours: u64| hours * HOUR_MS);
+        let run = key.begin(hour, Some(head)).await;
+        assert_eq!(run.keep_ms(), kept_hours * HOUR_MS, "in hour {hour}");
+        run.finish(None).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_directory_without_a_backup_may_be_a_bare_mount_point() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(&format!("file://{}", dir.path().display()), []).unwrap();
+    let error = Backup::open(&store).await.unwrap_err().to_string();
+    assert!(error.contains("its storage is mounted"), "{error}");
 }

@@ -101,6 +101,24 @@ async fn the_hourly_command_puts_the_controllers_backup_into_the_files_backup() 
     one.cli(&format!("snapshot inspect {}", fetched.display()));
 }
 
+#[tokio::test]
+async fn a_backup_that_begins_afresh_keeps_a_week_without_the_first_machines_setting() {
+    let site = Site::new();
+    let backup = directory_store(&site, "backup");
+    let mut one = site.machine("one", 1);
+    one.init(&format!("--files-backup {backup}"));
+    one.start();
+    wait_status(&one, "files status", &backup).await;
+    // The drone claims the store first.
+    wait_status(&one, &format!("files backup {backup} --keep 2d"), "kept for 2d").await;
+    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 2d"));
+
+    fs::remove_dir_all(site.dir.path().join("backup")).unwrap();
+    let forgotten = one.cli_command(&format!("files status --forget-backup {backup}")).output().unwrap();
+    assert!(String::from_utf8_lossy(&forgotten.stderr).contains("bare mount point"), "{forgotten:?}");
+    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 7d"));
+}
+
 async fn wait_status(machine: &Machine, words: &str, text: &str) {
     wait_slowly(text, LONG, async || {
         let said = String::from_utf8(machine.cli_command(words).output().unwrap().stdout).unwrap();

@@ -32,6 +32,8 @@ const KEY_BYTES_MIN: u64 = 256 << 10;
 pub struct BackupSettings {
     /// The retention to record. Without one, the recorded one applies.
     pub keep_ms: Option<u64>,
+    /// The retention of a backup that this run begins without `keep_ms`, or 0.
+    pub initial_keep_ms: u64,
     /// Whether to read everything instead of a share.
     pub reads_all: bool,
     pub cluster_id: String,
@@ -76,7 +78,11 @@ impl<'a> BackupRun<'a> {
     /// Records the retention in a target that has the source's claims.
     pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
         let mut backup = Backup::open(target).await?;
-        let keep_ms = settings.keep_ms.unwrap_or(backup.keep_ms());
+        let keep_ms = match settings.keep_ms {
+            Some(keep_ms) => keep_ms,
+            None if settings.initial_keep_ms > 0 && backup.is_new().await? => settings.initial_keep_ms,
+            None => backup.keep_ms(),
+        };
         let index = backup.index.get_mut();
         index.advance_clock(&settings.cluster_id, settings.cluster_ms);
         let now = index.next_stamp();

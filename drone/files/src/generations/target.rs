@@ -50,10 +50,9 @@ impl Backup {
     /// names.
     pub async fn open(store: &Store) -> Result<Self> {
         if store.claims().await?.is_empty() {
-            return Err(FilesError::Invalid(format!(
-                "{} has no backup of files; check the URL",
-                store.url()
-            )));
+            let mount = if store.directory().is_some() { ", and that its storage is mounted" } else { "" };
+            let url = store.url();
+            return Err(FilesError::Invalid(format!("{url} has no backup of files; check the URL{mount}")));
         }
         loop {
             let stored = list_indexes(store).await?;
@@ -89,6 +88,12 @@ impl Backup {
     /// The recorded retention, or 0 if there is none.
     pub fn keep_ms(&self) -> u64 {
         self.index.lock().keep_ms
+    }
+
+    /// Whether it has nothing but claims, which a failed run may have left. A backup of version 0.5 has keys
+    /// without an index.
+    pub(super) async fn is_new(&self) -> Result<bool> {
+        Ok(self.stored.is_empty() && self.keep_ms() == 0 && self.keys().await?.is_empty())
     }
 
     /// The oldest first.

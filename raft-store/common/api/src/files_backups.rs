@@ -59,6 +59,9 @@ pub struct BackupList {
 pub struct BackupStatus {
     /// The URL of the store that they are written to.
     pub target: String,
+    /// Whether it is the target of `holdfast init --files-backup`. Controllers before 0.7 do not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scheduled: bool,
     /// Whether any run has succeeded.
     pub has_succeeded: bool,
     /// Milliseconds since the last successful run ended, or else since the cluster learned of the target.

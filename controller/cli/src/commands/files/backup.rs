@@ -25,6 +25,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// If this machine's clock differs from the cluster's by more, the cluster's labels the generation.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+/// The retention that `holdfast init` sets up, and writes only into its own machine's settings.
+const SCHEDULED_KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 /// What a run that has succeeded prints.
 struct BackupSummary {
@@ -95,8 +97,8 @@ async fn back_up(
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;
     let keys = source.keys(&records).await?;
-    let run =
-        BackupRun::begin(target, verified(&source.store), settings(client, source, args).await?).await?;
+    let settings = settings(client, source, target, args).await?;
+    let run = BackupRun::begin(target, verified(&source.store), settings).await?;
     let changed = copy_keys(&run, source, &keys, &records, target).await;
     // A failure must not stop the controllers' backup, or the collection that a full target needs.
     let mut stored = Ok(None);
@@ -143,6 +145,7 @@ async fn back_up(
 async fn settings(
     client: &Client,
     source: &SourceStore<'_>,
+    target: &Store,
     args: &BackupArgs,
 ) -> Result<BackupSettings, CliError> {
     let cluster_ms = client.get_cluster().await?.cluster_time;
@@ -150,12 +153,20 @@ async fn settings(
     let leaders_ms = client.clock_offsets().await.map_or(own_ms, |offsets| offsets.time_of_day(cluster_ms));
     Ok(BackupSettings {
         keep_ms: args.keep_ms,
+        initial_keep_ms: initial_keep_ms(client, target).await?,
         reads_all: args.read_all,
         cluster_id: source.cluster_id.clone(),
         cluster_ms,
         epoch: source.epoch,
         wall_ms: if own_ms.abs_diff(leaders_ms) > CLOCK_SKEW_MS_MAX { leaders_ms } else { own_ms },
     })
+}
+
+/// Any machine's timer may be the one that begins the backup of `holdfast init --files-backup`.
+async fn initial_keep_ms(client: &Client, target: &Store) -> Result<u64, CliError> {
+    let url = target.url().trim_end_matches('/');
+    let backups = status::recorded_backups(client).await?;
+    Ok(if backups.iter().any(|it| it.target == url && it.scheduled) { SCHEDULED_KEEP_MS } else { 0 })
 }
 
 /// Returns the bytes copied for each changed key. Keys that fail are reported to the run.

@@ -15,6 +15,9 @@ use serde_json::json;
 const NOT_IN_USE: &str = "\
 the built-in store is not in use; it needs a --files-dir on the controllers and --files-store cluster:// on the drones";
 const NOT_OWNED: &str = "the copies have files, but this cluster does not own them; after a restore, run `holdfast files take-over`";
+const FORGOTTEN: &str = "\
+the cluster has forgotten the backups to that URL, and has deleted nothing there. If the next run finds no \
+backup, it begins afresh, even on a bare mount point, so mount the storage first";
 
 pub(super) enum BackupRun<'a> {
     Started,
@@ -68,10 +71,9 @@ pub(super) async fn recorded_backups(client: &Client) -> Result<Vec<BackupStatus
 }
 
 pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out) -> Result<(), CliError> {
-    if let Some(url) = forget_backup
-        && !client.report_backup(&BackupReport::new(url, BackupEvent::Forgotten)).await?
-    {
-        out.note("no backup to that URL is on record");
+    if let Some(url) = forget_backup {
+        let was_recorded = client.report_backup(&BackupReport::new(url, BackupEvent::Forgotten)).await?;
+        out.note(if was_recorded { FORGOTTEN } else { "no backup to that URL is on record" });
     }
     let status = client.files_status().await?;
     let backups = recorded_backups(client).await?;
