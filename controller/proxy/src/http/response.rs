@@ -32,7 +32,7 @@ pub(crate) enum Own {
     NoToken,
     #[error("the cookie counts only for requests from this key's own pages")]
     Foreign,
-    #[error("the key is held by, or kept for, something other than this address's template and tag")]
+    #[error("the key is locked, as during an import or a restore, or belongs to another template or tag")]
     Held,
     #[error("this key is not running, and the request asked not to wake it")]
     Asleep,
