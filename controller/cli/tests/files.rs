@@ -240,7 +240,7 @@ async fn an_import_that_fails_or_is_interrupted_releases_its_lock() {
     for (cluster_id, is_lock_lost, signal, said) in [
         ("another", false, None, "holdfast files take-over"),
         ("c", true, None, "could not be renewed"),
-        ("c", false, Some(Signal::SIGINT), "interrupted"),
+        ("c", false, Some(Signal::SIGINT), "running the same command again completes it"),
         ("c", false, Some(Signal::SIGHUP), "interrupted"),
     ] {
         let renews = Arc::new(Notify::new());

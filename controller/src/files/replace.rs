@@ -8,17 +8,19 @@ use holdfast_api::files::FilesCommit;
 use holdfast_api::files_record::{FilesChange, Home, Verdict};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::apply::RESERVED_BY;
 use holdfast_core::command::{Command, FilesAction, FilesCommand, LockToken};
 use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
+use holdfast_raft_store::ReadPoint;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long the release of a lock is repeated. After that the lock expires.
 const UNLOCK_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a request waits for a backend that is ending.
+/// How long a request waits for a backend that is ending, or for another request's lock.
 const END_DEADLINE: Duration = Duration::from_secs(12);
 /// How often it checks meanwhile.
 const END_POLL: Duration = Duration::from_millis(100);
@@ -51,6 +53,43 @@ async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     Ok(is_saved || point.view.backend(id)?.is_some_and(|backend| backend.is_ending()))
 }
 
+/// Runs `step` again whenever it has met the lock of another request that replaces or deletes the key's
+/// files. Such a request outlives its client, so an operator who repeats an interrupted command meets it.
+pub async fn retry_while_locked<T, F: Future<Output = Result<T, Failure>>>(
+    app: &App,
+    key: &KeyConfig,
+    step: impl Fn() -> F,
+) -> Result<T, Failure> {
+    let deadline = Instant::now() + END_DEADLINE;
+    loop {
+        let refusal = match step().await {
+            Err(failure) if failure.kind == ApiErrorKind::KeyHeld => failure,
+            done => return done,
+        };
+        loop {
+            sleep(END_POLL).await;
+            if Instant::now() >= deadline {
+                return Err(refusal);
+            }
+            match holder(&app.read(Consistency::Linearizable).await?, key)? {
+                None => break,
+                Some(holder) if is_files_lock(&holder) => {}
+                Some(_) => return Err(refusal),
+            }
+        }
+    }
+}
+
+/// `None` also if the lease has expired.
+pub fn holder(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KeyHolder>, Failure> {
+    let held = point.view.key(&key.namespace, &key.name)?;
+    Ok(held.filter(|held| held.expires_at_ms > point.now_ms).map(|held| held.holder))
+}
+
+pub fn is_files_lock(holder: &KeyHolder) -> bool {
+    matches!(holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)
+}
+
 /// Locks the key, and returns the token and its timeline.
 pub async fn reserve(
     app: &App,
@@ -60,6 +99,10 @@ pub async fn reserve(
 ) -> Result<(u64, LeaseConfig), Failure> {
     match app.propose(command(store, epoch, FilesAction::Reserve { key: key.clone() }), None).await?.outcome {
         Outcome::Locked { token, lease } => Ok((token, lease)),
+        Outcome::Refused(Refusal::Held { holder }) if holder == RESERVED_BY => Err(Failure::new(
+            ApiErrorKind::KeyHeld,
+            "the key is held by holdfast files for another import, restore or deletion; try again after it",
+        )),
         Outcome::Refused(Refusal::Held { holder }) => Err(Failure::new(
             ApiErrorKind::KeyHeld,
             format!(

@@ -2,7 +2,7 @@
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::files::replace::wait_for_end;
+use crate::files::replace::{holder, is_files_lock, retry_while_locked, wait_for_end};
 use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
@@ -106,7 +106,9 @@ async fn list(
     page.await.map(Json)
 }
 
-async fn propose(app: &App, command: KeySettingsCommand) -> Result<(), Failure> {
+async fn propose_step(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), Failure> {
+    let KeyConfig { namespace, name, .. } = key.clone();
+    let command = KeySettingsCommand::Delete { namespace, name, is_last };
     match app.propose(Command::KeySettings(Box::new(command)), None).await?.outcome {
         Outcome::Updated(_) => Ok(()),
         other => Err(Failure::unexpected(&other)),
@@ -125,19 +127,25 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
 }
 
 async fn delete_in_steps(app: App, key: KeyConfig) -> Result<(), Failure> {
-    // This command removes everything but the files.
-    let KeyConfig { namespace, name, .. } = key.clone();
-    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: false }).await?;
-    wait_for_end(&app, &key).await?;
+    // The first step removes everything but the files.
+    retry_while_locked(&app, &key, || propose_step(&app, &key, false)).await?;
+    retry_while_locked(&app, &key, || finish_deletion(&app, &key)).await
+}
+
+async fn finish_deletion(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+    wait_for_end(app, key).await?;
     let point = app.read_back().await?;
-    if point.view.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > point.now_ms) {
-        let message = "the key is suspended, but its backend has not ended yet, or a connect has started another; repeat the \
-                       deletion to finish it";
+    let is_held = holder(&point, key)?.is_some_and(|holder| !is_files_lock(&holder));
+    let has_files = point.view.files(key)?.is_some_and(|files| !files.is_deleted());
+    // Another deletion's last step ends the suspension. What the key has after that belongs to a new key.
+    let is_suspended = point.view.key_rules(&key.namespace, &key.name)?.is_suspended;
+    if is_held || (has_files && !is_suspended) {
+        let message = "the key's backend has not ended yet, or the key was started or resumed meanwhile; \
+                       repeat the deletion to finish it";
         return Err(Failure::new(ApiErrorKind::ChangeInProgress, message));
     }
-    if point.view.files(&key)?.is_some_and(|files| !files.is_deleted()) {
-        delete_files(&app, key.clone()).await?;
+    if has_files {
+        delete_files(app, key.clone()).await?;
     }
-    let KeyConfig { namespace, name, .. } = key;
-    propose(&app, KeySettingsCommand::Delete { namespace, name, is_last: true }).await
+    if is_suspended { propose_step(app, key, true).await } else { Ok(()) }
 }

@@ -347,3 +347,33 @@ async fn a_deletion_is_finished_although_its_client_has_hung_up() {
     wait_until("the last step", || !is_suspended()).await;
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_repeated_deletion_waits_for_the_lock_of_the_first() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let token = drone.leave_unsaved("k", json!(true)).await;
+    drone.close("k", token).await;
+    let delete = || ok(&server, "POST /ctrl/key/delete", json!({"name": "k"}));
+    let deletion_job = async {
+        loop {
+            let job = drone.next("FilesJob").await;
+            if job["body"].get("Delete").is_some() {
+                break job;
+            }
+        }
+    };
+    let job = tokio::select! {
+        early = delete() => panic!("{early}"),
+        job = deletion_job => job,
+    };
+    tokio::join!(delete(), async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let deletion = save(job["body"]["Delete"]["token"].as_u64().unwrap(), "delete");
+        let replace = json!({"Replace": {"parent": save(token, "end")["id"], "save": deletion}});
+        assert_eq!(drone.change("k", replace).await, "Done");
+        drone.finish(&job, json!({"Ok": []}));
+    });
+    assert_eq!(get(&server, "/ctrl/keys/all").await["keys"], json!([]));
+    server.stop().await;
+}

@@ -18,7 +18,7 @@ use holdfast_types::files::{
 use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
-pub(super) const RESERVED_BY: &str = "holdfast files";
+pub const RESERVED_BY: &str = "holdfast files";
 
 /// Why a drone's data directory will not come back.
 #[derive(PartialEq)]

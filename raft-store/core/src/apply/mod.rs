@@ -52,6 +52,8 @@ mod tls_orders;
 mod unsaved_alarms;
 mod versions;
 
+pub use files::RESERVED_BY;
+
 use crate::codec::{FORMAT_LEVEL_COPIES, encode_at};
 use crate::command::{Command, FromDrone, Proposal, Stamp};
 use crate::kv::{ReadState, StateError, Table, keys};

@@ -24,6 +24,8 @@ use tokio::time::{sleep, timeout};
 const RELEASE_MAX: Duration = Duration::from_secs(10);
 /// The holder's name that the cluster gives to the lock.
 const LOCK_HOLDER: &str = "holdfast files";
+const INTERRUPTED: &str = "\
+interrupted; running the same command again completes it. `holdfast files show` shows the key's last save";
 
 /// What a new save records if its archive is the export of an earlier save.
 #[derive(Clone, Copy)]
@@ -57,9 +59,9 @@ pub(super) async fn run(
     out.result(&info, &format!("imported the save {} of {named}", described(&save)))
 }
 
-/// Waits until the lock of a command that was killed has expired. It returns as soon as the lock is renewed
+/// Waits until the lock of a command that was killed has ended. It returns as soon as the lock is renewed
 /// or cannot be read, since the request for the lock then reports why it fails.
-pub(super) async fn wait_for_abandoned_lock(client: &Client, of: &KeyArgs) {
+pub(crate) async fn wait_for_abandoned_lock(client: &Client, of: &KeyArgs) {
     let lease_end = async || {
         let held = client.get_key(&of.name, &of.namespace).await.ok()?;
         (held.holder.as_deref() == Some(LOCK_HOLDER) && held.expires_in_ms > 0).then_some(held.expires_at)
@@ -103,7 +105,7 @@ pub(super) async fn replace_files(
     };
     let imported = tokio::select! {
         imported = import => imported,
-        () = interrupted => Err(CliError::Failed("interrupted; `holdfast files show` shows the key's last save".to_owned())),
+        () = interrupted => Err(CliError::Failed(INTERRUPTED.to_owned())),
     };
     if let (Err(_), Some(held)) = (&imported, &lock)
         && !matches!(timeout(RELEASE_MAX, client.release_lock(held)).await, Ok(Ok(_)))

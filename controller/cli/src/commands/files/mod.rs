@@ -8,7 +8,7 @@ mod copying;
 mod export;
 mod from_backup;
 mod generations;
-mod import;
+pub(crate) mod import;
 mod list;
 mod moving;
 mod source;
@@ -20,7 +20,7 @@ pub(crate) mod text;
 mod verify;
 
 use crate::common::format::{clean, duration, key, word};
-use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
+use crate::common::{CliError, Clock, KeyArgs, Out, confirm, interrupt, listing, progress};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
 use futures::StreamExt;
@@ -38,6 +38,9 @@ use store::Access;
 const POLL: Duration = Duration::from_millis(250);
 /// How long a command waits for a backend that is terminating: twice the default grace period.
 const END_WAIT: Duration = Duration::from_secs(60);
+const RESTORE_INTERRUPTED: &str = "\
+interrupted; the controller finishes a restore that it has begun. If `holdfast files history` does not show \
+it, running the same command again completes it";
 
 pub(crate) async fn run(
     client: impl Fn() -> Result<Client, CliError>,
@@ -195,8 +198,13 @@ async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), Cl
         (None, Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
         (None, None) => ("their last save, without any unsaved changes".to_owned(), request),
     };
+    import::wait_for_abandoned_lock(client, &change.key).await;
     let unsaved = if restart { None } else { unsaved_changes(client, &change.key).await? };
-    let info = progress::until("restoring", client.restore_files(&request)).await.map_err(explained)?;
+    let interrupted = interrupt::catch()?;
+    let info = tokio::select! {
+        info = progress::until("restoring", client.restore_files(&request)) => info.map_err(explained)?,
+        () = interrupted => return Err(CliError::Failed(RESTORE_INTERRUPTED.to_owned())),
+    };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from {from}"), out)
 }
@@ -234,6 +242,7 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
         );
         confirm(&risk, "Delete the files?", "to delete the files", out)?;
     }
+    import::wait_for_abandoned_lock(client, &args.key).await;
     let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
     if has_alarm(client, &args.key).await {
         out.note(

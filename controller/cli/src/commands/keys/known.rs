@@ -1,5 +1,6 @@
 //! `holdfast keys list --all` and `holdfast keys delete`.
 
+use crate::commands::files::import::wait_for_abandoned_lock;
 use crate::common::format::{clean, duration, key};
 use crate::common::{Cell, CliError, KeyArgs, Out, confirm, progress};
 use holdfast_api::files_backups::BackupStatus;
@@ -35,6 +36,7 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
         );
         confirm(&risk, "Delete the key?", "to delete it", out)?;
     }
+    wait_for_abandoned_lock(client, of).await;
     let spinner = progress::spinner(&format!("deleting {named}"));
     let existed = client.delete_key(&of.name, &of.namespace).await?;
     drop(spinner);
