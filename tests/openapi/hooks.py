@@ -29,7 +29,7 @@ BEYOND_SCHEMAS = [
     r"^Idempotency-Key was used for another request",
     r"^name is already used by another access token",
     r"^ttl_ms (must be at most|is too short)",
-    r"is not the leader, so|which is not a voter|^peer_addr is (that of member|not usable)",
+    r"is not the leader, so|which is not a voter|^peer_addr (belongs to member|is not usable)",
     r"^the events after \S+ are not known",
     r"^the template cannot be tried",
     r"is not stored for this template|code must be null, or an id",
