@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// election, while a longer outage does not make drones count as lost.
 const GAP_COUNTED_MS_MAX: u64 = 1_000;
 
-/// The last time that this node led a quorum.
+/// The last time that this node led a quorum, unless it has followed another leader since.
 #[derive(Clone, Copy)]
 struct LedQuorum {
     term: u64,
     boot_ms: u64,
-    /// The last outage within that term.
+    /// The last outage between two such times.
     outage: Option<Outage>,
 }
 
@@ -86,7 +86,7 @@ impl Stamper {
 
     /// Begins a term that this node leads. Returns how long it had heard of no leader when the term began; `None` if
     /// it had heard of none since its start. The first call in a term measures that, so it must come before the first
-    /// [`Self::heard_of_leader`] of the term.
+    /// [`Self::led_quorum`] of the term.
     pub fn term_began(&self, term: u64) -> Option<u64> {
         let mut outage = self.outage.lock();
         match *outage {
@@ -113,29 +113,30 @@ impl Stamper {
     }
 
     /// Call it at least once in each election timeout while this node leads `term` with a quorum. A leader
-    /// can keep its term through a partition or a pause, so a long gap between two calls is an outage.
+    /// can keep its term through a partition or a pause, so a long gap between two calls is an outage. That
+    /// also holds if it is elected again: had another leader served, this node would have had to follow it first.
     pub fn led_quorum(&self, term: u64, wall_ms: u64, election_timeout_ms: u64) {
         self.term_began(term);
-        self.heard_of_leader();
         let boot_ms = (self.boot_ms)();
-        let at_ms = self.now_ms(term);
+        self.leader_heard_boot_ms.store(boot_ms, Ordering::Release);
+        let Some(at_ms) = self.now_ms(term) else { return };
         let mut quorum = self.quorum.lock();
-        let before = (*quorum).filter(|before| before.term == term);
-        let outage = before.zip(at_ms).and_then(|(before, at_ms)| {
+        let outage = quorum.and_then(|before| {
             let gap = QuorumGap { at_ms, wall_ms, length_ms: boot_ms.saturating_sub(before.boot_ms) };
             gap.outage(election_timeout_ms).or(before.outage)
         });
         *quorum = Some(LedQuorum { term, boot_ms, outage });
     }
 
-    /// The milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage within that term.
+    /// The milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage that it has found.
     pub fn last_quorum(&self, term: u64) -> Option<(u64, Option<Outage>)> {
         let last = (*self.quorum.lock()).filter(|last| last.term == term)?;
         Some(((self.boot_ms)().saturating_sub(last.boot_ms), last.outage))
     }
 
-    /// Call it after a message of a leader, or while this node leads with a quorum.
+    /// Call it after a message of another node that leads.
     pub fn heard_of_leader(&self) {
+        *self.quorum.lock() = None;
         self.leader_heard_boot_ms.store((self.boot_ms)(), Ordering::Release);
     }
 }
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_time_without_a_quorum_within_one_term_is_an_outage() {
+    fn a_long_time_without_a_quorum_is_an_outage_unless_another_node_has_led() {
         let stamper = Stamper::with_clock(|| BOOT_MS.get());
         let led = |term, boot_ms| {
             BOOT_MS.set(boot_ms);
@@ -172,8 +173,11 @@ mod tests {
         assert_eq!([led(2, 1_000), led(2, 10_000)], [None, None]);
         let outage = Outage { from_wall_ms: 911_000, to_wall_ms: 939_000, ended_at_ms: 88_000 };
         assert_eq!([led(2, 40_000), led(2, 41_000)], [Some(outage); 2]);
-        // Another node may have led in between.
-        assert_eq!(led(4, 90_000), None);
+        // The healed partition brings an election, perhaps before the outage is recorded.
+        assert_eq!(led(4, 42_000), Some(outage));
+        assert_eq!(led(6, 90_000).map(|it| (it.from_wall_ms, it.to_wall_ms)), Some((943_000, 989_000)));
+        stamper.heard_of_leader();
+        assert_eq!(led(8, 140_000), None);
     }
 
     #[test]

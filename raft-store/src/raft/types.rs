@@ -218,7 +218,7 @@ mod tests {
         let stamper = Arc::new(Stamper::default());
         stamper.term_began(3);
         // Being the leader counts as hearing of one, but not for the outage before.
-        stamper.heard_of_leader();
+        stamper.led_quorum(3, 0, 1_000);
         assert!(stamp(&stamper, 3).own_term_only);
         // A leader that follows at once trusts what was recorded before.
         assert!(!stamp(&stamper, 4).own_term_only);

@@ -67,7 +67,7 @@ impl TermStart {
     }
 }
 
-/// The time between two checks in one term at which a leader had a quorum. It checks at least once in each
+/// The time between two checks at which the same leader had a quorum. It checks at least once in each
 /// election timeout, unless it is paused.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumGap {
