@@ -20,7 +20,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Most single renewals of one round that are in flight or wait for a slot.
 const SINGLES_MAX: usize = 16;
@@ -119,7 +119,19 @@ impl Renewer {
                 break;
             }
             awaited.retain(|url| patient_at.as_ref() != Some(url));
-            sleep(Duration::from_millis(renewal_pause_ms(left_ms))).await;
+            // The other attempts go on during the pause: a busy program has only few turns for them.
+            let succeeded = async {
+                while let Some((ended, patient_at)) = in_flight.next().await {
+                    if ended.is_ok() {
+                        return;
+                    }
+                    awaited.retain(|url| patient_at.as_ref() != Some(url));
+                }
+                std::future::pending().await
+            };
+            if timeout(Duration::from_millis(renewal_pause_ms(left_ms)), succeeded).await.is_ok() {
+                break;
+            }
         }
         renewal
     }
