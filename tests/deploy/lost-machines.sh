@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Brings a cluster with the built-in store back as docs/operating/machines.md says: from one of its three machines, with all three,
+# Brings a cluster with the built-in store back as docs/operating/backup.md says: from one of its three machines, with all three,
 # and, after a rehearsal, from nothing but the saved settings and the backup on S3.
 # See nspawn.sh for the machines.
 set -euo pipefail
@@ -41,7 +41,7 @@ flags="--files-backup $backup --lease renew=3s,soft=12s,hard=15s,expiry=20s"
 EDIT="s|.*|$aws & $flags|" follow 1 start/install "Form the cluster"
 said 'holdfast machines save-settings'
 token=$(token_said)
-follow 1 operating/machines "Back up"
+follow 1 operating/backup "Back up"
 cp -p "$work/1/root/machine.tar" "$work/1/etc/holdfast/proxy-ca.pem" "$work/"
 for m in 2 3; do joins "$m" "$token"; done
 stop_timers
@@ -68,11 +68,11 @@ only_on dr-one visit on-drone eggs
 only_on dr-one write running eggs
 for m in 2 3; do crash "$m"; done
 eventually 1 "the cluster has no leader" '! holdfast cluster ready --timeout 1s --controller https://10.0.0.1:7101 --ca /etc/holdfast/ca.pem'
-follow 1 operating/machines Restore && fail "it has not asked whether the others are off"
+follow 1 operating/backup Restore && fail "it has not asked whether the others are off"
 said '10.0.0.2, 10.0.0.3'
-EDIT='s/$/ --yes/' follow 1 operating/machines Restore && fail "a loss was accepted without consent"
+EDIT='s/$/ --yes/' follow 1 operating/backup Restore && fail "a loss was accepted without consent"
 said '\nbehind '
-EDIT='s/$/ --yes --accept-loss/' follow 1 operating/machines Restore
+EDIT='s/$/ --yes --accept-loss/' follow 1 operating/backup Restore
 for key in on-copy in-backup on-drone running; do check "$key has every write" "$(notes "$key")" "milk eggs"; done
 check "behind has gone back" "$(notes behind)" milk
 check "deleted stays deleted" "$(cli files show deleted --json | jq -r .state)" deleted
@@ -103,11 +103,11 @@ for m in 1 2 3; do crash "$m"; done
 destroy 1
 new_machine 1
 cp "$work/machine.tar" "$work/1/root/"
-follow 1 operating/machines "Rehearse a restore"
+follow 1 operating/backup "Rehearse a restore"
 said 'The backup is usable'
 check "the rehearsal has installed nothing" "$(on 1 'find /etc/holdfast -name machine.json')" ""
 check "the rehearsal has cleaned up" "$(on 1 'find /tmp -maxdepth 1 -name "holdfast-rehearsal-*"')" ""
-EDIT='s/$/ --yes --accept-loss/' follow 1 operating/machines Restore 2
+EDIT='s/$/ --yes --accept-loss/' follow 1 operating/backup Restore 2
 check "the key has what it had at the last backup" "$(notes on-copy)" "milk eggs bread"
 show 1 'holdfast files history in-backup; holdfast files restore in-backup --save good --restart'
 check "the checkpoint has come through three restores" "$(notes in-backup)" milk
