@@ -252,14 +252,14 @@ ok "its fencing token is larger: $token > $first_token"
 
 say "6. Write $ROWS rows to a SQLite program, through the URL of the key 'list', which has files and a ttl of 6 s"
 holdfast templates put rows - >"$work/put.out" 2>&1 <<END || fail "templates put failed: $(cat "$work/put.out")"
-{"executable": {"command": ["$python", "$PWD/deploy/demo-rows.py"]}, "files": {"max_bytes": 1000000000, "max_files": 100000}, "ttl_ms": 6000}
+{"executable": {"command": ["$python", "$PWD/deploy/rows/server.py"]}, "files": {"max_bytes": 1000000000, "max_files": 100000}, "ttl_ms": 6000}
 END
 holdfast connect --key list --template rows --key-url 1h --wait --wait-for-drone --json >"$work/connect.json" 2>"$work/connect.err" \
     || fail "connect failed: $(cat "$work/connect.err")"
 key_url=$(json_field key_url <"$work/connect.json")
 find_holder
 first_token=$token first_drone=$drone
-note "${key_url%%\?*} leads to deploy/demo-rows.py on drone $drone, fencing token $token"
+note "${key_url%%\?*} leads to deploy/rows/server.py on drone $drone, fencing token $token"
 # The processes are found first, so that the machine dies right after the last response.
 drone_pid=$(pid_of holdfast-drone "--name $drone") || fail "no process of drone $drone is found"
 mapfile -t machine < <(family "$drone_pid")
