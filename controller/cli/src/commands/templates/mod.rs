@@ -4,6 +4,7 @@ mod code;
 mod deploy;
 mod file;
 mod history;
+mod new;
 mod prefetch;
 mod roll;
 
@@ -23,25 +24,42 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TemplatesCommand {
+    /// Print a commented template with the recommended settings, as TOML; needs no cluster
+    #[command(after_help = "Examples:
+  holdfast templates new > app.toml
+  holdfast templates new -- node /run/holdfast-code/server.js > app.toml
+  holdfast templates new -- sh -c 'exec python3 -m http.server --bind $HOST $PORT' > app.toml")]
+    New {
+        /// Command that its backends run; it must listen on $PORT. By default a web server for the key's files
+        #[arg(last = true, value_name = "COMMAND")]
+        command: Vec<String>,
+    },
     /// Store a template, or its next version; running backends keep theirs. Version numbers grow in jumps
-    #[command(after_help = r#"Example:
-  echo '{"executable": {"image": "notes:7"}, "max_idle_seconds": 600}' | holdfast templates put notes -"#)]
+    #[command(after_help = "Example:
+  holdfast templates new > app.toml
+  holdfast templates put app app.toml")]
     Put {
         /// Name of the template
         name: String,
-        /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
+        /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
         file: PathBuf,
         #[command(flatten)]
         code: CodeArgs,
     },
     /// Try a new version on one key, then restart every running backend with it; goes back if it fails
+    #[command(after_help = "Example, for a directory ./app with a server.js that listens on $PORT:
+  holdfast templates new -- node /run/holdfast-code/server.js > app.toml
+  holdfast templates deploy app app.toml --code ./app
+  holdfast keys url doc-7 --template app")]
     Deploy(DeployArgs),
     /// List the last ten versions of a template
+    #[command(after_help = "Example:\n  holdfast templates history app")]
     History {
         /// Name of the template
         name: String,
     },
     /// Show the fields in which two versions differ
+    #[command(after_help = "Example:\n  holdfast templates diff app")]
     Diff {
         /// Name of the template
         name: String,
@@ -51,6 +69,7 @@ pub(crate) enum TemplatesCommand {
         to: Option<u64>,
     },
     /// Store an earlier version again, and restart the backends that run anything else
+    #[command(after_help = "Example:\n  holdfast templates rollback app")]
     Rollback(RollbackArgs),
     /// List the templates
     List {
@@ -58,6 +77,7 @@ pub(crate) enum TemplatesCommand {
         limit: Limit,
     },
     /// Print a template in the form that put reads; only administrators see the values of env, credentials and unknown fields
+    #[command(after_help = "Example:\n  holdfast templates show app")]
     Show {
         /// Name of the template
         name: String,
@@ -73,13 +93,15 @@ pub(crate) enum TemplatesCommand {
 }
 
 pub(crate) async fn run(
-    client: &Client,
+    client: impl Fn() -> Result<Client, CliError>,
     access: Access<'_>,
     command: TemplatesCommand,
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
+        TemplatesCommand::New { command } => new::run(&command, out),
         TemplatesCommand::Put { name, file, code } => {
+            let client = &client()?;
             let mut config = read(&file)?;
             code.upload_into(&mut config, client, access, &name, out).await?;
             let stored = client.store_template(&name, &config).await?;
@@ -91,17 +113,18 @@ pub(crate) async fn run(
             }
             out.result(&stored, &text)
         }
-        TemplatesCommand::Deploy(args) => deploy::run(client, access, args, out).await,
-        TemplatesCommand::History { name } => history::list(client, &name, out).await,
-        TemplatesCommand::Diff { name, from, to } => history::diff(client, &name, from, to, out).await,
-        TemplatesCommand::Rollback(args) => deploy::roll_back(client, args, out).await,
+        TemplatesCommand::Deploy(args) => deploy::run(&client()?, access, args, out).await,
+        TemplatesCommand::History { name } => history::list(&client()?, &name, out).await,
+        TemplatesCommand::Diff { name, from, to } => history::diff(&client()?, &name, from, to, out).await,
+        TemplatesCommand::Rollback(args) => deploy::roll_back(&client()?, args, out).await,
         TemplatesCommand::List { limit } => {
+            let client = client()?;
             let templates = client.templates(listing::page_rows(limit.rows));
             let templates = listing::collect(templates, limit.rows, out).await?;
             listing::print(&templates, out, "no templates", row)
         }
         TemplatesCommand::Show { name } => {
-            let template = client.template(&name).await?;
+            let template = client()?.template(&name).await?;
             if out.json {
                 return out.json(&template);
             }
@@ -109,10 +132,10 @@ pub(crate) async fn run(
             out.json(&template.spawn_config)
         }
         TemplatesCommand::Delete { name } => {
-            client.delete_template(&name).await?;
+            client()?.delete_template(&name).await?;
             out.result(&json!({ "name": name }), &format!("{name} is deleted"))
         }
-        TemplatesCommand::Roll(args) => roll::run(client, args, out).await,
+        TemplatesCommand::Roll(args) => roll::run(&client()?, args, out).await,
     }
 }
 

@@ -29,7 +29,7 @@ const LEFT_RUNNING: &str = "running backends keep their version until they end";
 pub(crate) struct DeployArgs {
     /// Name of the template
     name: String,
-    /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
+    /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
     file: PathBuf,
     #[command(flatten)]
     code: CodeArgs,
