@@ -69,7 +69,7 @@ restore_with() {
     cluster=$(grep -m 1 -Po -- '--join \K[^@]+' "$work/restore.log")
     [[ $1 != *--accept-loss* ]] || consent=' --accept-loss'
     for m in "${@:2}"; do
-        EDIT="s/CLUSTER.*/&$consent/; s/CLUSTER/$cluster/" follow "$m" operating/machines Restore 3
+        EDIT="s/CLUSTER.*/&$consent/; s/CLUSTER/$cluster/" follow "$m" operating/backup Restore 3
     done
     wait "$first" || fail "the restore has failed: $(cat "$work/restore.log")"
     step "10.0.0.1 has printed meanwhile"

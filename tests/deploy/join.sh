@@ -113,7 +113,7 @@ for m in 1 2 3; do
     on "$m" 'systemctl start holdfast-backup; holdfast snapshot inspect "$(ls /var/lib/holdfast/backups/* | tail -n 1)"' >/dev/null
     ok "its unit saves a sound backup"
 done
-follow 1 operating/machines "Back up"
+follow 1 operating/backup "Back up"
 cp -p "$work/1/root/machine.tar" "$work/"
 
 step "A second init or join"
