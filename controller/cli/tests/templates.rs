@@ -1,8 +1,8 @@
 //! Templates and kept keys, against a controller that responds as the test says.
 
 use crate::commands::{assert_fails, command, run, stderr, stdout};
-use holdfast_api::ApiErrorKind;
-use holdfast_fake_controller::{CONNECTED, Fake, json, refusal};
+use holdfast_api::{ApiError, ApiErrorKind};
+use holdfast_fake_controller::{CONNECTED, Fake, closed_url, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
 
@@ -57,7 +57,7 @@ async fn a_template_is_read_from_a_file_or_standard_input_and_stored_once() {
     assert_eq!(last_request(&controller), ("PUT /ctrl/templates/u".to_owned(), value!({"pool": "p"})));
 
     std::fs::write(&file, "{\"pool\": \"p\",\n}").unwrap();
-    assert_fails(&run(&controller.url, &put).await, 2, "is not a JSON object: trailing comma at line 2");
+    assert_fails(&run(&controller.url, &put).await, 2, ", line 2: invalid JSON: trailing comma");
     assert_fails(
         &holdfast(&controller, "templates put t /no/such/file").await,
         2,
@@ -66,6 +66,55 @@ async fn a_template_is_read_from_a_file_or_standard_input_and_stored_once() {
     assert_fails(&holdfast(&controller, "templates delete ..").await, 2, "template ");
     assert_eq!(controller.asked().len(), 3);
     assert_eq!(stdout(&holdfast(&controller, "templates show t").await), "{\n  \"cluster\": \"c\"\n}\n");
+}
+
+#[tokio::test]
+async fn what_templates_new_prints_is_read_however_it_was_saved() {
+    let controller = Fake::start(|_, _| json(&template(9).to_string())).await;
+    let words = ["sh", "-c", "echo \"a\\b\" 'COMMAND'\n\t\u{7f}é🦀", "10m", ""];
+    let printed = run(&closed_url().await, &[&["templates", "new", "--"], &words[..]].concat()).await;
+    let text = stdout(&printed);
+    let expected = value!({"executable": {"command": words}, "ttl_ms": 10_000, "max_idle_seconds": 600,
+        "probe_as_visitor": true,
+        "files": {"save": "always", "home": true, "max_bytes": 1_000_000_000, "max_files": 100_000}});
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
+    let as_json =
+        run(&closed_url().await, &[&["templates", "new", "--json", "--"], &words[..]].concat()).await;
+    assert_eq!(serde_json::from_slice::<Value>(&as_json.stdout).unwrap(), expected);
+    for saved in [text.as_bytes(), windows.as_bytes(), &utf16] {
+        let file = tempfile::NamedTempFile::with_suffix(".json").unwrap();
+        std::fs::write(&file, saved).unwrap();
+        let mut piped = command(&controller.url, &["templates", "put", "t", "-"]);
+        let output = piped.stdin(file.reopen().unwrap()).output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(last_request(&controller).1, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_line_of_the_file_and_not_that_of_the_request() {
+    let controller = Fake::start(|_, _| {
+        let message = "files: invalid type: string, expected u64 at line 1 column 84".to_owned();
+        let error = ApiError { id: "er-1".into(), kind: ApiErrorKind::InvalidRequest, message };
+        let mut response = json(&value!(error).to_string());
+        *response.status_mut() = axum::http::StatusCode::BAD_REQUEST;
+        response
+    })
+    .await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("app");
+    std::fs::write(&file, "{\n\"files\": {\n\"max_files\": \"many\"}}").unwrap();
+    let code = ["--code", dir.path().to_str().unwrap()];
+    for (verb, flags) in [("put", &[][..]), ("put", &code), ("deploy", &[]), ("deploy", &code)] {
+        let line = [&["templates", verb, "t", file.to_str().unwrap()], flags].concat();
+        let output = run(&controller.url, &line).await;
+        assert_fails(
+            &output,
+            1,
+            "app, line 3: files.max_files: invalid type: string, expected a whole number\n",
+        );
+    }
 }
 
 #[tokio::test]

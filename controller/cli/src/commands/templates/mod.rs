@@ -15,7 +15,7 @@ use crate::common::{Cell, CliError, Out};
 use clap::Subcommand;
 use code::CodeArgs;
 use deploy::{DeployArgs, RollbackArgs};
-use file::{read, warn};
+use file::TemplateFile;
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_client::Client;
 use roll::RollArgs;
@@ -102,10 +102,13 @@ pub(crate) async fn run(
         TemplatesCommand::New { command } => new::run(&command, out),
         TemplatesCommand::Put { name, file, code } => {
             let client = &client()?;
-            let mut config = read(&file)?;
-            code.upload_into(&mut config, client, access, &name, out).await?;
-            let stored = client.store_template(&name, &config).await?;
-            warn(&stored.warnings, out);
+            let file = TemplateFile::read(&file)?;
+            let mut config = file.fields();
+            code.upload_into(&mut config, client, access, &name, out)
+                .await
+                .map_err(|error| file.explain(error))?;
+            let stored = client.store_template(&name, &config).await.map_err(|error| file.explain(error))?;
+            file.warn(&stored.warnings, out);
             let mut text = format!("{name} is stored as version {}", stored.template.version);
             if let Some(kept @ 1..) = stored.template.kept_keys {
                 text +=

@@ -7,7 +7,7 @@ mod files;
 mod trial;
 
 use super::code::{CODE_FIELD, CodeArgs};
-use super::file::{read, warn};
+use super::file::TemplateFile;
 use super::prefetch;
 use crate::commands::files::store::Access;
 use crate::common::format::named;
@@ -70,10 +70,11 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let DeployArgs { name, file, code, force, when_idle, try_key, namespace, timeout } = args;
-    let mut written = read(&file)?;
-    code.upload_into(&mut written, client, access, &name, out).await?;
-    let checked = client.check_template(&name, &written).await?;
-    warn(&checked.warnings, out);
+    let file = TemplateFile::read(&file)?;
+    let mut written = file.fields();
+    code.upload_into(&mut written, client, access, &name, out).await.map_err(|error| file.explain(error))?;
+    let checked = client.check_template(&name, &written).await.map_err(|error| file.explain(error))?;
+    file.warn(&checked.warnings, out);
     let config = checked.spawn_config;
     prefetch::run(client, &name, &config, timeout.timeout_ms, out).await?;
     let report = |version: u64, state: &str, text: &str| {

@@ -1,0 +1,242 @@
+//! The file of a template: reads it, and points to its lines in errors and warnings.
+//!
+//! Only the controller judges the fields, since it may know more of them than this version does.
+
+mod field;
+mod messages;
+mod syntax;
+mod units;
+
+use crate::common::format::clean;
+use crate::common::{CliError, Out};
+use field::{FieldPath, Problem};
+use holdfast_api::ApiErrorKind::{InvalidRequest, NoClusterProvided};
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::written::read_text;
+use holdfast_client::ClientError;
+use serde_json::{Map, Value};
+use std::fs::File;
+use std::path::Path;
+use syntax::Source;
+
+/// A template as the user wrote it.
+pub(super) struct TemplateFile {
+    /// What messages call the file.
+    name: String,
+    source: Source,
+    /// An object, with sizes and durations as the API takes them.
+    config: Value,
+}
+
+impl TemplateFile {
+    /// Reads a file, or standard input for `-`.
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        let bytes_max = BODY_BYTES_MAX as u64;
+        let (name, text) = match path.to_str() {
+            Some("-") => ("standard input".into(), read_text(std::io::stdin(), bytes_max)),
+            _ => (path.to_string_lossy(), File::open(path).and_then(|file| read_text(file, bytes_max))),
+        };
+        let text = text.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
+        Self::parse(&name, &text)
+    }
+
+    pub(super) fn parse(name: &str, text: &str) -> Result<Self, CliError> {
+        let source = Source::new(text);
+        let config = source.parse().map_err(|error| CliError::Usage(at(name, error.line, &error.text)))?;
+        let mut file = Self { name: name.to_owned(), source, config };
+        // The exit code is that of a value which the controller refuses.
+        units::convert(&mut file.config).map_err(|problem| CliError::Failed(file.describe(&problem)))?;
+        Ok(file)
+    }
+
+    /// The body of a request.
+    pub(super) fn fields(&self) -> Map<String, Value> {
+        self.config.as_object().cloned().unwrap_or_default()
+    }
+
+    /// Rewrites the controller's refusal of a field in terms of the file. Other errors pass unchanged.
+    pub(super) fn explain(&self, error: impl Into<CliError>) -> CliError {
+        let error = error.into();
+        if let CliError::Client(ClientError::Refused(refusal, _)) = &error
+            && matches!(refusal.kind, InvalidRequest | NoClusterProvided)
+            && let Some(text) = self.locate(&refusal.message)
+        {
+            return CliError::Failed(text);
+        }
+        error
+    }
+
+    /// Prints the controller's warnings, and those about settings that TOML has made into variables or labels.
+    pub(super) fn warn(&self, warnings: &[String], out: &Out) {
+        let located = warnings.iter().map(|warning| self.locate(warning).unwrap_or_else(|| clean(warning)));
+        located.chain(self.swallowed_settings()).for_each(|warning| out.note(&format!("warning: {warning}")));
+    }
+
+    fn locate(&self, message: &str) -> Option<String> {
+        let problems = messages::problems(message, &self.config)?;
+        Some(Vec::from_iter(problems.iter().map(|problem| self.describe(problem))).join("\n"))
+    }
+
+    /// The controller accepts any name in these tables, so it cannot warn.
+    fn swallowed_settings(&self) -> Vec<String> {
+        let tables = [("executable.env", "is read as a variable"), ("labels", "is read as a label")];
+        let problems = tables.into_iter().flat_map(|(table, text)| {
+            let fields = FieldPath::resolve(table, &self.config).children(&self.config);
+            // A single word, such as `pool`, is a likely label.
+            let settings = fields.into_iter().filter(move |field| {
+                self.source.is_below_header(field)
+                    && field.usual_table().is_some()
+                    && (table != "labels" || field.name().contains('_'))
+            });
+            settings.map(move |field| Problem { text: format!("{field} {text}"), field })
+        });
+        problems.map(|problem| self.describe(&problem)).collect()
+    }
+
+    fn describe(&self, Problem { field, text }: &Problem) -> String {
+        let name = field.name();
+        let table = field.parent();
+        let advice = match field.usual_table() {
+            None => String::new(),
+            Some(usual) if self.source.is_below_header(field) => {
+                let place = if usual.is_empty() { "above the first table" } else { "below [executable]" };
+                format!(
+                    "; in TOML a key belongs to the table above it, here [{table}], so move {name} {place}"
+                )
+            }
+            Some(_) if text.contains("nearest valid field") => String::new(),
+            Some("") => format!("; {name} belongs at the top level"),
+            Some(usual) => format!("; did you mean {usual}.{name}?"),
+        };
+        at(&self.name, self.source.line(field), &format!("{text}{advice}"))
+    }
+}
+
+fn at(file: &str, line: Option<usize>, text: &str) -> String {
+    let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
+    clean(&format!("{file}{line}: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn located(text: &str, message: &str) -> String {
+        TemplateFile::parse("app", text).unwrap().locate(message).unwrap()
+    }
+
+    fn refused(text: &str) -> String {
+        TemplateFile::parse("app", text).err().unwrap().to_string()
+    }
+
+    #[test]
+    fn a_refusal_gets_the_full_path_and_the_line_in_either_format() {
+        for (text, message, expected) in [
+            (
+                "pool = 'p'\n\nttl_ms = '1s'",
+                "spawn_config.ttl_ms must be at least 6000, got 1000",
+                "app, line 3: ttl_ms must be at least 6000, got 1000",
+            ),
+            (
+                "{\"live\": {\"http\": \"/\",\r\n\"failures\":\r\n-1}}",
+                "live.failures: invalid value: integer `-1`, expected u32 at line 1 column 20",
+                "app, line 2: live.failures: invalid value: integer `-1`, expected a whole number",
+            ),
+            (
+                "[files]\nmax_files = 1e5\nsave = 'alwys'",
+                "files: unknown variant `alwys`, expected one of `response`, `interval`, `always` at line 1 column 9",
+                "app, line 3: files.save: unknown value `alwys`, expected one of `response`, `interval`, `always`",
+            ),
+            (
+                "[executable]\ncommand = [\n'sleep',\n9]",
+                "spawn_config.executable is not a process: invalid type: integer `9`, expected a string",
+                "app, line 4: executable.command[1]: invalid type: integer `9`, expected a string",
+            ),
+            (
+                "[executable.env]\na = ''\n'x.y' = 1",
+                "spawn_config.executable.env must have a string as the value of \"x.y\"",
+                "app, line 3: executable.env.x.y: env must have a string as the value of \"x.y\"",
+            ),
+            (
+                "[executable.resource_limits]\ncpu_percent = 0",
+                "spawn_config.executable.resource_limits must have a cpu_percent of 1..=9, got 0",
+                "app, line 2: executable.resource_limits.cpu_percent: resource_limits must have a cpu_percent of 1..=9, got 0",
+            ),
+            (
+                "{\"allowed_origins\": [\"https://a\",\n\"*\"]}",
+                "allowed_origins has \"*\", a wildcard",
+                "app, line 2: allowed_origins[1]: allowed_origins has \"*\", a wildcard",
+            ),
+            (
+                "\n'a b' = 1",
+                "\"a b\" is not a field of a template",
+                "app, line 2: \"a b\" is not a field of a template",
+            ),
+            (
+                "[live]\na = 1\nb = 1",
+                "\"live.a\" is unknown. \"live.b\" is unknown",
+                "app, line 2: \"live.a\" is unknown\napp, line 3: \"live.b\" is unknown",
+            ),
+            (
+                "pool = 'p'",
+                "body: missing field `executable` at line 1 column 12",
+                "app: missing field `executable`",
+            ),
+        ] {
+            assert_eq!(located(text, message), expected);
+        }
+        let file = TemplateFile::parse("app", "name = 'n'").unwrap();
+        assert_eq!(file.locate("name must not be empty"), None);
+    }
+
+    #[test]
+    fn a_setting_in_the_wrong_table_is_told_where_it_belongs() {
+        let message = |name: &str| format!("files: files has no field \"{name}\", only [\"save\"]");
+        for (text, name, advice) in [
+            (
+                "[files]\nsave = 'always'\nttl_ms = '6s'",
+                "ttl_ms",
+                "[files], so move ttl_ms above the first table",
+            ),
+            ("[files]\nsave = 'always'\ncwd = '/'", "cwd", "[files], so move cwd below [executable]"),
+            ("\n\nfiles = { ttl_ms = 1 }", "ttl_ms", "; ttl_ms belongs at the top level"),
+            ("{\"files\": {\n\n\"cwd\": \"/\"}}", "cwd", "; did you mean executable.cwd?"),
+        ] {
+            let said = located(text, &message(name));
+            assert!(said.starts_with(&format!("app, line 3: files.{name}: ")), "{said}");
+            assert!(said.ends_with(advice), "{said}");
+        }
+        let text = "[labels]\npool = 'p'\n[executable.env]\nA = '1'\nmax_idle_seconds = '5m'";
+        let warnings = TemplateFile::parse("app", text).unwrap().swallowed_settings();
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(
+            warnings[0].starts_with("app, line 5: executable.env.max_idle_seconds is read as a variable")
+        );
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_gets_its_line_and_cause_but_is_not_quoted() {
+        for (text, start, cause) in [
+            (" \n", "app: ", "is empty"),
+            ("[{\"hunter2\": 1}]", "app: ", "not a JSON object"),
+            ("// hunter2\n{}", "app, line 1: invalid JSON", "JSON has no comments"),
+            ("\nttl_ms = 6s", "app, line 2: invalid TOML", "quoted"),
+            ("\npool = “hunter2”", "app, line 2: invalid TOML", "curly quotes"),
+            ("executable:\n  image: hunter2", "app, line 1: invalid TOML", "TOML or JSON"),
+            ("[executable.env]\nDAY = 2027-01-31", "app, line 2: executable.env.DAY", "quotes"),
+            ("\nttl_ms = inf", "app, line 2: ttl_ms", "quotes"),
+            ("\nttl_ms = '6'", "app, line 2: ttl_ms", "no unit"),
+            ("\ngrace_seconds = '1500ms'", "app, line 2: grace_seconds", "whole seconds"),
+            ("{\"files\": {\n\"max_bytes\": \"1G\"}}", "app, line 2: files.max_bytes", "1000 or of 1024"),
+        ] {
+            let said = refused(text);
+            assert!(said.starts_with(start) && said.contains(cause) && !said.contains("hunter2"), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_script_in_a_file_from_windows_has_no_carriage_returns() {
+        let file = TemplateFile::parse("app", "executable.command = ['''\r\na\r\nb''']\r\n").unwrap();
+        assert_eq!(file.config["executable"]["command"][0], "a\nb");
+    }
+}

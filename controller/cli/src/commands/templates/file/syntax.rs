@@ -1,0 +1,154 @@
+//! Parses a template's text as TOML or JSON, and finds the line of a field in it.
+
+use super::field::{FieldPath, PathStep};
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use toml::de::{DeTable, DeValue};
+
+/// Why a text is not a template. It never quotes the line, which may hold a secret.
+pub(super) struct SyntaxError {
+    pub(super) line: Option<usize>,
+    pub(super) text: String,
+}
+
+/// The text of a template.
+pub(super) struct Source {
+    text: String,
+    is_json: bool,
+}
+
+impl Source {
+    pub(super) fn new(text: &str) -> Self {
+        // Otherwise a script in a string of several lines would keep the line ends of Windows.
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        // No TOML begins with a brace or a slash. The slash is that of a comment, which gets its own advice.
+        let is_json = lines.next().is_some_and(|line| line.starts_with(['{', '/']));
+        Self { text, is_json }
+    }
+
+    /// Returns an object.
+    pub(super) fn parse(&self) -> Result<Value, SyntaxError> {
+        let whole = |text: &str| Err(SyntaxError { line: None, text: text.to_owned() });
+        if self.text.trim().is_empty() {
+            return whole("it is empty; `holdfast templates new` prints a template");
+        }
+        match serde_json::from_str(&self.text) {
+            Ok(object @ Value::Object(_)) => Ok(object),
+            Ok(_) => whole("it is not a JSON object"),
+            Err(error) if self.is_json => {
+                Err(self.invalid(error.line(), without_position(&error.to_string())))
+            }
+            Err(_) => {
+                let table = self.text.parse().map_err(|error: toml::de::Error| {
+                    self.invalid(self.line_at(error.span().map_or(0, |span| span.start)), error.message())
+                })?;
+                self.to_json(toml::Value::Table(table), &mut FieldPath::default())
+            }
+        }
+    }
+
+    fn invalid(&self, line: usize, cause: &str) -> SyntaxError {
+        let hint = match self.line_text(line) {
+            text if text.contains(['“', '”', '‘', '’']) => "; the line has curly quotes",
+            text if text.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
+                "; the line has a non-ASCII space"
+            }
+            text if self.is_json && (text.starts_with(['#', '/']) || text.contains(" // ")) => {
+                "; JSON has no comments, but a template may also be TOML"
+            }
+            text if !self.is_json && text.contains(':') && !text.contains('=') => {
+                "; a template is TOML or JSON, and `holdfast templates new` prints one"
+            }
+            _ => "",
+        };
+        let format = if self.is_json { "JSON" } else { "TOML" };
+        SyntaxError { line: Some(line), text: format!("invalid {format}: {cause}{hint}") }
+    }
+
+    /// `path` is that of `value`. The parser has limited the depth.
+    fn to_json(&self, value: toml::Value, path: &mut FieldPath) -> Result<Value, SyntaxError> {
+        let mut inner = |step, value| {
+            path.0.push(step);
+            let converted = self.to_json(value, path);
+            path.0.pop();
+            converted
+        };
+        match value {
+            toml::Value::String(text) => Ok(text.into()),
+            toml::Value::Integer(number) => Ok(number.into()),
+            toml::Value::Float(number) if number.is_finite() => Ok(number.into()),
+            toml::Value::Boolean(flag) => Ok(flag.into()),
+            toml::Value::Array(items) => items
+                .into_iter()
+                .enumerate()
+                .map(|(index, item)| inner(PathStep::Index(index), item))
+                .collect(),
+            toml::Value::Table(fields) => fields
+                .into_iter()
+                .map(|(name, value)| Ok((name.clone(), inner(PathStep::Name(name), value)?)))
+                .collect(),
+            toml::Value::Float(_) | toml::Value::Datetime(_) => Err(SyntaxError {
+                line: self.line(path),
+                text: format!("{path} cannot be a date, a time, inf or nan; if it is text, put it in quotes"),
+            }),
+        }
+    }
+
+    /// The line of a field, or else that of the innermost table above it that the text has.
+    pub(super) fn line(&self, field: &FieldPath) -> Option<usize> {
+        let offset =
+            if self.is_json { json_offset(&self.text, field) } else { toml_offset(&self.text, field) };
+        offset.map(|offset| self.line_at(offset))
+    }
+
+    /// Whether a field is in its table only because its line comes after that table's `[header]`.
+    pub(super) fn is_below_header(&self, field: &FieldPath) -> bool {
+        let begins_line = |line| self.line_text(line).starts_with(field.name());
+        !self.is_json && field.0.len() > 1 && self.line(field).is_some_and(begins_line)
+    }
+
+    fn line_at(&self, offset: usize) -> usize {
+        1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+    }
+
+    fn line_text(&self, line: usize) -> &str {
+        self.text.lines().nth(line.saturating_sub(1)).unwrap_or_default().trim_start_matches([' ', '\t'])
+    }
+}
+
+/// An error of serde_json without the ` at line 1 column 84` at its end.
+pub(super) fn without_position(message: &str) -> &str {
+    let is_position = |rest: &str| rest.split(" column ").all(|number| number.parse::<usize>().is_ok());
+    message.rsplit_once(" at line ").filter(|(_, rest)| is_position(rest)).map_or(message, |(cause, _)| cause)
+}
+
+fn toml_offset(text: &str, field: &FieldPath) -> Option<usize> {
+    let root = DeValue::Table(DeTable::parse(text).ok()?.into_inner());
+    let mut value = &root;
+    let offsets = field.0.iter().map_while(|step| {
+        let inner = match step {
+            PathStep::Name(name) => value.get(name.as_str()),
+            PathStep::Index(index) => value.get(*index),
+        }?;
+        value = inner.get_ref();
+        Some(inner.span().start)
+    });
+    offsets.last()
+}
+
+fn json_offset(text: &str, field: &FieldPath) -> Option<usize> {
+    let mut json = text;
+    let offsets = field.0.iter().map_while(|step| {
+        let inner: &RawValue = match step {
+            PathStep::Name(name) => serde_json::from_str::<BTreeMap<String, _>>(json).ok()?.remove(name),
+            PathStep::Index(index) => serde_json::from_str::<Vec<_>>(json).ok()?.into_iter().nth(*index),
+        }?;
+        json = inner.get();
+        // A raw value is a slice of the text. Its name may be on an earlier line.
+        let before = text.get(..json.as_ptr().addr().checked_sub(text.as_ptr().addr())?)?;
+        Some(before.trim_end().strip_suffix(':').map_or(before, str::trim_end).len())
+    });
+    offsets.last()
+}
