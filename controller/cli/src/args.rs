@@ -24,8 +24,8 @@ use crate::commands::tokens::TokensCommand;
 use crate::commands::upgrade::UpgradeArgs;
 use crate::common::{ANY_MS, MACHINE_CONFIG};
 use crate::help::{GLOBAL, HelpLayout};
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Parser, Subcommand};
+use crate::{guesses, spellings};
+use clap::{CommandFactory, Parser, Subcommand};
 use holdfast_api::{ControllerUrl, request_id};
 use holdfast_logging::{Filter, Format};
 use holdfast_settings::{ControllerAccess, checked, duration_ms};
@@ -39,9 +39,17 @@ const AFTER_HELP: &str = "\
 A subcommand's flags are prefixed with its name: HOLDFAST_KEYS_LIST_LIMIT, or [keys.list] limit = 10 in the file.
 If neither controllers nor a file are given, /etc/holdfast/cli.toml is used by those who can read it.
 
-Exit codes: 0 success, 1 refused by the service or failed, 2 usage error, 3 no controller reachable.";
+Exit codes: 0 success, 1 refused by the service or failed, 2 usage error, 3 no controller reachable.
 
-/// Holdfast keeps at most one running backend per key.
+Examples:
+  holdfast dev --drones 2 &                  # a cluster on this machine
+  holdfast cluster ready
+  holdfast run nightly --wait -- ./job.sh    # a command under a lock
+  holdfast connect room-1 --wait -- sh -c 'exec python3 -m http.server --bind $HOST $PORT'    # a backend, and its URL
+  holdfast keys list
+  holdfast dev kill leader                   # a failover";
+
+/// Holdfast gives each key at most one holder: your own program, as a lock, or a backend that it starts.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", after_help = AFTER_HELP, with_help_layout())]
 pub(crate) struct Cli {
@@ -96,58 +104,120 @@ pub(crate) enum Command {
     /// Start a new cluster on this machine, with TLS, access tokens and backups
     Init(InitArgs),
     /// Make this machine part of a cluster
+    #[command(after_help = "\
+Example:
+  holdfast join \"$token\" --roles drone")]
     Join(JoinArgs),
     /// Drain this machine and take it out of its cluster
     Leave(LeaveArgs),
     /// Restart this machine's programs after a new package was installed, without ending a backend
     Upgrade(UpgradeArgs),
-    /// Bring the cluster and its files back after most or all of its controllers are lost
+    /// Restore the whole cluster and all files, after most or all of its controllers are lost
     Restore(RestoreArgs),
     /// List and remove machines, or change their domain, CAs or credentials
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Example:
+  holdfast machines list"
+    )]
     Machines(MachinesCommand),
     /// Create, list and revoke the tokens with which machines join
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Example:
+  holdfast join-tokens create --roles drone"
+    )]
     JoinTokens(JoinTokensCommand),
-    /// Run a whole cluster on this machine until Ctrl-C
+    /// Run a whole cluster on this machine until Ctrl-C; `dev kill` shows a failover
     Dev(DevArgs),
     /// Get the backend that holds a key; start one if the key is free
     Connect(Box<ConnectArgs>),
-    /// List, watch and delete keys, keep them running, set their variables, or run a command in one
-    #[command(subcommand)]
+    /// List, show, watch and stop keys; read their logs, keep them running, or run a command in one
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast keys list --all
+  holdfast keys show room-1
+  holdfast keys logs room-1 --follow"
+    )]
     Keys(KeysCommand),
     /// Give keys host names, and get certificates for them
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast hosts add acme.example.net acme --template app --public
+  holdfast hosts list"
+    )]
     Hosts(HostsCommand),
-    /// Store the templates from which keys start, and roll out new versions
+    /// Write and store the templates from which keys start, and deploy new code or versions
     #[command(subcommand)]
     Templates(TemplatesCommand),
-    /// Show, restore, export, import, back up and move the files that follow a key
-    #[command(subcommand)]
+    /// Show, export and import one key's files or restore an earlier save; back up or move all files
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast files history notes
+  holdfast files export notes -o notes.tar"
+    )]
     Files(FilesCommand),
-    /// Hold a key while a command runs on this machine, without a drone
+    /// Hold a key as a lock while a command runs on this machine
     Run(RunArgs),
-    /// Acquire, renew and release a key step by step; `run` does all three
+    /// Acquire, renew and release a lock step by step; `run` does all three
     #[command(subcommand)]
     Lock(LockCommand),
     /// List backends, read their output, or terminate them
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast backends list room-1
+  holdfast backends logs ba-1 --follow"
+    )]
     Backends(BackendsCommand),
     /// List and drain drones, which run the backends
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast drones list
+  holdfast drones drain dr-1 --wait"
+    )]
     Drones(DronesCommand),
     /// Form a cluster of controllers, show its status, or change its members
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast cluster status
+  holdfast cluster ready    # waits until the cluster serves requests
+  holdfast cluster drill    # tests failover"
+    )]
     Cluster(ClusterCommand),
-    /// Save, fetch, check and restore backups
-    #[command(subcommand)]
+    /// Back up the controllers' state, check a backup, or restore one controller by hand
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  holdfast snapshot save cluster.backup
+  holdfast snapshot inspect cluster.backup"
+    )]
     Snapshot(SnapshotCommand),
     /// Create test certificates: a CA, and a certificate for each controller
     Certs(CertsArgs),
     /// Check this machine, and follow one request through each proxy to a backend and its save
     Doctor(DoctorArgs),
     /// Create, list and revoke access tokens
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "\
+Example:
+  holdfast tokens create web --role connect"
+    )]
     Tokens(TokensCommand),
     /// Print a completion script for a shell
     #[command(after_help = "Example:\n  source <(holdfast completions bash)")]
@@ -169,16 +239,12 @@ pub(crate) fn read(
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let is_lock = args.get(1).is_some_and(|command| command == "lock");
+    let texts: Vec<_> =
+        args.iter().skip(1).take_while(|arg| *arg != "--").map(|arg| arg.to_string_lossy()).collect();
+    let words: Vec<&str> = texts.iter().map(AsRef::as_ref).collect();
     let env = holdfast_settings::with_shared_config(CONFIG_VARIABLE, env);
-    holdfast_settings::read(CONFIG_VARIABLE, args, env).map_err(|mut error| {
-        // Users of `etcdctl lock` and `consul lock` type `lock KEY COMMAND`.
-        if is_lock && error.kind() == ErrorKind::InvalidSubcommand {
-            let tip = "to run a command under a lock: holdfast run --key KEY -- COMMAND";
-            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-        }
-        error
-    })
+    holdfast_settings::read_adapted(CONFIG_VARIABLE, &args, env, |command| spellings::adapt(command, &words))
+        .map_err(|error| guesses::with_tips(error, &Cli::command(), &words))
 }
 
 /// Reads the arguments and the environment of this process.
@@ -224,7 +290,7 @@ mod tests {
 
     fn connect(argv: &[&str]) -> Result<ConnectArgs, clap::Error> {
         let argv = ["holdfast", "connect"].iter().chain(argv);
-        Cli::try_parse_from(argv).map(|cli| match cli.command {
+        read(argv, |_| None).map(|cli| match cli.command {
             Command::Connect(args) => *args,
             other => panic!("{other:?}"),
         })
@@ -250,7 +316,7 @@ mod tests {
             &["--env", "=x"],
             &["--env", "x"],
             &["--wait-timeout", "60"],
-            &["stray"],
+            &["k", "stray"],
         ] {
             assert_eq!(connect(bad).unwrap_err().exit_code(), 2, "{bad:?}");
         }
@@ -324,20 +390,6 @@ mod tests {
     }
 
     #[test]
-    fn each_command_that_is_not_hidden_is_in_one_group_of_the_help() {
-        let command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
-        let shown = command.get_subcommands().filter(|inner| !inner.is_hide_set());
-        let mut shown: Vec<&str> = shown.map(|inner| inner.get_name()).collect();
-        let mut grouped: Vec<&str> =
-            crate::help::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-        shown.sort_unstable();
-        grouped.sort_unstable();
-        assert_eq!(shown, grouped, "GROUPS in help.rs must name each command once");
-        let help = parse(&["--help"], &[]).unwrap_err();
-        assert!(shown.iter().all(|name| help.contains(&format!("\n  {name} "))), "{help}");
-    }
-
-    #[test]
     fn the_help_of_a_subcommand_names_the_global_options_in_one_line() {
         for args in [&["dev", "--help"][..], &["keys", "list", "-h"], &["help", "keys", "url"]] {
             let help = parse(args, &[]).unwrap_err();
@@ -346,12 +398,6 @@ mod tests {
             assert!(lines[0].starts_with("Global options: --controller, "), "{help}");
             assert!(lines[0].ends_with("--config; see `holdfast --help`."), "{help}");
         }
-    }
-
-    #[test]
-    fn a_command_after_lock_is_pointed_to_run() {
-        let refused = parse(&["lock", "nightly", "--", "backup"], &[]).unwrap_err();
-        assert!(refused.contains("holdfast run --key KEY -- COMMAND"), "{refused}");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests that the documents name only commands and flags that exist, in running text too.
 
 use crate::args::{CONFIG_VARIABLE, Cli};
+use crate::spellings;
 use clap::Command;
 use std::fs;
 use std::path::Path;
@@ -30,7 +31,7 @@ fn unknown<'a>(mut command: &Command, arguments: &'a str) -> Option<&'a str> {
 
 #[test]
 fn the_documents_name_only_commands_and_flags_that_exist() {
-    let mut command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
+    let mut command = spellings::adapt(holdfast_settings::command::<Cli>(CONFIG_VARIABLE), &["--key"]);
     command.build();
     assert_eq!(unknown(&command, "--timeout 1s cluster ad a:1"), Some("ad"));
     assert_eq!(unknown(&command, "cluster add a:1 --json --force"), Some("--force"));

@@ -27,9 +27,11 @@ mod commands;
 mod common;
 #[cfg(test)]
 mod documented;
+mod guesses;
 mod help;
 mod machine;
 mod rollout;
+mod spellings;
 
 use args::{CONFIG_VARIABLE, Cli, Command};
 use commands::keys::args::KeysCommand;
@@ -109,6 +111,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Hosts(command) => hosts::run(&client()?, command, &out).await,
         Command::Keys(KeysCommand::Exec(args)) => return keys::exec::run(&client()?, args, &out).await,
+        Command::Keys(KeysCommand::Show(key)) => return keys::show(&client()?, &key, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Templates(command) => templates::run(client, &access, command, &out).await,
         Command::Files(command) => files::run(client, &access, command, &out).await.map_err(files::plain),
@@ -130,7 +133,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
             out.bytes(&script)
         }
         Command::ManPages { dir } => {
-            let command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
+            let command = spellings::adapt(holdfast_settings::command::<Cli>(CONFIG_VARIABLE), &[]);
             clap_mangen::generate_to(command, &dir)
                 .map_err(|error| CliError::io(format!("writing into {}", dir.display()), error))
         }

@@ -44,7 +44,7 @@ async fn a_free_key_is_explained_with_times_of_day_and_still_fails_for_scripts()
          ba-9     dr-a   1970-01-01T01:00:09Z  terminated, exit code 3\n\
          ba-1     dr-a   1970-01-01T00:00:01Z  terminated, exit code 3\n"
     );
-    assert_eq!(shown.status.code(), Some(1));
+    assert_eq!((shown.status.code(), stderr(&shown)), (Some(1), ""));
     assert_fails(&run(&controller.url, &["keys", "show", "k", "--json"]).await, 1, "(NotFound)");
 }
 

@@ -262,7 +262,7 @@ async fn one_backend(statuses: &'static [&'static str]) -> Fake {
 }
 
 #[tokio::test]
-async fn connect_prints_the_backend_and_its_token() {
+async fn connect_prints_the_backend_and_only_its_fencing_token() {
     let controller = one_backend(&[]).await;
     let connect = ["connect", "--key", "k", "--", "server"];
     let text = run(&controller.url, &connect).await;
@@ -270,14 +270,16 @@ async fn connect_prints_the_backend_and_its_token() {
         "backend        ba-1",
         "spawned        yes",
         "fencing token  7",
-        "token          to-1",
+        "url            http://localhost/ba-1/",
         "key            k",
     ] {
         assert!(stdout(&text).lines().any(|l| l == line), "{line:?} is missing:\n{}", stdout(&text));
     }
+    assert_eq!(stdout(&text).matches("token").count(), 1, "{text:?}");
     let output = run(&controller.url, &["connect", "--key", "k", "--json", "--", "server"]).await;
     let response: Value = serde_json::from_str(stdout(&output)).unwrap();
     assert_eq!((&response["fencing_token"], &response["address"]), (&value!(7), &Value::Null));
+    assert_eq!(response["token"], "to-1");
     let asked: Value = serde_json::from_str(&controller.asked()[0].body).unwrap();
     assert_eq!(asked["spawn_config"]["executable"], value!({"command": ["server"], "env": {}}));
 }

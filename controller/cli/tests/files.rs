@@ -316,6 +316,43 @@ async fn unsaved_files_are_shown_and_a_restore_says_that_it_sets_them_aside() {
 }
 
 #[tokio::test]
+async fn a_failover_is_not_called_a_loss_but_saves_that_a_take_over_misses_are() {
+    for (drone, is_loss) in [("dr-b", false), ("an unknown drone", true)] {
+        let mut info = info("saved");
+        info["loss"] = value!({"at_ms": 5000, "drone": drone, "resumed_from": info["head"]});
+        let controller = Fake::start(move |_, asked| match asked.line.split('?').next().unwrap() {
+            "GET /ctrl/key/files" => json(&info.to_string()),
+            _ => refusal(NotFound),
+        })
+        .await;
+        for group in ["keys", "files"] {
+            let shown = run(&controller.url, &[group, "show", "k"]).await;
+            assert!(
+                stdout(&shown).contains("from 1-5-1 (as of ") && stdout(&shown).contains(drone),
+                "{shown:?}"
+            );
+            assert_eq!(stdout(&shown).contains("loss"), is_loss, "{shown:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_empty_save_of_a_key_that_resumed_from_nothing_has_no_date() {
+    let mut info = info("running");
+    info["head"]["as_of_ms"] = 0.into();
+    let controller = Fake::start(move |_, asked| match asked.line.split('?').next().unwrap() {
+        "GET /ctrl/files" => json(&value!({"files": [info]}).to_string()),
+        _ => json(&info.to_string()),
+    })
+    .await;
+    for args in [&["files", "show", "k"][..], &["files", "list"]] {
+        let shown = run(&controller.url, args).await;
+        let text = stdout(&shown);
+        assert!(text.contains("running") && !text.contains("1970") && !text.contains("ago"), "{shown:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_running_key_shows_the_age_of_its_save_and_is_asked_again_if_its_start_cancelled_one() {
     let requests = std::sync::atomic::AtomicUsize::new(0);
     let controller = Fake::start(move |_, asked| match asked.line.split('?').next().unwrap() {

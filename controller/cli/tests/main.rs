@@ -15,6 +15,7 @@ mod dev;
 mod drill;
 mod files;
 mod files_copies;
+mod guesses;
 mod lost;
 mod printed;
 mod rollout;

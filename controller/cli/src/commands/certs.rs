@@ -1,6 +1,7 @@
 //! `holdfast certs`: certificates for a trial, signed by their own CA, whose key stays in the directory.
 
 use crate::common::{CliError, Out};
+use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::address::check_host_port;
@@ -132,6 +133,16 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
 
 /// The host of a controller's address, which may have a port.
 fn host(text: &str) -> Result<String, FieldError> {
+    if is_verb(&text.to_lowercase()) {
+        return Err(FieldError::new(
+            "certs",
+            format!(
+                "has no subcommands: it creates a CA and test certificates for the hosts that you name. \
+                 `holdfast hosts certificate` lists or installs the cluster's certificates. If a host is really called {text}, \
+                 write {text}:7201"
+            ),
+        ));
+    }
     let bare = text.trim_matches(['[', ']']);
     if bare.parse::<IpAddr>().is_ok() {
         return Ok(bare.to_owned());
@@ -139,6 +150,12 @@ fn host(text: &str) -> Result<String, FieldError> {
     let with_port = if text.contains(':') { text.to_owned() } else { format!("{text}:1") };
     check_host_port("the address", &with_port)?;
     let host = with_port.rsplit_once(':').map_or(text, |(host, _)| host);
+    if host == "ca" {
+        return Err(FieldError::new(
+            "the address",
+            "must not be \"ca\", which is the name of the CA's own files",
+        ));
+    }
     Ok(host.trim_matches(['[', ']']).to_owned())
 }
 

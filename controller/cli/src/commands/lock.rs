@@ -2,8 +2,9 @@
 
 use crate::commands::run;
 use crate::commands::run::signals::{catch_forwarded, die_of};
+use crate::commands::run::wait::KeyWaitArgs;
 use crate::common::format::{clean, duration, key};
-use crate::common::{ANY_MS, CliError, Out};
+use crate::common::{CliError, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_client::{Client, ClientError};
@@ -19,13 +20,23 @@ Example:
   holdfast lock release nightly --token \"$token\"
 
 A script that runs longer than the lease must renew it in time. Prefer `holdfast run`, which renews the lease and terminates the
-script if the key is lost.")]
+script if the key is lost. `holdfast keys list` lists the locks, and `holdfast keys show` shows one.")]
 pub(crate) enum LockCommand {
     /// Acquire a free key, and print its fencing token
+    #[command(after_help = "\
+Examples:
+  token=$(holdfast lock acquire nightly --ttl 60s)    # fails if the key is held
+  token=$(holdfast lock acquire nightly --wait)       # waits for its turn")]
     Acquire(AcquireArgs),
     /// Renew the lease of a key, starting from now
+    #[command(after_help = "\
+Example:
+  holdfast lock renew nightly --token \"$token\"")]
     Renew(HeldArgs),
     /// Release a key that a script has acquired
+    #[command(after_help = "\
+Example:
+  holdfast lock release nightly --token \"$token\"")]
     Release {
         #[command(flatten)]
         held: HeldArgs,
@@ -52,9 +63,8 @@ pub(crate) struct AcquireArgs {
     /// How long the key stays held without a renewal; by default the cluster's lease expiry, at most its --max-ttl
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 1..=u64::MAX))]
     ttl_ms: Option<u64>,
-    /// How long to wait if the key is held
-    #[arg(long = "wait", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("wait", ANY_MS))]
-    wait_ms: u64,
+    #[command(flatten)]
+    wait: KeyWaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -71,12 +81,18 @@ pub(crate) struct HeldArgs {
 }
 
 /// Acquires a key and prints its token. The key is freed again if the token does not reach the caller.
-async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<ExitCode, CliError> {
+async fn acquire(
+    client: &Client,
+    request: AcquireLock,
+    wait: &KeyWaitArgs,
+    out: &Out,
+) -> Result<ExitCode, CliError> {
     let mut signals = catch_forwarded()?;
     let acquired = tokio::select! {
         biased;
         signal = signals.next() => Err(signal),
         lease = client.acquire_lock(&request) => Ok(lease?),
+        never = wait.warn_if_unreachable(client, out) => match never {},
     };
     let lease = match acquired {
         Ok(lease) => lease,
@@ -122,10 +138,10 @@ async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError
 
 pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<ExitCode, CliError> {
     match command {
-        LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait_ms }) => {
+        LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait }) => {
             let holder = holder.unwrap_or_else(|| run::holder(getppid()));
-            let request = AcquireLock { name, namespace, tag, holder, ttl_ms, wait_ms: Some(wait_ms) };
-            return acquire(client, request, out).await;
+            let request = AcquireLock { name, namespace, tag, holder, ttl_ms, wait_ms: Some(wait.ms()) };
+            return acquire(client, request, &wait, out).await;
         }
         LockCommand::Renew(HeldArgs { name, namespace, token }) => {
             let named = key(&namespace, &name);

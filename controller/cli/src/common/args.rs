@@ -12,6 +12,7 @@ pub(crate) const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     /// Name of the key
+    #[arg(value_name = "KEY")]
     pub(crate) name: String,
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]

@@ -46,6 +46,16 @@ pub fn read<P: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<P, Error> {
+    read_adapted(config_variable, args, env, |command| command)
+}
+
+/// As [`read`], but `adapt` may change the command line after it has got its defaults, and before it parses.
+pub fn read_adapted<P: CommandFactory + FromArgMatches>(
+    config_variable: &str,
+    args: impl IntoIterator<Item = impl Into<OsString>>,
+    env: impl Fn(&str) -> Option<OsString>,
+    adapt: impl Fn(Command) -> Command,
+) -> Result<P, Error> {
     // An empty variable counts as absent: this is how a service manager's or a container's file unsets one.
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     // `env` cannot be listed, and need not be the environment of this process.
@@ -58,9 +68,10 @@ pub fn read<P: CommandFactory + FromArgMatches>(
         .as_deref()
         .map_or(Ok(Table::new()), |file| read_table(Path::new(file)))
         .and_then(|table| with_defaults(command::<P>(config_variable), table, &env, "HOLDFAST", ""))
+        .map(&adapt)
         .map_err(|problem| {
             let file = file.unwrap_or_default();
-            match command::<P>(config_variable).try_get_matches_from(&args) {
+            match adapt(command::<P>(config_variable)).try_get_matches_from(&args) {
                 // Help is available also with a broken file.
                 Err(help) if !help.use_stderr() => help,
                 _ => usage_error(&format!("settings file {}: {problem}", Path::new(&file).display())),

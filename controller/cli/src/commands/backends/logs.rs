@@ -43,6 +43,15 @@ pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<()
         let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { tail };
         output = client.logs(&args.id, tail, true).await;
     }
+    if output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound))
+        && let Ok(status) = client.key_status(&args.id, "").await
+        && status.backends.first().is_some_and(|last| last.id != args.id)
+    {
+        return Err(CliError::Failed(format!(
+            "{} is a key, and this command takes the id of a backend. Use `holdfast keys logs`",
+            clean(&args.id)
+        )));
+    }
     print(output, out).await
 }
 

@@ -20,7 +20,7 @@ pub(crate) enum BackendsCommand {
     /// List the backends, including recently terminated ones, newest first
     List {
         /// Only those of this key
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "KEY")]
         key: Option<String>,
         /// Only this namespace
         #[arg(long)]
@@ -39,7 +39,7 @@ pub(crate) enum BackendsCommand {
         /// Id of the backend
         id: String,
     },
-    /// Print the output of a backend
+    /// Print the output of a backend, by its id; `holdfast keys logs` takes a key
     Logs(LogsArgs),
     /// Terminate a backend: SIGTERM, then SIGKILL after its grace period
     Terminate {

@@ -10,7 +10,7 @@ use futures::{Stream, TryStreamExt};
 use holdfast_api::http::{
     BackendStatusMessage, ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, TOKEN_TTL_MS,
 };
-use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
+use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationReason};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
@@ -21,13 +21,16 @@ use tokio::time::{Instant, timeout};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
+The `url` reaches this backend, and has a connection token in it. The `key url` reaches whichever backend holds the key.
+With --json it prints the whole response, which has the connection token and the proxy's secret as fields.
+
 Examples:
-  holdfast connect --key notes --wait -- python3 server.py    # the backend of notes; started if the key is free
-  holdfast connect --key notes                                # only if a backend is running
-  holdfast connect --key notes --template app --key-url 1d    # a URL that starts the key whenever it is free")]
+  holdfast connect notes --wait -- python3 server.py    # the backend of notes; started if the key is free
+  holdfast connect notes                                # only if a backend is running
+  holdfast connect notes --template app --key-url 1d    # a URL that starts the key whenever it is free")]
 pub(crate) struct ConnectArgs {
     /// Name of the key; by default a new key with a random name
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "KEY")]
     pub(crate) key: Option<String>,
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -126,7 +129,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     }
     if spawn_config.is_none() && args.template.is_none() {
         if args.key.is_none() {
-            let problem = "give a --key to connect to, or a --template, an --image or -- COMMAND to start";
+            let problem = "give a key to connect to, or a --template, an --image or -- COMMAND to start";
             return Err(CliError::Usage(problem.to_owned()));
         }
         if !args.pool.is_empty() {
@@ -154,8 +157,6 @@ fn shown(response: &ConnectResponse, clock: &Clock) -> String {
         ("tag", clean(&response.key.tag)),
         ("template", text(&response.template)),
         ("fencing token", response.fencing_token.to_string()),
-        ("token", response.token.clone()),
-        ("secret token", text(&response.secret_token)),
         ("url", clean(&response.url)),
         ("key url", text(&response.key_url)),
         ("key url until", response.key_url_expires_at.map(|at| clock.time(at)).unwrap_or_default()),
@@ -213,11 +214,7 @@ async fn follow(
         response.status = message.status;
         match message.status {
             BackendStatus::Terminated => {
-                return Err(CliError::Failed(format!(
-                    "{0} terminated before it was ready: {1}; see `holdfast backends logs {0}`",
-                    response.backend_id,
-                    described(&message)
-                )));
+                return Err(CliError::Failed(why_not_ready(&response.backend_id, &message)));
             }
             // The stream has no address. Neither has a terminating backend, so the stream then continues.
             BackendStatus::Ready => {
@@ -235,6 +232,20 @@ async fn follow(
         "the controllers stopped reporting the status of {}; try again",
         response.backend_id
     )))
+}
+
+/// The error for a backend that has terminated. A program that never started has no output to point to.
+fn why_not_ready(id: &str, end: &BackendStatusMessage) -> String {
+    let has_run = end.exit_code.is_some() || end.signal.is_some();
+    match &end.message {
+        Some(why) if !has_run && end.termination_reason == Some(TerminationReason::InternalError) => {
+            format!("{id} terminated before it was ready: {}", clean(why))
+        }
+        _ => format!(
+            "{id} terminated before it was ready: {}; see `holdfast backends logs {id}`",
+            described(end)
+        ),
+    }
 }
 
 /// The status, with its cause in parentheses, and what the drone says of it.
@@ -258,7 +269,7 @@ mod tests {
     use crate::args::{Cli, Command};
     use crate::commands::connect::spawn_args::seconds;
     use clap::Parser;
-    use holdfast_api::{TerminationKind, TerminationReason};
+    use holdfast_api::TerminationKind;
     use serde_json::json;
 
     fn arguments(argv: &[&str]) -> Result<ConnectArgs, CliError> {

@@ -2,6 +2,7 @@
 
 use crate::common::KeyArgs;
 use crate::common::listing::Limit;
+use crate::help::RESTORES;
 use clap::{Args, Subcommand};
 use holdfast_api::FieldError;
 use holdfast_api::alarms::AlarmTime;
@@ -39,6 +40,9 @@ pub(crate) enum FilesCommand {
         forget_backup: Option<String>,
     },
     /// Save a key's files now, whether its backend runs or has ended, and wait until that is done
+    #[command(after_help = "\
+Example:
+  holdfast files save notes --name before-migration")]
     Save {
         #[command(flatten)]
         key: KeyArgs,
@@ -68,7 +72,13 @@ pub(crate) enum FilesCommand {
         #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
         files_store: Option<String>,
     },
-    /// Go back to a save. Without --restart the key must be free, and its unsaved changes are set aside
+    /// Take one key's files back to an earlier save. Without --restart the key must be free, and its unsaved changes are set aside
+    #[command(after_help = format!("\
+Examples:
+  holdfast files restore notes --save before-migration --restart
+  holdfast files restore notes --at 2027-01-31T12:00:00Z --restart
+
+{RESTORES}"))]
     Restore(RestoreArgs),
     /// Delete the files of a free key; its next backend starts with an empty directory
     Delete {
@@ -154,7 +164,8 @@ pub(crate) struct BackupArgs {
 pub(crate) struct GenerationsArgs {
     /// The backup, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
     pub(super) url: String,
-    /// List the saves of the key with this name
+    /// Name of the key whose saves to list
+    #[arg(value_name = "KEY")]
     pub(super) name: Option<String>,
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]

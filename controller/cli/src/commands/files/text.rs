@@ -2,10 +2,13 @@
 
 use crate::common::format::{clean, count, duration, key, or_dash, time, word};
 use crate::common::{Cell, Clock, fields};
-use holdfast_api::files::{FilesInfo, FilesState, Save};
+use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, Save};
 use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 use std::collections::BTreeMap;
+
+/// The drone of a [`FilesLoss`] that a take-over of the store has recorded.
+const UNKNOWN_DRONE: &str = "an unknown drone";
 
 pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
     vec![
@@ -16,15 +19,21 @@ pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
         Cell::Right("SIZE", or_dash(info.head.map(|head| HumanBytes(head.bytes)))),
         Cell::Left(
             "LAST SAVE",
-            info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms) + &age(info)),
+            info.head.map_or_else(|| "never".to_owned(), |head| as_of(&head) + &age(info)),
         ),
         Cell::Maybe("PROBLEM", info.problem.clone().unwrap_or_default()),
     ]
 }
 
+/// A key that resumes before it was ever saved gets an empty save with the time 0.
+fn as_of(save: &Save) -> String {
+    if save.as_of_ms == 0 { "before its first start".to_owned() } else { time(save.as_of_ms) }
+}
+
 /// `, 3s ago` for the last save of a running backend, and otherwise nothing.
 fn age(info: &FilesInfo) -> String {
-    let head = if info.state == FilesState::Running { info.head } else { None };
+    let head =
+        if info.state == FilesState::Running { info.head.filter(|head| head.as_of_ms > 0) } else { None };
     head.map(|head| format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms)))))
         .unwrap_or_default()
 }
@@ -38,7 +47,7 @@ pub(super) fn save_row(save: &Save, checkpoints: &BTreeMap<String, Save>) -> Vec
     let names = named_saves(checkpoints).filter(|(_, named)| named.id == save.id);
     vec![
         Cell::Left("SAVE", save.id.to_string()),
-        Cell::Left("AS OF", time(save.as_of_ms)),
+        Cell::Left("AS OF", as_of(save)),
         Cell::Left("KIND", word(&save.kind)),
         Cell::Right("SIZE", HumanBytes(save.bytes).to_string()),
         Cell::Right("FILES", save.files.to_string()),
@@ -49,7 +58,7 @@ pub(super) fn save_row(save: &Save, checkpoints: &BTreeMap<String, Save>) -> Vec
 /// `ID (as of TIME, 3 files, 1.00 KiB)`.
 pub(crate) fn described(save: &Save) -> String {
     let files = count(save.files, "file");
-    format!("{} (as of {}, {files}, {})", save.id, time(save.as_of_ms), HumanBytes(save.bytes))
+    format!("{} (as of {}, {files}, {})", save.id, as_of(save), HumanBytes(save.bytes))
 }
 
 /// The state of the files, for `files show` and `keys show`. `label` names the first line.
@@ -59,21 +68,26 @@ pub(crate) fn state_fields(
     clock: &Clock,
 ) -> [(&'static str, String); 5] {
     let problem = info.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
-    let loss = info.loss.as_ref().map(|loss| {
-        let from = loss.resumed_from.as_ref().map_or_else(|| "an empty directory".to_owned(), described);
-        format!(
-            "{}: went on from {from}, without any later changes on {}",
-            clock.time(loss.at_ms),
-            loss.drone
-        )
-    });
     [
         (label, format!("{}{problem}", word(&info.state))),
         ("written on", info.drone.clone().unwrap_or_default()),
         ("last save", info.head.map_or_else(|| "none".to_owned(), |head| described(&head) + &age(info))),
-        ("last loss", loss.unwrap_or_default()),
+        info.loss.as_ref().map(|loss| loss_field(loss, clock)).unwrap_or_default(),
         ("note", info.note.clone().unwrap_or_default()),
     ]
+}
+
+/// Every failover is recorded, since nobody can ask the lost drone whether it had unsaved changes. Only after a
+/// take-over of the store is there a reason to think that saves are missing.
+fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
+    let at = clock.time(loss.at_ms);
+    let drone = &loss.drone;
+    let from = loss.resumed_from.as_ref().map_or_else(|| "an empty directory".to_owned(), described);
+    if drone == UNKNOWN_DRONE {
+        ("last loss", format!("{at}: went on from {from}, without any later changes on {drone}"))
+    } else {
+        ("resumed", format!("{at}: from {from}, in place of the working copy on {drone}"))
+    }
 }
 
 pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {

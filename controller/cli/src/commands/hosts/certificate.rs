@@ -4,6 +4,7 @@ use crate::common::certificates::cells;
 use crate::common::format::{clean, time, word};
 use crate::common::listing::{self, Limit};
 use crate::common::{Cell, CliError, Out};
+use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::certificates::{CertificateInfo, CertificateSource};
 use holdfast_api::limits::BODY_BYTES_MAX;
@@ -52,6 +53,13 @@ pub(super) async fn run(client: &Client, args: CertificateArgs, out: &Out) -> Re
         let all = client.list_certificates(listing::page_rows(limit.rows));
         let none = "no certificates are ordered or installed, so each proxy serves that of its --tls-cert";
         return listing::print(&listing::collect(all, limit.rows, out).await?, out, none, row);
+    }
+    if let Some(verb) = files.first().filter(|file| !file.exists()).and_then(|file| file.to_str())
+        && is_verb(verb)
+    {
+        return Err(CliError::Usage(format!(
+            "{verb:?} is neither a file nor a subcommand. `holdfast hosts certificate` alone lists the certificates"
+        )));
     }
     let bundle = read(&files)?;
     let chain = bundle.chain_pem();

@@ -25,7 +25,7 @@ Example:
         #[arg(value_parser = in_ascii)]
         host: String,
         /// Name of the key
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "KEY")]
         key: String,
         /// Namespace of the key
         #[arg(long, default_value = "", hide_default_value = true)]

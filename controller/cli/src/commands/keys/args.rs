@@ -16,6 +16,9 @@ use holdfast_settings::duration_ms;
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
     /// List the held keys
+    #[command(after_help = "\
+Example:
+  holdfast keys list --all --prefix room-")]
     List {
         /// Sleeping keys too, with their size, alarm and host names
         #[arg(long)]
@@ -51,9 +54,17 @@ Example:
         renewals: bool,
     },
     /// Show a key: its holder or why it is not running, its alarm, and how its last backends ended
-    #[command(after_help = "The exit code is 1 if the key is free. With --json only a held key is printed.")]
+    #[command(after_help = "\
+The exit code is 1 if the key is free. With --json only a held key is printed.
+
+Example:
+  holdfast keys show room-1")]
     Show(KeyArgs),
     /// Print the output of a key's last backend, or of all its backends of up to a week
+    #[command(after_help = "\
+Examples:
+  holdfast keys logs room-1 --follow
+  holdfast keys logs room-1 --since 1h")]
     Logs {
         #[command(flatten)]
         key: KeyArgs,
@@ -75,6 +86,9 @@ Example:
     /// Show or change a key's own variables, which take effect at its next start
     Env(EnvArgs),
     /// Kill a key's backend, revoke its URLs, and delete its files, alarm, variables and host names
+    #[command(after_help = "\
+Example:
+  holdfast keys delete room-1 --yes")]
     Delete {
         #[command(flatten)]
         key: KeyArgs,
@@ -86,7 +100,10 @@ Example:
     #[command(after_help = "\
 A backend is terminated gracefully. A program learns of the stop at its next renewal, and the key is free when the program has
 released it or its lease has expired. Later holders are not affected, so a standby takes over and a kept key starts again.
-Ctrl-C ends the wait, but not the stop.")]
+Ctrl-C ends the wait, but not the stop.
+
+Example:
+  holdfast keys stop nightly")]
     Stop(KeyArgs),
     /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
     /// starts it again
@@ -94,6 +111,9 @@ Ctrl-C ends the wait, but not the stop.")]
     /// Undo prevent-renewal: let keep and key URLs start the key, and renew it unless a renewal that was due has been refused
     AllowRenewal(KeyArgs),
     /// Terminate the backend of a template's key, start the next one, and wait until that is ready
+    #[command(after_help = "\
+Example:
+  holdfast keys restart room-1")]
     Restart(RestartArgs),
     /// Free a key that has expired
     Revoke(KeyArgs),
@@ -111,6 +131,9 @@ Ctrl-C ends the wait, but not the stop.")]
         close_connections: bool,
     },
     /// Keep a key running: the cluster starts it whenever it is free
+    #[command(after_help = "\
+Example:
+  holdfast keys keep billing --template worker")]
     Keep {
         #[command(flatten)]
         key: KeyArgs,

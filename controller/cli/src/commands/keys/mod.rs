@@ -24,6 +24,7 @@ use holdfast_api::watch::{KeyEvent, KeyPosition};
 use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
 use std::pin::pin;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// How long a watch uses the clock's offsets. An outage during the watch adds one.
@@ -45,7 +46,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         KeysCommand::Watch { namespace, prefix, from, renewals } => {
             watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
         }
-        KeysCommand::Show(key) => show(client, &key, out).await,
+        KeysCommand::Show(key) => show(client, &key, out).await.map(drop),
         KeysCommand::Logs { key, tail, since_ms: Some(ms), .. } => {
             logs::since(client, &key, ms, tail, out).await
         }
@@ -127,10 +128,14 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
     }
 }
 
-/// Scripts tell a free key by the exit code, and with `--json` by the empty output, so that stays an error.
-async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out) -> Result<(), CliError> {
+/// Scripts tell a free key by the exit code, and with `--json` by the empty output, so both stay.
+pub(crate) async fn show(
+    client: &Client,
+    KeyArgs { name, namespace }: &KeyArgs,
+    out: &Out,
+) -> Result<ExitCode, CliError> {
     let held = match client.get_key(name, namespace).await {
-        Ok(info) if out.json => return out.json(&info),
+        Ok(info) if out.json => return out.json(&info).map(|()| ExitCode::SUCCESS),
         Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
         held => held,
     };
@@ -159,11 +164,16 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
         lines.extend(files::text::state_fields("files", &info, &clock));
     }
     out.text(&fields(&lines))?;
-    if let Some(status) = status.filter(|status| !status.backends.is_empty()) {
+    if let Some(status) = status.as_ref().filter(|status| !status.backends.is_empty()) {
         let rows = status.backends.iter().map(|backend| backend_row(backend, &clock));
         out.text(&format!("\n{}", table(rows)))?;
     }
-    held.map(drop).map_err(CliError::from)
+    match held {
+        Ok(_) => Ok(ExitCode::SUCCESS),
+        // The state has said why it is free.
+        Err(_) if status.is_some() => Ok(ExitCode::FAILURE),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {

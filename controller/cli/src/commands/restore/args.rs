@@ -1,6 +1,7 @@
 //! The flags of `holdfast restore`.
 
 use crate::common::ANY_MS;
+use crate::help::RESTORES;
 use crate::machine::args::DirArgs;
 use clap::Args;
 use holdfast_api::FieldError;
@@ -10,14 +11,16 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(after_help = format!("\
 Run it on one controller's machine. It prints the command for the others, and lists the keys that go back before it takes their
 files over. It ends all backends, deletes nothing, and can be repeated after an interruption.
 
 Examples:
   holdfast restore
   holdfast restore --settings machine.tar    # on a new machine, if none is left
-  holdfast restore --rehearse --settings machine.tar    # on any machine; changes nothing")]
+  holdfast restore --rehearse --settings machine.tar    # on any machine; changes nothing
+
+{RESTORES}"))]
 pub(crate) struct RestoreArgs {
     /// Only read the backups, and say what a restore from them would bring back; exit with 1 if they are not
     /// usable. The cluster may be running

@@ -11,6 +11,7 @@ mod decisions;
 mod guarded;
 mod release;
 pub(crate) mod signals;
+pub(crate) mod wait;
 mod witness;
 
 use crate::common::format::key;
@@ -28,7 +29,6 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use release::{release, release_after_outage};
 use signals::{catch_forwarded, die_of};
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -37,12 +37,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use wait::KeyWaitArgs;
 use witness::Witness;
 
 /// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: i64 = 1_000;
-/// How long a wait lasts before it is checked that any controller can be reached.
-const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// Longest wait for the death of a guard that was killed, and again for that of what it has left.
 const KILLED_MAX: Duration = Duration::from_secs(5);
 /// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
@@ -58,11 +57,12 @@ If the command was not started: 1 if another holds the key or something has fail
 126 it cannot be executed, 127 it was not found.
 
 Examples:
-  holdfast run --key nightly -- ./backup.sh          # fails if the key is held
-  holdfast run --key leader --wait -- ./worker       # waits for its turn")]
+  holdfast run nightly -- ./backup.sh              # fails if the key is held
+  holdfast run nightly --wait 1m -- ./backup.sh    # fails if it is still held after a minute
+  holdfast run leader --wait -- ./worker           # waits for its turn")]
 pub(crate) struct RunArgs {
     /// Name of the key
-    #[arg(long = "key", value_name = "NAME")]
+    #[arg(long = "key", value_name = "KEY")]
     name: String,
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -74,12 +74,8 @@ pub(crate) struct RunArgs {
     /// half as long; below 6s, a change of leader may end it
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
     ttl_ms: Option<u64>,
-    /// Wait while another holds the key, however long
-    #[arg(long)]
-    wait: bool,
-    /// Wait at most this long while another holds the key; implies --wait
-    #[arg(long = "wait-timeout", value_name = "DURATION", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
-    wait_timeout_ms: Option<u64>,
+    #[command(flatten)]
+    wait: KeyWaitArgs,
     /// If another holds the key, print nothing and exit with this code instead of 1
     #[arg(long, value_name = "CODE")]
     conflict_exit_code: Option<u8>,
@@ -165,7 +161,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         biased;
         signal = signals.next() => Err(signal),
         lease = acquire(client, &args) => Ok(lease),
-        never = warn_if_unreachable(client, out), if args.wait || args.wait_timeout_ms.is_some() => match never {},
+        never = args.wait.warn_if_unreachable(client, out) => match never {},
     };
     let lease = match (acquired, args.conflict_exit_code) {
         (Err(signal), _) => {
@@ -253,18 +249,9 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
         tag: args.tag.clone(),
         holder: holder(Pid::this()),
         ttl_ms: args.ttl_ms,
-        wait_ms: args.wait_timeout_ms.or(args.wait.then_some(u64::MAX)),
+        wait_ms: Some(args.wait.ms()),
     };
     Lease::acquire(client, &request).await
-}
-
-/// A wait continues through any outage, so a wrong URL or CA would otherwise look like a healthy standby.
-async fn warn_if_unreachable(client: &Client, out: &Out) -> Infallible {
-    sleep(CHECK_WAIT_AFTER).await;
-    if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {
-        out.note(&format!("holdfast: still waiting, but {error}"));
-    }
-    std::future::pending().await
 }
 
 /// Holds the key until this `CLOCK_BOOTTIME` time, unless it is lost. Returns any signal that interrupts.

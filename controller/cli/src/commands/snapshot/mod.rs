@@ -9,7 +9,7 @@ mod retention;
 
 use crate::common::format::{duration, time};
 use crate::common::{CliError, Out, beside_this, fields, interrupt, progress};
-
+use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
@@ -42,7 +42,11 @@ Do not run it on a test cluster that uses the store of a cluster in production."
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save a backup of the running cluster
+    /// Save a backup of the controllers' state, without the keys' files
+    #[command(after_help = "\
+Examples:
+  holdfast snapshot save cluster.backup
+  holdfast snapshot save /var/backups/holdfast --keep 48")]
     Save {
         /// File to write, or - for standard output; an existing file is replaced only after the new backup is complete and
         /// verified
@@ -71,21 +75,21 @@ pub(crate) enum SnapshotCommand {
         /// The backup, or - for standard input
         file: PathBuf,
     },
-    /// Restore a backup into the data directory of a new cluster's first member
+    /// Restore one controller by hand: make the data directory of a new cluster's first member from a backup
     Restore(RestoreArgs),
 }
 
 #[derive(Debug, Default, Args)]
-#[command(after_help = "\
-On machines that `holdfast init` has set up, use `holdfast restore` instead, which does all steps.
-
+#[command(after_help = format!("\
 After this command, start a controller with that directory, and add the other controllers with `holdfast cluster add`.
 
 With --auth tokens, provide a file with the new cluster's first access token: old admin tokens are not restored.
 
 Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
-      --bootstrap-token-file /etc/holdfast/bootstrap-token")]
+      --bootstrap-token-file /etc/holdfast/bootstrap-token
+
+{RESTORES}"))]
 pub(crate) struct RestoreArgs {
     /// The backup, - for standard input, or the data directory of a stopped controller of format 0
     pub(crate) file: PathBuf,

@@ -1,0 +1,51 @@
+//! Waiting for a held key, which `run` and `lock acquire` do alike.
+
+use crate::common::{ANY_MS, Out};
+use clap::Args;
+use holdfast_api::FieldError;
+use holdfast_api::lease::parse_duration_ms;
+use holdfast_client::{Client, ClientError};
+use holdfast_settings::duration_ms;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How long a wait lasts before it is checked that any controller can be reached.
+const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(crate) struct KeyWaitArgs {
+    /// Wait while another holds the key: however long, or at most DURATION
+    #[arg(long = "wait", value_name = "DURATION", num_args = 0..=1, default_missing_value = "true", value_parser = wait_ms)]
+    wait_ms: Option<u64>,
+    /// The same as --wait DURATION, and takes precedence over it
+    #[arg(long = "wait-timeout", value_name = "DURATION", value_parser = duration_ms("wait-timeout", ANY_MS))]
+    wait_timeout_ms: Option<u64>,
+}
+
+impl KeyWaitArgs {
+    /// How long to wait; `u64::MAX` is forever.
+    pub(crate) fn ms(&self) -> u64 {
+        self.wait_timeout_ms.or(self.wait_ms).unwrap_or(0)
+    }
+
+    /// A wait continues through any outage, so a wrong URL or CA would otherwise look like a healthy standby.
+    pub(crate) async fn warn_if_unreachable(&self, client: &Client, out: &Out) -> Infallible {
+        if self.ms() > 0 {
+            sleep(CHECK_WAIT_AFTER).await;
+            if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {
+                out.note(&format!("holdfast: still waiting, but {error}"));
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// A variable or the settings file may also turn the wait on or off, with the words of any other switch.
+fn wait_ms(text: &str) -> Result<u64, FieldError> {
+    match text.to_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(u64::MAX),
+        "false" | "f" | "no" | "n" | "off" | "0" => Ok(0),
+        _ => parse_duration_ms("wait", text),
+    }
+}

@@ -1,0 +1,130 @@
+//! Arguments with two spellings, where clap can parse only one at a time. The typed words decide which.
+//!
+//! A command declares its key once, either as a positional `KEY` or as `--key`, and gets the other spelling
+//! from here. Only the declared flag has a variable and a setting.
+
+use clap::builder::{Resettable, StyledStr};
+use clap::{Arg, Command};
+use holdfast_api::lease::parse_duration_ms;
+
+/// The command line that parses `words`, which are the arguments before any `--`.
+pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
+    let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
+    let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
+    let command = match word_after_wait(words) {
+        Some(word) if parse_duration_ms("wait", word).is_err() => command.mut_args(wait_without_value),
+        _ => command,
+    };
+    command.mut_subcommands(|inner| adapt(inner, words))
+}
+
+/// The word that is either the value of `--wait` or the key.
+pub(crate) fn word_after_wait<'a>(words: &[&'a str]) -> Option<&'a str> {
+    let next = words.iter().skip_while(|word| **word != "--wait").nth(1)?;
+    (!next.starts_with('-')).then_some(next)
+}
+
+fn is_positional_key(arg: &Arg) -> bool {
+    arg.is_positional() && matches!(arg.get_value_names(), Some([name]) if name.as_str() == "KEY")
+}
+
+fn is_key_flag(arg: &Arg) -> bool {
+    arg.get_long() == Some("key")
+}
+
+fn key_as_flag(arg: Arg) -> Arg {
+    if is_positional_key(&arg) { arg.long("key") } else { arg }
+}
+
+fn with_positional_key(command: Command) -> Command {
+    let has_flag = command.get_arguments().any(is_key_flag);
+    let command = command.mut_args(|arg| {
+        if is_positional_key(&arg) {
+            let help = arg.get_help().map(StyledStr::to_string).unwrap_or_default();
+            arg.help(format!("{help}; may also be given as --key KEY"))
+        } else if is_key_flag(&arg) {
+            arg.long(Resettable::Reset)
+        } else {
+            arg
+        }
+    });
+    if !has_flag {
+        return command;
+    }
+    // The flag was not typed, so this is only for the help.
+    command.arg(
+        Arg::new("key_flag")
+            .long("key")
+            .value_name("KEY")
+            .help("The same as the argument KEY")
+            .help_heading(Resettable::Reset)
+            .display_order(0),
+    )
+}
+
+fn wait_without_value(arg: Arg) -> Arg {
+    if arg.get_long() == Some("wait") && arg.get_action().takes_values() {
+        arg.require_equals(true)
+    } else {
+        arg
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::args::{Cli, read};
+    use clap::{Arg, Command, CommandFactory};
+
+    fn parsed(line: &str, env: &[(&str, &str)]) -> Result<String, String> {
+        let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, value)| value.into());
+        read(line.split_whitespace(), env).map(|cli| format!("{cli:?}")).map_err(|error| error.to_string())
+    }
+
+    /// Goes by the help text, so that it also finds a key that is declared in a way that `adapt` misses.
+    fn is_key(arg: &Arg) -> bool {
+        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let is_copy = help.contains("to copy");
+        arg.get_long() == Some("key") || (help.starts_with("Name of the key") && !is_copy)
+    }
+
+    /// For each command with a key: its required arguments, with `{}` in place of the key.
+    fn lines(command: &Command, path: &str, found: &mut Vec<String>) {
+        for inner in command.get_subcommands() {
+            lines(inner, &format!("{path} {}", inner.get_name()), found);
+        }
+        if command.get_arguments().any(is_key) {
+            let needed = command.get_arguments().filter(|arg| arg.is_required_set() || is_key(arg));
+            let words = needed.map(|arg| match arg.get_long() {
+                _ if is_key(arg) => "{}".to_owned(),
+                Some(flag) => format!("--{flag} 7"),
+                None if arg.is_last_set() => "-- x --key y".to_owned(),
+                None => "x".to_owned(),
+            });
+            found.push(format!("{path} {}", words.collect::<Vec<_>>().join(" ")));
+        }
+    }
+
+    #[test]
+    fn every_command_takes_its_key_with_and_without_the_flag() {
+        let mut found = Vec::new();
+        lines(&Cli::command(), "holdfast", &mut found);
+        assert!(found.len() > 30, "{found:#?}");
+        found.push("holdfast keys env {} A=1 B=2".to_owned());
+        found.push("holdfast files import {} notes.tar".to_owned());
+        for line in found {
+            let with =
+                |key: &str| parsed(&line.replace("{}", key), &[]).unwrap_or_else(|e| panic!("{line}: {e}"));
+            let bare = with("the-key");
+            assert!(bare.contains("\"the-key\""), "{line}: {bare}");
+            assert_eq!(with("--key the-key"), bare, "{line}");
+            assert_eq!(with("--key=-k"), bare.replace("the-key", "-k"), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_variable_still_gives_the_key_unless_one_is_typed() {
+        let env = [("HOLDFAST_RUN_KEY", "from-env")];
+        assert!(parsed("holdfast run -- true", &env).unwrap().contains("\"from-env\""));
+        assert_eq!(parsed("holdfast run k -- true", &env), parsed("holdfast run --key k -- true", &[]));
+    }
+}
