@@ -83,9 +83,12 @@ fn dotted(pointer: &str, name: &str) -> String {
 /// The valid field, at any depth, that was most likely meant by `name` in the object at `pointer`.
 fn nearest(config: &Value, pointer: &str, name: &str) -> String {
     let name = shortened(name);
-    let fields = Layout::of(config)
-        .objects
-        .iter()
+    // Without an executable, the template may be meant for either kind.
+    let processes = config.pointer("/executable/image").is_none().then_some(&*OF_PROCESS);
+    let fields = processes
+        .into_iter()
+        .chain([Layout::of(config)])
+        .flat_map(|layout| &layout.objects)
         .flat_map(|(at, fields)| fields.iter().map(move |field| (at, field)));
     let scored = fields.map(|(at, field)| {
         let same_object = if at == pointer { 0.1 } else { 0.0 };
@@ -194,6 +197,13 @@ mod tests {
         let is_known = |name: &str| check_top_level(&json!({name: 1})).is_ok();
         assert!(["executable", "files", "key_domain", "namespaces"].into_iter().all(is_known));
         assert!(!["id", "subdomain", "use_static_token", "spawn"].into_iter().any(is_known));
+    }
+
+    #[test]
+    fn a_field_of_either_kind_of_executable_at_the_top_level_is_named_with_its_place() {
+        for name in ["command", "cwd", "image"] {
+            assert_eq!(nearest(&json!({name: "x"}), "", name), format!("executable.{name}"));
+        }
     }
 
     #[test]
