@@ -11,19 +11,20 @@
 use super::field::{FieldPath, PathStep, Problem, is_top_level};
 use super::syntax::without_position;
 use holdfast_api::files_record::FilesConfig;
-use holdfast_api::http::{DockerExecutable, ProcessExecutable};
+use holdfast_api::http::{DockerExecutable, ProcessExecutable, SpawnConfig};
 use holdfast_api::message::without_string;
 use holdfast_api::whole_numbers::as_integers;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Serde's words, and those that a template's author knows.
-const PLAIN_WORDS: [(&str, &str); 8] = [
+const PLAIN_WORDS: [(&str, &str); 9] = [
     ("expected u64", "expected a whole number"),
     ("expected u32", "expected a whole number"),
     ("expected i32", "expected a whole number"),
     ("expected a sequence", "expected a list"),
     ("expected struct LiveCheck", "expected a table with `http`"),
+    ("expected string or map", "expected a string"),
     ("type: sequence", "type: list"),
     ("type: map", "type: table"),
     ("unknown variant", "unknown value"),
@@ -36,11 +37,7 @@ pub(super) fn problems(message: &str, config: &Value) -> Option<Vec<Problem>> {
         Some(sentences) => {
             sentences.split(". \"").map(|sentence| of_unknown_field(sentence, config)).collect()
         }
-        None => {
-            let Problem { field, text } = of_value(message, config)?;
-            let text = PLAIN_WORDS.iter().fold(text, |text, (serde, plain)| text.replace(serde, plain));
-            Some(vec![Problem { field, text }])
-        }
+        None => Some(vec![of_value(message, config)?]),
     }
 }
 
@@ -54,37 +51,65 @@ fn of_value(message: &str, config: &Value) -> Option<Problem> {
     if let Some(text) = message.strip_prefix("body: ") {
         return Some(Problem { field: FieldPath::default(), text: text.to_owned() });
     }
+    if message.starts_with("the code ") && config.get("code").is_some() {
+        return Some(Problem { field: FieldPath::resolve("code", config), text: message.to_owned() });
+    }
+    // The request is always JSON. This is how serde_json reports a wrong type where a choice of words is expected.
+    if message.starts_with("body is not JSON") {
+        let (field, cause) =
+            wrong_type("", config).unwrap_or_else(|| (FieldPath::default(), message.to_owned()));
+        return Some(of_type(field, &cause, config));
+    }
     let message = message.strip_prefix("spawn_config.").unwrap_or(message);
     let (head, rest) = message.split_once(' ')?;
     let path = head.trim_end_matches(':');
     if !is_top_level(path.split(['.', '[']).next()?) {
         return None;
     }
-    if let Some(problem) = wrong_type(path, config).filter(|(_, cause)| rest.ends_with(cause.as_str())) {
-        let (field, cause) = problem;
-        return Some(Problem { text: format!("{field}: {cause}"), field });
+    if let Some((field, cause)) = wrong_type(path, config).filter(|(_, cause)| rest.ends_with(cause.as_str()))
+    {
+        return Some(of_type(field, &cause, config));
     }
     let field = FieldPath::resolve(path, config);
+    let is_from_serde = head != path;
     Some(match named_child(&field, rest, config) {
-        Some(child) if head == path => {
-            Problem { text: format!("{child}: {} {rest}", field.name()), field: child }
-        }
-        Some(child) => Problem { text: format!("{child}: {rest}"), field: child },
+        Some(child) if is_from_serde => of_type(child, rest, config),
+        Some(child) => Problem { text: format!("{child}: {} {rest}", field.name()), field: child },
+        None if is_from_serde => of_type(field, rest, config),
         None => Problem { field, text: message.to_owned() },
     })
 }
 
-/// The controller reports a wrong type within these two tables without its path, so this reads them again.
+/// `cause` is an error of serde.
+fn of_type(field: FieldPath, cause: &str, config: &Value) -> Problem {
+    let path = field.to_string();
+    if path == "ready" || cause.contains("expected newtype variant") {
+        let rule = r#"ready must be "tcp", "none", or a table with only `http`"#;
+        return match field.children(config).into_iter().find(|child| child.name() != "http") {
+            Some(child) => Problem { text: format!("{child}: {rule}"), field: child },
+            None => Problem { field, text: rule.to_owned() },
+        };
+    }
+    let cause = match cause.strip_prefix("invalid value: integer `").and_then(|rest| rest.split_once('`')) {
+        Some((number, _)) => format!("{number} is out of range"),
+        None => PLAIN_WORDS.iter().fold(cause.to_owned(), |text, (serde, plain)| text.replace(serde, plain)),
+    };
+    Problem { text: if cause.starts_with(&path) { cause } else { format!("{path}: {cause}") }, field }
+}
+
+/// Reads a table again, to find the path of a wrong type that the controller reports without one. The top
+/// level is `""`.
 fn wrong_type(table: &str, config: &Value) -> Option<(FieldPath, String)> {
     let config: Value = serde_json::from_slice(&as_integers(config.to_string().as_bytes())).ok()?;
-    let value = config.get(table).filter(|value| value.is_object())?;
+    let value = Some(FieldPath::resolve(table, &config).value(&config)).filter(|value| value.is_object())?;
     let (inner, cause) = match table {
+        "" => first_error::<SpawnConfig>(value),
         "files" => first_error::<FilesConfig>(value),
         "executable" if value.get("command").is_some() => first_error::<ProcessExecutable>(value),
         "executable" => first_error::<DockerExecutable>(value),
         _ => None,
     }?;
-    Some((FieldPath::resolve(format!("{table}.{inner}").trim_end_matches('.'), &config), cause))
+    Some((FieldPath::resolve(format!("{table}.{inner}").trim_matches('.'), &config), cause))
 }
 
 fn first_error<T: DeserializeOwned>(value: &Value) -> Option<(String, String)> {

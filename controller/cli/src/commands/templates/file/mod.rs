@@ -140,7 +140,7 @@ mod tests {
             (
                 "{\"live\": {\"http\": \"/\",\r\n\"failures\":\r\n-1}}",
                 "live.failures: invalid value: integer `-1`, expected u32 at line 1 column 20",
-                "app, line 2: live.failures: invalid value: integer `-1`, expected a whole number",
+                "app, line 2: live.failures: -1 is out of range",
             ),
             (
                 "[files]\nmax_files = 1e5\nsave = 'alwys'",
@@ -178,6 +178,18 @@ mod tests {
                 "app, line 2: \"live.a\" is unknown\napp, line 3: \"live.b\" is unknown",
             ),
             (
+                "executable = {}\nready = true",
+                "body is not JSON: expected value at line 1 column 49",
+                "app, line 2: ready must be \"tcp\", \"none\", or a table with only `http`",
+            ),
+            (
+                "executable = {}\nallow = [\n1]",
+                "body is not JSON: expected value at line 1 column 9",
+                "app, line 3: allow[0]: invalid type: integer `1`, expected a string",
+            ),
+            ("files = 1", "files: files must be true", "app, line 1: files must be true"),
+            ("code = '1-1-1'", "the code 1-1-1 is not stored", "app, line 1: the code 1-1-1 is not stored"),
+            (
                 "pool = 'p'",
                 "body: missing field `executable` at line 1 column 12",
                 "app: missing field `executable`",
@@ -206,6 +218,9 @@ mod tests {
             assert!(said.starts_with(&format!("app, line 3: files.{name}: ")), "{said}");
             assert!(said.ends_with(advice), "{said}");
         }
+        let text = "executable = {}\n[ready]\nhttp = '/'\npool = 'p'";
+        let said = located(text, "body is not JSON: expected value");
+        assert!(said.starts_with("app, line 4: ready.pool: ") && said.ends_with("first table"), "{said}");
         let text = "[labels]\npool = 'p'\n[executable.env]\nA = '1'\nmax_idle_seconds = '5m'";
         let warnings = TemplateFile::parse("app", text).unwrap().swallowed_settings();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
@@ -224,6 +239,7 @@ mod tests {
             ("\npool = “hunter2”", "app, line 2: invalid TOML", "curly quotes"),
             ("executable:\n  image: hunter2", "app, line 1: invalid TOML", "TOML or JSON"),
             ("[executable.env]\nDAY = 2027-01-31", "app, line 2: executable.env.DAY", "quotes"),
+            ("pool = 'a'\npool = 'hunter2'", "app, line 2: invalid TOML", "duplicate key `pool`"),
             ("\nttl_ms = inf", "app, line 2: ttl_ms", "quotes"),
             ("\nttl_ms = '6'", "app, line 2: ttl_ms", "no unit"),
             ("\ngrace_seconds = '1500ms'", "app, line 2: grace_seconds", "whole seconds"),

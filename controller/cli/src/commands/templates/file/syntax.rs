@@ -42,7 +42,12 @@ impl Source {
             }
             Err(_) => {
                 let table = self.text.parse().map_err(|error: toml::de::Error| {
-                    self.invalid(self.line_at(error.span().map_or(0, |span| span.start)), error.message())
+                    let span = error.span().unwrap_or_default();
+                    let cause = match (error.message(), self.text.get(span.clone())) {
+                        ("duplicate key", Some(key)) => format!("duplicate key `{key}`"),
+                        (cause, _) => cause.to_owned(),
+                    };
+                    self.invalid(self.line_at(span.start), &cause)
                 })?;
                 self.to_json(toml::Value::Table(table), &mut FieldPath::default())
             }
