@@ -395,7 +395,9 @@ fn a_backend_whose_soft_deadline_has_passed_is_not_started() {
 fn a_command_that_does_not_exist_is_said_so() {
     let guarded =
         guarded_by(Command::new(public_drone()), &["/nonexistent/program"], update(60_000, 70_000, None));
-    let problem = "/nonexistent/program: No such file or directory".to_owned();
+    let problem =
+        "/nonexistent/program: No such file or directory (the path must exist on the drone's machine)"
+            .to_owned();
     assert_eq!(guarded.event(), Report::NotStarted { late: false, problem });
     assert_eq!(guarded.event(), Report::Gone);
 }

@@ -296,9 +296,11 @@ async fn a_backend_can_run_as_another_user_in_its_own_directory() {
     }
     let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
     let now = conn.heartbeat().await;
-    for (backend, user, expected) in
-        [("ba-other-user", "65534:7", "65534 7 7 yes\n"), ("ba-unknown-isolated", "no-such-user", "")]
-    {
+    let problem = "user no-such-user: there is no such user on this machine";
+    for (backend, user, output, problem) in [
+        ("ba-other-user", "65534:7", "65534 7 7 yes\n".to_owned(), None),
+        ("ba-unknown-isolated", "no-such-user", format!("holdfast: not started: {problem}\n"), Some(problem)),
+    ] {
         let script = "touch here; cd \"$HOME\"; echo $(id -u) $(id -g) $(id -G) $(test -O here && echo yes)";
         let mut spawn = conn.spawn_action(script, now);
         let Action::Spawn { executable, .. } = &mut spawn else { unreachable!() };
@@ -309,8 +311,7 @@ async fn a_backend_can_run_as_another_user_in_its_own_directory() {
                 break message;
             }
         };
-        assert_eq!(drone.output(backend), expected, "{message:?}");
-        let problem = "user no-such-user: there is no such user on this machine";
-        assert_eq!(message.as_deref(), expected.is_empty().then_some(problem));
+        assert_eq!(drone.output(backend), output, "{message:?}");
+        assert_eq!(message.as_deref(), problem);
     }
 }

@@ -254,9 +254,10 @@ async fn no_request_gets_another_user_than_the_backend_user() {
         );
     }
     // The guard reads no file for it, and enters no directory.
-    fs::write(base.join("script"), "#!/secret\n").unwrap();
-    let refused = site.run("", "", json!({"command": [base.join("script")]})).await.unwrap_err();
-    assert!(refused.ends_with("(the program, or its interpreter)"), "{refused}");
+    let script = base.join("script");
+    let absent = site.run("", "", json!({"command": [script]})).await.unwrap_err();
+    fs::write(&script, "#!/secret\n").unwrap();
+    assert_eq!(site.run("", "", json!({"command": [script]})).await.unwrap_err(), absent);
     let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir().unwrap();
     let refused = site.run("", "ls", json!({"cwd": private.path()})).await.unwrap_err();
     assert!(refused.ends_with("Permission denied"), "{refused}");

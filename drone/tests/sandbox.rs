@@ -50,6 +50,11 @@ impl Drop for Backend {
 
 impl Backend {
     fn start(name: &str, change: impl FnOnce(&mut Arm)) -> Self {
+        Self::try_start(name, change).unwrap()
+    }
+
+    /// The error says why it was not started.
+    fn try_start(name: &str, change: impl FnOnce(&mut Arm)) -> Result<Self, String> {
         let data_dir = Path::new("/run/drone");
         let dir = data_dir.join(name);
         let work = dir.join("work");
@@ -78,9 +83,12 @@ impl Backend {
         let mut backend = Self { guard: guard.unwrap(), dir, pid: 0 };
         backend.guard.stdin.as_mut().unwrap().write_all(&line(&arm).unwrap()).unwrap();
         let second = BufReader::new(backend.guard.stdout.as_mut().unwrap()).lines().nth(1).unwrap().unwrap();
-        let Ok(Report::Started { pid }) = serde_json::from_str(&second) else { panic!("{second}") };
-        backend.pid = pid;
-        backend
+        backend.pid = match serde_json::from_str(&second) {
+            Ok(Report::Started { pid }) => pid,
+            Ok(Report::NotStarted { problem, .. }) => return Err(problem),
+            _ => panic!("{second}"),
+        };
+        Ok(backend)
     }
 
     /// Runs a command in it, which must succeed, and returns its output.
@@ -234,5 +242,44 @@ fn a_backend_runs_its_own_code_and_cannot_change_it_even_as_root() {
             }
         });
         assert_eq!(backend.sh("test ! -w .; test ! -w main; test ! -e /run/drone/code; ls"), "main");
+    }
+}
+
+#[test]
+fn a_failed_start_is_explained_from_what_the_backend_can_read() {
+    if lacks_root() {
+        return;
+    }
+    own_machine();
+    on_machine(&format!(
+        "mkdir -p /run/drone/code /run/drone/other /run/holdfast-code {SHARED}/private; cd /run/drone
+         printf '#!/bin/sh\\r\\n' >code/crlf; printf '#!/no/python\\n' >code/lacking; touch code/text
+         printf '#!/secret\\n' | tee other/a {SHARED}/private/a >{SHARED}/unreadable
+         chmod 755 code/crlf code/lacking other/a {SHARED}/private/a
+         chmod 700 {SHARED}/private; chmod 711 {SHARED}/unreadable"
+    ));
+    for is_user_forced in [false, true] {
+        let problem = |program: &str| {
+            let started = Backend::try_start(&holdfast_drone::random_id(), |arm| {
+                arm.command = vec![program.to_owned()];
+                arm.code = Some("/run/drone/code".into());
+                arm.code_at = Some("/run/holdfast-code".into());
+                arm.is_user_forced = is_user_forced;
+            });
+            started.err().expect("it does not start").replacen(program, "", 1)
+        };
+        for (program, expected) in [
+            ("/run/holdfast-code/crlf", "Windows line endings"),
+            ("/run/holdfast-code/lacking", "its interpreter /no/python: No such file"),
+            ("/run/holdfast-code/text", "it was not executable when the code was uploaded"),
+            ("/run/holdfast-code/typo", "the template's code has no such file"),
+            ("./crlf", "write /run/holdfast-code/crlf"),
+        ] {
+            assert!(problem(program).contains(expected), "{program}: {}", problem(program));
+        }
+        for hidden in ["/run/drone/other".to_owned(), format!("{SHARED}/private")] {
+            assert_eq!(problem(&format!("{hidden}/a")), problem(&format!("{hidden}/absent")));
+        }
+        assert_eq!(problem(&format!("{SHARED}/unreadable")), ": No such file or directory");
     }
 }

@@ -69,6 +69,8 @@ pub enum Observation {
     Ready,
     /// The backend did not get ready in time; with what was looked for.
     StartupTimeout(String),
+    /// Its command looks wrong, as this says. That is reported only if it fails before it is ready.
+    Warning(String),
     /// The backend was not started, because its time had run out.
     StartedTooLate,
     /// The backend could not be started, or its guard failed; with the reason.
@@ -180,6 +182,7 @@ pub struct Lifecycle {
     failure: Option<TerminationReason>,
     /// What went wrong, for people.
     problem: Option<String>,
+    warning: Option<String>,
 }
 
 impl Lifecycle {
@@ -195,6 +198,7 @@ impl Lifecycle {
             signal: None,
             failure: None,
             problem: None,
+            warning: None,
         }
     }
 
@@ -227,6 +231,7 @@ impl Lifecycle {
                 return self.end(TerminationKind::Hard, TerminationReason::InternalError);
             }
             Observation::StartupTimeout(_) | Observation::Obsolete(_) | Observation::OutOfRoom(_) => {}
+            Observation::Warning(warning) => self.warning = Some(warning),
             Observation::StartedTooLate => self.fail(TerminationReason::KeyExpired, TOO_LATE.to_owned()),
             Observation::Failed(problem) => self.fail(TerminationReason::InternalError, problem),
             Observation::SoftDeadline if !self.exited => {
@@ -263,12 +268,24 @@ impl Lifecycle {
                     reason: self.end.map(|end| end.reason).or(self.failure),
                     exit_code: self.exit_code,
                     signal: self.signal,
-                    message: self.problem.as_deref().map(message),
+                    message: self.explanation().as_deref().map(message),
                 };
                 self.advance(terminated, &mut changes);
             }
         }
         changes
+    }
+
+    /// What went wrong, with the warning about its command if that may be the cause.
+    fn explanation(&self) -> Option<String> {
+        let warning = self.warning.as_ref().filter(|_| self.status_alive < BackendStatus::Ready);
+        match (warning, self.end_reason().or(self.failure), &self.problem) {
+            (Some(warning), Some(TerminationReason::StartupTimeout), Some(problem)) => {
+                Some(format!("{warning}; {problem}"))
+            }
+            (Some(warning), None, None) => Some(warning.clone()),
+            _ => self.problem.clone(),
+        }
     }
 
     fn fail(&mut self, reason: TerminationReason, problem: String) {
@@ -490,6 +507,26 @@ mod tests {
                 message: Some("nothing listens".into()),
             }]
         );
+    }
+
+    #[test]
+    fn a_warning_explains_only_a_start_that_has_failed() {
+        for (observation, expected) in [
+            (Observation::Started, Some("CRLF")),
+            (Observation::StartupTimeout("nothing listens".into()), Some("CRLF; nothing listens")),
+            (Observation::OutOfRoom("too large".into()), Some("too large")),
+            (Observation::Ready, None),
+            (Observation::EndAsked, None),
+        ] {
+            let mut life = Lifecycle::new(address());
+            for earlier in [Observation::Started, observation, exited(1), Observation::Warning("CRLF".into())]
+            {
+                life.learn(earlier);
+            }
+            let states = life.learn(Observation::Gone).states;
+            let [BackendState::Terminated { message, .. }] = states.as_slice() else { panic!("{states:?}") };
+            assert_eq!(message.as_deref(), expected);
+        }
     }
 
     #[test]

@@ -162,7 +162,7 @@ fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_be
     }
     let error = Command::new(program).args(arguments).envs(&arm.env).exec();
     let code = if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
-    (code, start_error::describe(arm, &error))
+    (code, start_error::describe_own(arm, &error))
 }
 
 /// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.

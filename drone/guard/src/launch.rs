@@ -147,9 +147,14 @@ impl Launch {
             // A failed setrlimit is not fatal.
             let _ = open_files.apply();
         }
-        // The machine may have slept since: this is the last look before the program's first instruction.
-        if boot_ms() >= start_before { Err(Errno::ETIME.into()) } else { Ok(()) }
+        // The machine may have slept since the guard has checked it.
+        check_deadline(start_before)
     }
+}
+
+/// Fails with `ETIME` if `start_before` has passed. Async-signal-safe.
+pub(crate) fn check_deadline(start_before: i64) -> io::Result<()> {
+    if boot_ms() >= start_before { Err(Errno::ETIME.into()) } else { Ok(()) }
 }
 
 /// Has the kernel kill this process when its parent dies. Fails if that has happened. Async-signal-safe.

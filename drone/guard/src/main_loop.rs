@@ -7,7 +7,7 @@ use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, hang_up, report};
 use crate::freezer::Freezer;
-use crate::launch::Launch;
+use crate::launch::{Launch, check_deadline};
 use crate::log::log_line;
 use crate::output::{BACKED_UP_POLL_MS, Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
@@ -198,8 +198,9 @@ impl Guard {
                 stops.into_iter().for_each(|stops| stops.serve(self.freezer(pid)));
             }
             Err(NotStarted { late, problem }) => {
-                if self.arm.log.is_some() {
+                if let Some(output) = &mut output {
                     log_line(&format!("not started: {problem}"));
+                    output.note_failed_start(&problem);
                 }
                 report(&Report::NotStarted { late, problem });
                 self.kill();
@@ -294,16 +295,26 @@ impl Guard {
         }
         let mut command = self.command(output).map_err(NotStarted::from_io)?;
         self.launch = Some(Arc::clone(&launch));
-        // SAFETY: only async-signal-safe calls between fork and exec.
-        unsafe { command.pre_exec(move || launch.enter(start_before)) };
+        let arm = self.arm.clone();
+        let entered = Arc::clone(&launch);
+        // SAFETY: of the locks that the guard's other threads may hold, the child needs only the
+        // allocator's, which the C library takes for a fork.
+        unsafe {
+            command.pre_exec(move || {
+                entered.enter(start_before)?;
+                start_error::warn_of_mistake(&arm);
+                // Reading the program may have taken long.
+                check_deadline(start_before)
+            });
+        }
         // Blocks until the exec is done, which a file system that hangs may delay forever. Meanwhile the deadline is
         // held by the namespace's init or the watchdog; their kill ends this wait too.
         let child = command.spawn().map_err(|e| match e.raw_os_error() {
             Some(libc::ETIME) => late(),
-            _ if self.arm.is_user_forced => {
-                NotStarted { late: false, problem: start_error::describe_blindly(&self.arm, &e) }
+            _ => {
+                let problem = start_error::describe_child(&self.arm, &e, move || launch.enter(start_before));
+                NotStarted { late: false, problem }
             }
-            _ => NotStarted { late: false, problem: start_error::describe(&self.arm, &e) },
         })?;
         // `child` is reaped by number, with everything else; dropping it does nothing.
         i32::try_from(child.id()).map(Pid::from_raw).map_err(|e| NotStarted::from_io(io::Error::other(e)))

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 pub const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// What is left of a running backend's output, in bytes, when that of all backends together is too much.
 pub const KEPT_BYTES: u64 = 64 * 1024;
+/// Begins the first line of the output if the backend's command looks wrong.
+pub const WARNING_PREFIX: &str = "holdfast: warning: ";
 /// Output that waits for the disk, in bytes.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// How long a full buffer may hold up the backend.
@@ -108,6 +110,13 @@ impl Output {
             crate::log::log_line(&format!("no thread to write the backend's output, which is dropped: {e}"));
             self.shared.lock().has_no_writer = true;
         }
+    }
+
+    /// Says why the backend was not started, in place of a warning that would only repeat it.
+    pub(super) fn note_failed_start(&mut self, problem: &str) {
+        let _ = self.pipe.read(&mut [0; CHUNK_BYTES]);
+        self.shared.lock().push(format!("holdfast: not started: {problem}\n").as_bytes());
+        self.shared.changed.notify_all();
     }
 
     /// What to poll for reading; negative, which poll(2) leaves out, once all writers have gone.

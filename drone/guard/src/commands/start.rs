@@ -82,7 +82,7 @@ pub(super) fn start(
             described.cwd.extend(request.cwd);
             described.env.extend(request.env);
             let error = start_error::as_a_shell(&described, error);
-            let _ = writeln!(own_errors, "holdfast: {}", start_error::describe_blindly(&described, &error));
+            let _ = writeln!(own_errors, "holdfast: {}", start_error::describe_own(&described, &error));
             let code =
                 if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
             // SAFETY: ends the process without running the guard's destructors, which are not the child's.

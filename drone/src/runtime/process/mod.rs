@@ -4,6 +4,7 @@ mod code_path;
 mod exec;
 mod held;
 mod same_machine;
+mod start_warning;
 mod stats;
 
 pub(crate) use code_path::code_mount_point;
@@ -356,10 +357,14 @@ impl ProcessRuntime {
         let group = self.group(backend);
         let tell_use = self.meter.tell_use((backend, &group), guard.process.handle().pid(), observations);
         let ended = tokio::select! {
-            ended = watcher.watch(guard, desired, first, &mut held) => ended,
+            ended = watcher.watch(guard, desired.clone(), first, &mut held) => ended,
             never = tell_use => match never {},
         };
         if ended.gone {
+            let was_ready = desired.borrow().ready;
+            if !was_ready && let Some(warning) = start_warning::read(self.dirs.output_log(backend)).await {
+                tell(observations, Observation::Warning(warning)).await;
+            }
             return Left::Nothing;
         }
         tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
