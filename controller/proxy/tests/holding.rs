@@ -88,7 +88,7 @@ async fn a_token_without_a_route_is_told_why() {
         (Some("unknown"), 404, "no session has this address", "There is no session at this address"),
         (Some("expired"), 410, "this address has expired", "This address has expired"),
         (Some("revoked"), 410, "this address was revoked", "Your access was revoked"),
-        (Some("ended"), 410, "this session has ended\n", "This session has ended"),
+        (Some("ended"), 410, "this session has ended, or has failed to start", "This session has ended"),
         // A released controller.
         (None, 410, "this session has ended, or its address is not valid", "This address does not work"),
     ] {

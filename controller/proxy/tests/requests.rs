@@ -190,6 +190,29 @@ async fn a_token_under_the_wrong_host_is_refused() {
 }
 
 #[tokio::test]
+async fn a_host_name_that_no_key_has_is_told_so_for_any_path() {
+    let backend = echo().await;
+    let (controller, proxy) = start_for(&backend, limits()).await;
+    controller.set_answer("cart", serde_json::json!({"route_info": null, "reason": "unknown"}));
+    until("ready", async || get(proxy.address(), "/ready", "").await.status == 200).await;
+    for (host, path, status, text) in [
+        ("shop.example:81", "/", 404, "this host name is not known"),
+        ("shop.example", "/cart/1?a", 404, "this host name is not known"),
+        ("shop", "/", 404, "this host name is not known"),
+        ("shop.example", "/ready", 200, "ready"),
+        ("shop.example", "/t/", 403, "this token is not valid for this host"),
+        (CLUSTER, "/", 400, "the path must begin with a connection token"),
+        ("Sub.C.example:81", "/cart/1", 404, "no session has this address"),
+        ("127.0.0.1:81", "/", 400, "the path must begin with a connection token"),
+        ("[::1]:81", "/", 400, "the path must begin with a connection token"),
+    ] {
+        let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+        let answer = exchange(proxy.address(), request).await;
+        assert!(answer.status == status && answer.body.starts_with(text), "{host}{path}: {answer:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_root_redirects_and_ready_tells_the_session() {
     let controller = Controller::start().await;
     let proxy =

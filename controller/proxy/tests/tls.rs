@@ -88,7 +88,7 @@ async fn asks_by_http2(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'sta
     for (answer, (status, seen)) in answers.into_iter().zip([
         (200, "GET /a HTTP/1.1"),
         (200, "GET /b HTTP/1.1"),
-        (410, "this session has ended"),
+        (410, "this session has ended, or has failed to start; its status URL says why"),
     ]) {
         let answer = answer.await.unwrap();
         assert_eq!((answer.status().as_u16(), answer.version()), (status, Version::HTTP_2));

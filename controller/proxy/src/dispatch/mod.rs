@@ -9,7 +9,7 @@ mod response_body;
 use crate::backend::Connection;
 use crate::backend::forward::{Delivery, ForwardError, forward};
 use crate::http::prefix::{self, Prefix};
-use crate::http::request::{self, Origin, REQUEST_ID};
+use crate::http::request::{self, Origin, REQUEST_ID, Refusal};
 use crate::http::request_body::RequestBody;
 use crate::http::response::{self, Own};
 use crate::http::trusted;
@@ -25,6 +25,7 @@ use hyper::{Request, Response, StatusCode};
 use key_url::named_host::{self, NamedHost};
 use relay::Relay;
 use response_body::{Content, ResponseBody};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -60,7 +61,14 @@ impl Proxy {
         let is_displayed = for_key && key_url::navigates(&parts);
         record.for_key = named.is_ok() && for_key;
         let answered = match named {
-            Ok(NamedHost::Unknown) => self.try_answer(parts, body, from, hold, &mut record).await,
+            Ok(NamedHost::Unknown) => {
+                let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
+                // The path is tried first, since a token may be valid under a host that looks foreign.
+                self.try_answer(parts, body, from, hold, &mut record).await.map_err(|own| match own {
+                    Own::BadRequest(Refusal::NoToken) | Own::Unknown if is_foreign => Own::UnknownHost,
+                    own => own,
+                })
+            }
             Ok(NamedHost::Private) => key_url::answer(&self, parts, body, from, hold, &mut record).await,
             Ok(NamedHost::Public(route)) => {
                 named_host::answer_public(&self, parts, body, from, route, &mut record).await
@@ -87,6 +95,16 @@ impl Proxy {
     /// Whether this host is one of the cluster's other names, or a subdomain of one.
     fn is_alias(&self, host: &str) -> bool {
         self.aliases.read().iter().any(|alias| belongs_to_cluster(&host_name(host), alias))
+    }
+
+    /// Whether this host is a name, and none of the cluster's.
+    fn is_foreign(&self, host: &str) -> bool {
+        if host == self.cluster {
+            return false;
+        }
+        let name = host_name(host);
+        let is_address = name.starts_with('[') || name.parse::<IpAddr>().is_ok();
+        !is_address && !belongs_to_cluster(&name, &host_name(&self.cluster)) && !self.is_alias(host)
     }
 
     async fn try_answer(

@@ -26,7 +26,7 @@ const RELOAD: &str = "Reload the page to try again.";
 pub(crate) enum Own {
     #[error("{0}")]
     BadRequest(crate::http::request::Refusal),
-    #[error("this address is not valid for this host")]
+    #[error("this token is not valid for this host name or port; use the URL as connect has returned it")]
     WrongHost,
     #[error("this address needs a token: open the key URL, or send holdfast-token or x-holdfast-token")]
     NoToken,
@@ -38,7 +38,7 @@ pub(crate) enum Own {
     Asleep,
     #[error("an operator has suspended the starts of this key")]
     Suspended,
-    #[error("this key's backends fail to start")]
+    #[error("this key's backends fail to start; `holdfast keys logs KEY` says why")]
     Failing,
     #[error("this key's backends exit before they accept a connection; the request was not sent")]
     Exited,
@@ -63,15 +63,17 @@ pub(crate) enum Own {
     Interrupted,
     #[error("the backend may have processed the request, but the write may not be saved")]
     NotSaved,
-    #[error("no session has this address")]
+    #[error("no session has this address; the URL may be cut off, or belong to another cluster")]
     Unknown,
+    #[error("this host name is not known: no key has it, and it is not a name of this cluster")]
+    UnknownHost,
     #[error("this address has expired; connect again for a new one")]
     Expired,
     #[error("this address was revoked")]
     Revoked,
-    #[error("this session has ended")]
+    #[error("this session has ended, or has failed to start; its status URL says why")]
     Ended,
-    /// The controller did not say which of the four above.
+    /// The controller did not say whether the token is unknown, expired or revoked, or its backend has ended.
     #[error("this session has ended, or its address is not valid")]
     Gone,
     #[error("the proxy cannot read the route of this address; its `auth` may be nested too deeply")]
@@ -134,7 +136,7 @@ impl Own {
             Self::Exited | Self::NoDrone | Self::Frozen | Self::Ending | Self::BacksOff => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Unknown => StatusCode::NOT_FOUND,
+            Self::Unknown | Self::UnknownHost => StatusCode::NOT_FOUND,
             Self::Expired | Self::Revoked | Self::Ended | Self::Gone => StatusCode::GONE,
             Self::Starting | Self::Busy | Self::NoController | Self::NotReady | Self::Asleep => {
                 StatusCode::SERVICE_UNAVAILABLE
@@ -158,7 +160,7 @@ impl Own {
             Self::NoToken => "no_token",
             Self::Foreign => "foreign",
             Self::WrongHost => "wrong_host",
-            Self::Unknown => "unknown",
+            Self::Unknown | Self::UnknownHost => "unknown",
             Self::Held => "held",
             Self::Expired => "expired",
             Self::Revoked => "revoked",
@@ -217,6 +219,11 @@ impl Own {
             Self::Unknown => (
                 "There is no session at this address",
                 "The address may be incomplete. Go back, or open the session again from where you started it.",
+                Sign::Problem,
+            ),
+            Self::UnknownHost => (
+                "This host name is not known",
+                "No site is served under this name. Check the address for a typing error.",
                 Sign::Problem,
             ),
             Self::NoToken => ("This session needs its link", OPEN_AGAIN, Sign::Problem),
