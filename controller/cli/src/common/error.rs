@@ -81,6 +81,12 @@ impl CliError {
                 };
                 writeln!(stderr, "holdfast: {self}; {next}")
             }
+            Self::Client(ClientError::BadResponse { detail, .. }) if is_from_proxy(detail) => {
+                writeln!(
+                    stderr,
+                    "holdfast: {self}\nThat is a proxy. Give --controller the URL of a controller."
+                )
+            }
             error => writeln!(stderr, "holdfast: {error}"),
         };
         match printed {
@@ -94,6 +100,11 @@ impl CliError {
     }
 }
 
+/// Whether a response is the one that a proxy gives to a path of the controllers' API.
+fn is_from_proxy(detail: &str) -> bool {
+    ["no session has this address", "this host name is not known"].iter().any(|text| detail.contains(text))
+}
+
 /// What to do about a refusal, unless its message says so already.
 fn next_step(error: &ApiError) -> Option<&'static str> {
     if error.message.contains("holdfast ") {
@@ -101,8 +112,15 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
     }
     Some(match error.kind {
         ApiErrorKind::NoLeader => "`holdfast cluster status` shows what is missing.",
+        ApiErrorKind::NoDroneAvailable if error.message.ends_with("cluster and pool is connected") => {
+            "Start a drone, or compare --pool and --cluster with `holdfast drones list`. \
+             `connect --wait-for-drone` waits for one."
+        }
         ApiErrorKind::NoDroneAvailable => {
             "`holdfast drones list` lists the drones. `connect --wait-for-drone` waits for one."
+        }
+        ApiErrorKind::KeyHeld if error.message.ends_with("not started from this template") => {
+            "Use another key, or end that backend with `holdfast keys stop`."
         }
         ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder. `run --wait` waits for a lock.",
         ApiErrorKind::KeyUnheldNoSpawnConfig => {
@@ -121,6 +139,12 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
             "The controller is too old for this command. `holdfast cluster status` shows the versions."
         }
         ApiErrorKind::NotFound if error.message.ends_with("from its template") => "Name it with --template.",
+        ApiErrorKind::NotFound if error.message.starts_with("there is no template \"") => {
+            "`holdfast templates list` lists the templates, and `holdfast templates put` stores one."
+        }
+        ApiErrorKind::NotFound if error.message.starts_with("there is no backend \"") => {
+            "`holdfast backends list` lists the backends."
+        }
         ApiErrorKind::Overloaded => "Nothing was done. Try again in a moment.",
         _ => return None,
     })
@@ -145,6 +169,21 @@ mod tests {
         assert_eq!(next_step(&refused(ApiErrorKind::NotFound, "there is no key")), None);
         let no_route = refused(ApiErrorKind::NotFound, r#"there is no path "/ctrl/key/wake""#);
         assert!(next_step(&no_route).unwrap().contains("too old"));
+    }
+
+    #[test]
+    fn the_next_step_fits_the_cause() {
+        use ApiErrorKind::{KeyHeld, NoDroneAvailable, NotFound};
+        for (kind, message, expected) in [
+            (KeyHeld, "the key is held by a backend that was not started from this template", "keys stop"),
+            (KeyHeld, r#"the key is held by "lk-1""#, "run --wait"),
+            (NoDroneAvailable, "now: no drone of its cluster and pool is connected", "--pool"),
+            (NotFound, r#"there is no template "dmeo""#, "templates list"),
+            (NotFound, r#"there is no backend "ba-1""#, "backends list"),
+        ] {
+            let next = next_step(&ApiError { id: String::new(), kind, message: message.into() });
+            assert!(next.is_some_and(|next| next.contains(expected)), "{message}: {next:?}");
+        }
     }
 
     #[test]
