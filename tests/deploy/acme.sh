@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Takes a Django application live with the six commands of docs/start/install.md, and opens it in Chromium.
+# Takes a Django application live with the commands of docs/start/install.md, and opens it in Chromium.
 # Then it ships version 2, kills a machine in mid-order, replaces every machine, and waits for a renewal, with
 # no further command for code or certificates. See nspawn.sh for the machines, and internet.sh for DNS and CA.
 # shellcheck disable=SC2016 # the machines' shells expand these
@@ -145,16 +145,15 @@ quietly follow 1 guides/code Python
 SECONDS=0
 
 step "Six commands"
-commands=$(block start/install "Install on three machines")
-check "the README has the same" "$(block ../README "On three machines")" "$commands"
-mapfile -t lines <<<"$commands"
-enter 1 "${lines[0]} --acme-directory $ACME_DIRECTORY"
+enter 1 "$(block start/install "Form the cluster") --acme you@example.net --acme-directory $ACME_DIRECTORY"
 said '_acme-challenge\.example\.net\.? +NS +connect\.example\.net'
 token=$(token_said)
-for m in 2 3; do enter "$m" "${lines[1]/TOKEN/$token}"; done
-enter 1 "${lines[2]}"
+for m in 2 3; do joins "$m" "$token"; done
+commands=$(block start/install "Serve your application")
+mapfile -t lines <<<"$commands"
+enter 1 "${lines[0]}"
 said '\.env'
-for line in "${lines[@]:3}"; do enter 1 "$line"; done
+for line in "${lines[@]:1}"; do enter 1 "$line"; done
 
 step "The customers arrive"
 key_url=$(cli keys url acme --template shop --ttl 1d --json | jq -r .key_url)
@@ -195,7 +194,7 @@ step "A third customer. The machine that orders its certificate dies in mid-orde
 echo 'shop CNAME connect.example.net.' | publish initech.example
 validated=$(ca_count 'set VALID')
 hold_next_order
-enter 1 "${lines[4]//globex/initech}"
+enter 1 "${lines[2]//globex/initech}"
 wait_until "$WAIT_S" has_validated "$validated" || fail "the CA has not validated: $(cli hosts list)"
 first=$(on "$INTERNET" 'nft list set ip hold callers' | grep -Po '10\.0\.0\.\K\d')
 [[ $first == [123] ]] || fail "not exactly one machine has ordered: $first"

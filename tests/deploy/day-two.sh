@@ -46,9 +46,17 @@ store_accepts() {
     mv "$work/credentials.new" "$work/credentials"
 }
 
-# with_credentials KEY, with_store PREFIX: values for $EDIT.
+# with_credentials KEY: a value for $EDIT.
 with_credentials() { echo "s/=KEY/=$1/; s/=SECRET/=$1-secret/"; }
-with_store() { echo "$(with_credentials first); s|BUCKET/PREFIX|files/$1|; /^export/s|\$| AWS_ENDPOINT=$STORE_ENDPOINT SSL_CERT_FILE=$STORE_CA|"; }
+
+# init_with NUMBER FLAG PREFIX: forms a cluster whose FLAG names that prefix in the store.
+init_with() {
+    local credentials init
+    credentials=$(block start/install "A bucket's credentials" | sed "$(with_credentials first)")
+    init=$(block start/install "Form the cluster")
+    step "10.0.0.$1: $init $2"
+    show "$1" "$credentials AWS_ENDPOINT=$STORE_ENDPOINT SSL_CERT_FILE=$STORE_CA; $init $2 s3://files/$3"
+}
 
 # Gives the client the proxies' CAs as they are now.
 copy_ca() { cp "$work/$admin/etc/holdfast/proxy-ca.pem" "$work/proxy-ca.new" && mv "$work/proxy-ca.new" "$work/proxy-ca.pem"; }
@@ -104,7 +112,7 @@ start_store
 for m in 1 2 3; do new_machine "$m"; done
 SECONDS=0
 
-EDIT=$(with_store backup) follow 1 start/install "A backup elsewhere"
+init_with 1 --files-backup backup
 token=$(token_said)
 check "init has made the first backup" "$(on 1 'holdfast snapshot inspect "$(ls /var/lib/holdfast/backups/* | head -n 1)" >/dev/null && echo sound')" sound
 for m in 2 3; do joins "$m" "$token"; done
@@ -250,7 +258,7 @@ step "A cluster whose files are in S3"
 admin=5
 store_accepts first
 for m in 5 6; do new_machine "$m"; done
-EDIT=$(with_store keys) follow 5 start/install "A store for files"
+init_with 5 --files-store keys
 copy_ca
 keep_ledger
 use_proxies 5

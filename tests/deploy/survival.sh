@@ -41,6 +41,10 @@ took_ms=$(($(now_ms) - started_ms))
 said 'key=notes backend='
 note "$commands commands, no file edited, $took_ms ms"
 ((commands <= COMMANDS_MAX && took_ms <= FIRST_WRITE_MS_MAX)) || fail "the bar is $COMMANDS_MAX commands and $FIRST_WRITE_MS_MAX ms"
+# The outages are measured with the shortest ttl, not the recommended one.
+quietly on 1 'holdfast templates new -- /usr/share/holdfast/demo-backend.pl |
+    sed "s/^ttl_ms = .*/ttl_ms = 6000/" | holdfast templates put notes -'
+quietly cli keys restart notes
 await_three_copies
 healthy
 start_writers
