@@ -7,7 +7,7 @@ set -euo pipefail
 readonly work=$1
 cd "$work"
 # The guide sets these.
-acme='' password='' drone=''
+acme='' password=''
 # The logs outlast the cluster.
 export HOLDFAST_DEV_DATA_DIR=$work/cluster
 # Seconds. It is generous because the machine may be busy.
@@ -36,11 +36,10 @@ within() { holdfast keys exec "$1" -- "${@:2}" </dev/null; }
 globex_is_refused() { [[ $(status_of http://globex.keys.localhost:7100/api/healthz) == 4?? ]]; }
 
 run cluster
-wait_until "$PATIENCE_S" test -s dev.json || fail "holdfast dev is not ready"
 run template
 
 run customers
-said '(?s)\npass\n.*\npass\n'
+said '(?s)\n200\n.*\n200\n'
 ok "a request without a token starts each customer's Gitea"
 secret=$(within acme printenv SECRET_KEY)
 others_secret=$(within globex printenv SECRET_KEY)
@@ -56,9 +55,9 @@ check "Gitea's own clone URL has the customer's host" \
 check "the other customer does not know the user" "$(status_of "http://ann:$password@globex.keys.localhost:7100/api/v1/user")" 401
 
 first_drone=$(drone_of acme)
+for disk in cluster/drone-*/; do touch "$disk/mark"; done
 run destroy
-check "the destroyed machine is the one that ran Gitea" "$(jq -r .name <<<"$drone")" "$first_drone"
-check "one drone's disk is left" "$(find cluster -maxdepth 1 -type d -name 'drone-*' | wc -l)" 1
+check "one drone's disk is left" "$(find cluster/drone-*/ -maxdepth 1 -name mark | wc -l)" 1
 second_drone=$(drone_of acme)
 [ "$second_drone" != "$first_drone" ] || fail "acme is still on $first_drone"
 check "the clone from $second_drone has the commit" "$(git -C clone rev-parse HEAD)" "$commit"

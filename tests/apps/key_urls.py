@@ -1,6 +1,5 @@
 """Key URLs in a browser: applications that idle out, a machine that dies, pages of other keys, and revocations."""
 
-import json
 import re
 import sys
 import time
@@ -48,11 +47,11 @@ def submit(page: Page, url: str) -> int:
     return navigation.value.status
 
 
-def from_guide(cluster: Cluster, output: Path, template: str, key: str) -> str:
-    """Runs the guide's commands and returns the key URL. The key is then free, and its next backends idle out soon."""
+def from_guide(cluster: Cluster, output: Path, template: str) -> str:
+    """Runs the guide's commands and returns the key URL. The key's backends idle out soon."""
     printed = run("bash", "-euo", "pipefail", f"{template}-template.sh", cwd=output, env=cluster.env)
-    cluster.terminate(key)
-    cluster.call("PUT", f"templates/{template}", {**json.loads((output / f"{template}.json").read_text()), "max_idle_seconds": 15})
+    brief = re.sub(r"(?m)^max_idle_seconds = .*", 'max_idle_seconds = "15s"', (output / f"{template}.toml").read_text())
+    run("holdfast", "templates", "put", template, "-", input=brief, env=cluster.env)
     return re.findall(r"http\S+holdfast-token=\S+", printed)[0]
 
 
@@ -63,7 +62,7 @@ def await_idle_end(cluster: Cluster, key: str) -> None:
 
 def jupyterlab_by_key(browser: Browser, cluster: Cluster, output: Path) -> None:
     password = create_password(output)
-    with tab(browser, from_guide(cluster, output, "lab", "lab"), output / "failure.png", may_start=True) as page:
+    with tab(browser, from_guide(cluster, output, "lab"), output / "failure.png", may_start=True) as page:
         write_notebook(page, password)
         # An open tab keeps it in use.
         page.on("dialog", lambda dialog: dialog.accept())
@@ -77,7 +76,7 @@ def jupyterlab_by_key(browser: Browser, cluster: Cluster, output: Path) -> None:
 
 def datasette_by_key(browser: Browser, cluster: Cluster, output: Path) -> None:
     create_planets(output)
-    with tab(browser, from_guide(cluster, output, "data", "space"), output / "failure.png", may_start=True) as page:
+    with tab(browser, from_guide(cluster, output, "data"), output / "failure.png", may_start=True) as page:
         browse_planets(page, output)
         await_idle_end(cluster, "space")
         # Only the copy in the key's files is left.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs docs/start/quickstart.md, docs/guides/files.md, the watches of docs/guides/locks.md, the installation of the clients, and
-# the Compose commands of docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and
-# addresses that those pages name.
+# Runs docs/start/quickstart.md, docs/guides/files.md, the start of docs/guides/templates.md, the watches of docs/guides/locks.md,
+# the installation of the clients, and the Compose commands of docs/operating/containers.md, on this machine. Needs root, the
+# image holdfast:dev, and the ports and addresses that those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -22,15 +22,16 @@ cleanup() {
     docker-compose -f deploy/compose.yaml --profile monitoring down --volumes --timeout 2 &>/dev/null
     docker ps -aq --filter ancestor=holdfast-hello | xargs -r docker rm -f >/dev/null
     docker image rm -f holdfast-hello "$PROMETHEUS_IMAGE" &>/dev/null
-    rm -rf "$work" deploy/certs target/dr-docker target/dev.json target/diary.tar
+    rm -rf "$work" deploy/certs target/dr-docker target/demo.toml target/diary.tar
 }
 exec 3>&2
 trap cleanup EXIT
 
 # follow PAGE HEADING [BLOCK]: runs a block in this shell, which keeps its variables and jobs.
+# $EDIT is a sed script that fills in its placeholders.
 follow() {
     say "$1.md: $2"
-    block "$@" >"$work/block"
+    block "$@" | sed "${EDIT:-}" >"$work/block"
     rm -f "$work/said"
     . "$work/block" >"$work/said" 2>&1
     sed 's/^/    /' "$work/said"
@@ -56,15 +57,15 @@ said 'key=doc-1 backend='
 before=$(holdfast keys show doc-1 --json)
 follow start/quickstart "A URL that survives its machine" 2
 after=$(holdfast keys show doc-1 --json)
-said "key=doc-1 backend=$(jq -r .backend <<<"$after") "
+said "key=doc-1 backend=$(jq -r .backend <<<"$after") .*\nmilk\n"
 jq -e --argjson before "$before" '.drone != $before.drone and .token > $before.token' <<<"$after" >/dev/null ||
     fail "the key has not moved to the other drone: $after"
+follow start/quickstart "A key that survives its leader"
+said "key=doc-1 backend=$(jq -r .backend <<<"$after") "
 follow start/quickstart Processes
 said 'room-1 has token \d+'
 follow start/quickstart Processes 2
 said '"spawned": false'
-follow start/quickstart Files
-said 'a start\na start\n'
 follow start/quickstart Containers
 follow start/quickstart Containers 2
 said 'a container holds room-2'
@@ -86,11 +87,16 @@ cp -r --parents controller/client/{js,python} "$work/copy"
 )
 follow start/quickstart Stop
 
+follow start/quickstart Quickstart
+# In another directory, so that its file is not written into the repository.
+block guides/templates "Store a template" >"$work/block"
+(cd "$work" && bash -euo pipefail block >said 2>&1)
+check "the recommended template starts as it is" "$(holdfast keys show doc-7 --json | jq -r .name)" doc-7
 follow guides/files "Try it"
-follow guides/files "Try it" 2
 said '(?s)(started with token \d+\n).*\1started with token \d+\n'
 follow guides/files "Stop a key"
-follow guides/files "Go back to an earlier save"
+oldest=$(holdfast files history diary --json | jq -r '.[-1].id')
+EDIT="s/ ID / $oldest /" follow guides/files "Go back to an earlier save"
 said 'are restored from the save'
 follow guides/files Checkpoints
 said 'are saved as before-upgrade'
