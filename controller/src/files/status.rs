@@ -119,6 +119,13 @@ pub fn not_owned(store: &str) -> String {
     format!("this cluster does not own the store {store}; see `holdfast files take-over`")
 }
 
+/// For a store of which the cluster has no record. Its first drone claims it a moment after it has registered.
+pub fn not_claimed(store: &str) -> String {
+    format!(
+        "no drone has opened the store {store} yet; try again, or see `holdfast cluster status` if this lasts"
+    )
+}
+
 /// Why a free key's files would prevent a start with its last backend's settings, in its home's pool.
 pub fn why_unavailable<R: ReadState>(
     view: &View<R>,

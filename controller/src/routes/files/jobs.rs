@@ -144,7 +144,9 @@ pub(super) async fn find_store(
 }
 
 pub(super) fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
-    store.epoch.ok_or_else(|| Failure::files_unavailable(status::not_owned(&store.url)))
+    let is_new = store.keys == 0 && store.problem.is_none();
+    let why = if is_new { status::not_claimed } else { status::not_owned };
+    store.epoch.ok_or_else(|| Failure::files_unavailable(why(&store.url)))
 }
 
 /// Does work that holds a lock or suspends a key to its end, even if the client hangs up.
