@@ -42,9 +42,13 @@ pub async fn assert_exits(
 
 /// A command that talks to the cluster, with our programs in its path.
 pub fn for_cluster(cluster: &Cluster, program: &Path) -> std::process::Command {
+    for_controllers(&cluster.urls(), program)
+}
+
+pub fn for_controllers(urls: &[String], program: &Path) -> std::process::Command {
     let own = binary("holdfast").parent().unwrap().display().to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = command(program, None);
-    command.env("HOLDFAST_CONTROLLER", cluster.urls().join(",")).env("PATH", format!("{own}:{path}"));
+    command.env("HOLDFAST_CONTROLLER", urls.join(",")).env("PATH", format!("{own}:{path}"));
     command
 }

@@ -21,6 +21,7 @@ mod compose;
 mod console;
 mod damage;
 mod decoders;
+mod dev;
 mod disks;
 mod drill;
 mod embedding;

@@ -3,13 +3,12 @@
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use holdfast_test_support::dev_base_port;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::net::TcpListener;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -22,8 +21,8 @@ use tokio::time::{sleep, timeout};
 const STEP_MAX: Duration = Duration::from_secs(30);
 
 /// Not a test, but the program that stands in for a controller, a drone or the proxy. As a controller it forms a cluster
-/// once, writes the request to a file, and answers that it and its drones are ready. As a drone it waits for SIGTERM. As the
-/// proxy it only listens. Without `STAND_IN` it does nothing, since `make test-soak` runs all ignored tests.
+/// once, writes the request to a file, and answers that it and its drones are ready. Its store is claimed unless the file
+/// `unclaimed` exists. As a drone it waits for SIGTERM. As the proxy it only listens. Without `STAND_IN` it does nothing, since `make test-soak` runs all ignored tests.
 #[tokio::test]
 #[ignore = "run by the other tests, as a child process"]
 async fn stand_in() {
@@ -60,7 +59,15 @@ async fn stand_in() {
         std::fs::write(&formed, asked).unwrap();
         (StatusCode::OK, r#"{"cluster_id":"c","members":[]}"#)
     };
+    let unclaimed = Path::new(&flag("--data-dir").unwrap()).with_file_name("unclaimed");
+    let stores = move || async move {
+        let epoch = (!unclaimed.exists()).then_some(1);
+        json!({"stores": [{"url": "cluster://", "epoch": epoch, "drones": 1, "keys": 0, "bytes": 0}]})
+            .to_string()
+    };
     let app = Router::new()
+        .route("/ctrl/files/stores", get(stores))
+        .route("/ctrl/files/status", get(|| async { r#"{"in_use":false,"copies":0,"controllers":[]}"# }))
         .route("/ctrl/cluster/init", post(init))
         .route("/ctrl/ready", get(|| async { "{}" }))
         .route("/ctrl/drones", get(move || async move { drones }));
@@ -91,7 +98,7 @@ impl Installation {
         script("holdfast-controller", controller_script.unwrap_or(&stand_in));
         script("holdfast-drone", &stand_in);
         script("holdfast-proxy", &stand_in);
-        Self { dir, base_port: free_base_port() }
+        Self { dir, base_port: dev_base_port() }
     }
 
     fn data(&self) -> std::path::PathBuf {
@@ -160,18 +167,6 @@ impl Dev {
     }
 }
 
-/// A port such that it, the three after it, and the four that are 100 above are free. No drone, outgoing
-/// connection or other test takes them while this process lives.
-fn free_base_port() -> u16 {
-    let is_ours = |base: &u16| {
-        let name = SocketAddr::from_abstract_name(format!("holdfast-test-port-{base}")).unwrap();
-        let mut ports = (0..4).flat_map(|n| [base + n, base + 100 + n]);
-        UnixDatagram::bind_addr(&name).map(std::mem::forget).is_ok()
-            && ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
-    };
-    (32_000..32_100).step_by(4).find(is_ours).unwrap()
-}
-
 fn alive(pid: i32) -> bool {
     // A zombie that its new parent has not reaped yet is not alive.
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
@@ -236,6 +231,26 @@ async fn dev_runs_until_a_signal_and_leaves_no_process() {
             "proxy.log"
         ]
     );
+}
+
+#[tokio::test]
+async fn cluster_ready_waits_until_the_store_is_claimed() {
+    let installation = Installation::new(None);
+    let data = installation.data();
+    std::fs::create_dir(&data).unwrap();
+    std::fs::write(data.join("unclaimed"), "").unwrap();
+    let _dev = installation.command(&["--data-dir", data.to_str().unwrap()]).spawn().unwrap();
+    wait_for_drone(&data).await;
+    let url = format!("http://localhost:{}", installation.base_port + 2);
+    let ready = async |timeout: &str| {
+        let mut ready = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        ready.args(["--controller", &url, "--timeout", timeout, "cluster", "ready"]).output().await.unwrap()
+    };
+    let early = ready("0s").await;
+    assert_eq!(early.status.code(), Some(1), "{early:?}");
+    assert!(String::from_utf8_lossy(&early.stderr).contains("still starting"), "{early:?}");
+    std::fs::remove_file(data.join("unclaimed")).unwrap();
+    assert!(ready("30s").await.status.success());
 }
 
 #[tokio::test]

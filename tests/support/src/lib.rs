@@ -4,10 +4,12 @@
 
 #![allow(clippy::expect_used, reason = "a test may panic")]
 
+mod dev_ports;
 mod public_program;
 mod skip;
 mod stop;
 
+pub use dev_ports::dev_base_port;
 pub use public_program::public_program;
 pub use skip::{lacks_root, skip};
 pub use stop::wait_until_stopped;

@@ -82,6 +82,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 const TEST_ARROWS: &[(&str, &str)] = &[
     ("controller", "tests"),
     ("cli", "fake-controller"),
+    ("cli", "test-support"),
     ("client", "fake-controller"),
     ("drone", "test-support"),
     ("drone", "test-s3"),

@@ -17,7 +17,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         watch: bool,
     },
-    /// Wait up to --timeout until every --controller can serve requests; for scripts and health checks
+    /// Wait up to --timeout until every --controller can serve requests, or all of a `holdfast dev`; for scripts
     Ready,
     /// List the controllers
     Members,

@@ -8,6 +8,7 @@ mod waiting;
 
 pub(crate) use waiting::{when_done, when_free};
 
+use crate::commands::dev::await_dev_cluster;
 use crate::common::format::{duration, or_dash};
 use crate::common::{Cell, CliError, Out, progress, table};
 use args::ClusterCommand;
@@ -187,6 +188,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
     }
+    await_dev_cluster(&Vec::from_iter(urls.iter().map(|url| url.as_str().to_owned())), until).await?;
     out.result(&serde_json::json!({ "ready": true }), "ready")
 }
 

@@ -3,20 +3,25 @@
 use super::plan::Process;
 use crate::common::CliError;
 use futures::future::select_all;
+use holdfast_guard::processes;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getppid};
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::OpenOptions;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::{Child, Command};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// The `HOLDFAST_` variables that children inherit. All other settings are given to them as flags.
 const KEPT_VARIABLES: [&str; 2] = ["HOLDFAST_LOG", "HOLDFAST_LOG_FORMAT"];
+/// Time between two checks whether killed processes have ended.
+const EXIT_POLL: Duration = Duration::from_millis(5);
 
 /// A child process.
 #[derive(Debug)]
@@ -27,6 +32,8 @@ pub(crate) struct Running {
     child: Child,
     /// Whether its end was observed.
     ended: bool,
+    /// The arguments of [`start`], for a restart.
+    started_as: (PathBuf, Process, Signal),
 }
 
 /// Starts `program`, which gets `orphan_signal` if this process dies. Must be called on the main thread, since the kernel
@@ -65,10 +72,49 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
     }
     let child = command.spawn().map_err(|error| failed("starting", error))?;
     let pid = child.id().unwrap_or_default();
-    Ok(Running { label: process.label.clone(), pid, log: process.log.clone(), child, ended: false })
+    let started_as = (program.to_owned(), process.clone(), orphan_signal);
+    Ok(Running {
+        label: process.label.clone(),
+        pid,
+        log: process.log.clone(),
+        child,
+        ended: false,
+        started_as,
+    })
 }
 
 impl Running {
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.ended
+    }
+
+    /// Kills the process and all below it, as the death of their machine would, and waits until they have ended.
+    pub(crate) async fn kill_tree(&mut self) -> std::io::Result<()> {
+        let Some(root) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) else { return Ok(()) };
+        // All are stopped first, so that none can report the death of another.
+        self.signal(Signal::SIGSTOP);
+        let mut handles = BTreeMap::new();
+        let stopped = stop_descendants(root, &mut handles);
+        self.signal(Signal::SIGKILL);
+        // One that refuses the signal, such as a setuid program, is not waited for.
+        handles.retain(|_, handle| processes::signal(handle, Signal::SIGKILL as i32).is_ok());
+        self.child.wait().await?;
+        self.ended = true;
+        while !handles.values().all(|handle| processes::is_readable(handle.as_raw_fd())) {
+            sleep(EXIT_POLL).await;
+        }
+        stopped
+    }
+
+    /// Starts the program again if it has ended, and returns its pid.
+    pub(crate) fn restart(&mut self) -> Result<u32, CliError> {
+        if self.ended {
+            let (program, process, orphan_signal) = &self.started_as;
+            *self = start(program, process, *orphan_signal)?;
+        }
+        Ok(self.pid)
+    }
+
     fn signal(&self, signal: Signal) {
         // A reaped child has no id here, so the signal cannot reach another process that got its number. An error means
         // that the child has just ended.
@@ -80,6 +126,26 @@ impl Running {
     fn kill_group(&self) {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+/// Sends SIGSTOP to all descendants of `root`, also to those that they start meanwhile, and collects their handles.
+fn stop_descendants(root: i32, handles: &mut BTreeMap<i32, OwnedFd>) -> std::io::Result<()> {
+    loop {
+        let mut found_more = false;
+        for process in processes::descendants(&processes::lineage()?, root) {
+            let Entry::Vacant(entry) = handles.entry(process.pid) else { continue };
+            let Some(handle) = processes::handle(process.pid)? else { continue };
+            // The pid may have gone to another process since the scan.
+            if processes::one(process.pid)
+                .is_ok_and(|now| now.is_some_and(|now| now.started == process.started))
+            {
+                found_more |= processes::signal(entry.insert(handle), Signal::SIGSTOP as i32).is_ok();
+            }
+        }
+        if !found_more {
+            return Ok(());
         }
     }
 }

@@ -5,21 +5,30 @@
 //!                 │ one ends, or a time-out                                     │ one ends: report it    drones first
 //!                 └──────────────▶ print the end of its log, stop               └ the last ends: stop
 //! ```
+//!
+//! While it watches, it serves `holdfast dev kill` and `holdfast cluster ready` on the socket of [`control`].
 
 mod children;
+mod control;
+mod faults;
+mod kill;
 mod plan;
+mod ready;
 mod summary;
+
+pub(crate) use ready::await_dev_cluster;
 
 use crate::common::format::duration;
 use crate::common::interrupt::Signals;
 use crate::common::{ANY_MS, CliError, Out, beside_this};
 use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
-use clap::Args;
-use futures::TryStreamExt;
+use clap::{Args, Subcommand};
+use control::ControlSockets;
 use futures::future::join_all;
-use holdfast_api::{ApiErrorKind, LeaseConfig};
-use holdfast_client::{Client, DroneFilter, RequestOptions};
+use holdfast_api::{ControllerUrl, LeaseConfig};
+use holdfast_client::{Client, RequestOptions};
 use holdfast_settings::{duration_ms, number};
+use kill::KillCommand;
 use nix::sys::signal::Signal;
 use plan::{DIRECTORY_STORE, Plan};
 use std::io::{Read, Seek, SeekFrom};
@@ -29,19 +38,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use summary::Summary;
 use tempfile::TempDir;
-use tokio::net::TcpStream;
 use tokio::signal::unix::SignalKind;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
+const BASE_PORT_DEFAULT: u16 = 7100;
 /// Controllers that `dev` can start.
 const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
 /// Drones that `dev` can start: their names end in one letter.
 const DEV_DRONES: RangeInclusive<u16> = 0..=26;
 /// How long controllers, and then drones, may take to be ready.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// Time between two requests that ask whether they are ready.
-const READY_POLL: Duration = Duration::from_millis(50);
-/// Timeout of one such request. It is longer than a controller takes to respond that it is not ready.
+/// Timeout of a request that asks whether they are ready. It is longer than a controller takes to respond that it is not ready.
 const READY_ATTEMPT_MS: u64 = 2_000;
 /// How long drones and the proxy may take to end. Drones end their backends first, within 36 s.
 const DRONE_STOP: StopTimeouts =
@@ -59,6 +66,11 @@ const DRONE_ORPHANED: Signal = Signal::SIGTERM;
 const LOG_TAIL_BYTES: u64 = 2_048;
 
 #[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  holdfast dev --drones 2 &
+  holdfast cluster ready
+  holdfast dev kill leader")]
 pub(crate) struct DevArgs {
     /// Number of controllers
     #[arg(long, value_name = "NUMBER", default_value = "3", value_parser = number("controllers", DEV_CONTROLLERS))]
@@ -67,7 +79,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = number("drones", DEV_DRONES))]
     pub(crate) drones: u16,
     /// Port of the proxy. The controllers serve HTTP on the following ports, and replicate on ports 100 higher
-    #[arg(long, default_value_t = 7100, value_name = "PORT")]
+    #[arg(long, global = true, default_value_t = BASE_PORT_DEFAULT, value_name = "PORT")]
     pub(crate) base_port: u16,
     /// Directory for data and logs; by default they are removed on exit
     #[arg(long, value_name = "DIR")]
@@ -82,6 +94,23 @@ pub(crate) struct DevArgs {
     /// machine
     #[arg(long)]
     pub(crate) isolate_backends: bool,
+    #[command(subcommand)]
+    pub(crate) command: Option<DevCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DevCommand {
+    /// Kill the leader or a drone of the running dev cluster, and watch the failover
+    #[command(
+        subcommand,
+        after_help = "\
+The process gets SIGKILL. Once service has resumed it is started again, so you can repeat the command.
+
+Examples:
+  holdfast dev kill leader
+  holdfast dev kill drone --of room-1 --wipe"
+    )]
+    Kill(KillCommand),
 }
 
 /// The directory of all data and logs.
@@ -118,9 +147,23 @@ impl DataDir {
     }
 }
 
-pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
+pub(crate) async fn run(
+    args: DevArgs,
+    controllers: &[ControllerUrl],
+    options: RequestOptions,
+    out: &Out,
+) -> Result<(), CliError> {
     // Checks the flags before a directory is made.
-    Plan::new(&args, Path::new("/"), false)?;
+    let planned = Plan::new(&args, Path::new("/"), false)?;
+    let Some(DevCommand::Kill(command)) = args.command else { return run_cluster(args, out).await };
+    let urls = match args.base_port {
+        BASE_PORT_DEFAULT => controllers.iter().map(|url| url.as_str().to_owned()).collect(),
+        _ => planned.urls(),
+    };
+    kill::run(&urls, command, options, out).await
+}
+
+async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
     let programs = Programs {
         controller: beside_this("holdfast-controller")?,
         drone: beside_this("holdfast-drone")?,
@@ -158,6 +201,8 @@ async fn live(
     out: &Out,
 ) -> Result<(), CliError> {
     let begun = Instant::now();
+    // Bound before any controller is ready, so that `cluster ready` finds it, and closed when the cluster stops.
+    let sockets = ControlSockets::bind(&plan.urls())?;
     let client = Client::new(plan.urls())?.with_options(RequestOptions {
         deadline_ms: READY_ATTEMPT_MS,
         all_unreachable_ms: 0,
@@ -167,21 +212,21 @@ async fn live(
     for controller in &plan.controllers {
         children.push(start(&programs.controller, &controller.process, CONTROLLER_ORPHANED)?);
     }
-    if !get_ready("the cluster", formed(&client, plan), children, signals).await? {
+    if !get_ready("the cluster", ready::formed(&client, plan), children, signals).await? {
         return Ok(());
     }
-    if !get_ready("the controllers", controllers_ready(&client, plan), children, signals).await? {
+    let controllers_ready =
+        join_all(plan.controllers.iter().map(|it| ready::controller_ready(&client, &it.url)));
+    if !get_ready("the controllers", controllers_ready, children, signals).await? {
         return Ok(());
     }
     for drone in &plan.drones {
         children.push(start(&programs.drone, &drone.process, DRONE_ORPHANED)?);
     }
     children.push(start(&programs.proxy, &plan.proxy.process, PROXY_ORPHANED)?);
-    let ready = async {
-        proxy_ready(plan).await;
-        drones_ready(&client, plan).await;
-    };
-    if !get_ready("the drones and the proxy", ready, children, signals).await? {
+    if !get_ready("the drones, the proxy and the store", ready::serving(&client, plan), children, signals)
+        .await?
+    {
         return Ok(());
     }
     let summary = Summary {
@@ -197,19 +242,19 @@ async fn live(
     } else {
         out.text(&summary.text())?
     }
-    watch(children, signals, out).await
+    watch(plan, &sockets, children, signals, out).await
 }
 
 /// Waits until `ready` completes. Returns false if a signal came first.
 async fn get_ready(
     what: &str,
-    ready: impl Future<Output = ()>,
+    ready: impl Future,
     children: &mut [Running],
     signals: &mut Signals,
 ) -> Result<bool, CliError> {
     tokio::select! {
         ready = timeout(READY_MAX, ready) => match ready {
-            Ok(()) => Ok(true),
+            Ok(_) => Ok(true),
             Err(_) => Err(CliError::Failed(format!(
                 "{what} were not ready after {}.{}",
                 duration(u64::try_from(READY_MAX.as_millis()).unwrap_or(u64::MAX)),
@@ -229,56 +274,22 @@ async fn get_ready(
     }
 }
 
-/// Forms the cluster, unless the data directories already belong to one. Retries until all members respond.
-async fn formed(client: &Client, plan: &Plan) {
-    let Some(first) = plan.controllers.first() else { return };
-    let init = plan.init();
-    loop {
-        match client.init_cluster_at(&first.url, &init).await {
-            Ok(_) => return,
-            Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => return,
-            Err(error) => tracing::debug!(%error, "the cluster is not formed yet"),
-        }
-        sleep(READY_POLL).await;
-    }
-}
-
-async fn controllers_ready(client: &Client, plan: &Plan) {
-    loop {
-        let answers = join_all(plan.controllers.iter().map(|c| client.ready_at(&c.url))).await;
-        if answers.iter().all(|answer| matches!(answer, Ok(true))) {
-            return;
-        }
-        sleep(READY_POLL).await;
-    }
-}
-
-/// Waits until the proxy listens. It holds requests until it has a controller.
-async fn proxy_ready(plan: &Plan) {
-    while TcpStream::connect(plan.proxy.listen).await.is_err() {
-        sleep(READY_POLL).await;
-    }
-}
-
-async fn drones_ready(client: &Client, plan: &Plan) {
-    loop {
-        let filter = DroneFilter { cluster: Some(plan.cluster.clone()), page_rows: None };
-        let known: Vec<_> = client.list_drones(filter).try_collect().await.unwrap_or_default();
-        let is_ready = |name: &str| {
-            known.iter().any(|drone| drone.name == name && drone.cluster == plan.cluster && drone.ready)
-        };
-        if plan.drones.iter().all(|drone| is_ready(&drone.name)) {
-            return;
-        }
-        sleep(READY_POLL).await;
-    }
-}
-
-/// Reports processes that end by themselves. Returns when a signal comes, and fails when no process is left.
-async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Result<(), CliError> {
+/// Serves other commands, and reports processes that end by themselves. Returns when a signal comes, and fails when no
+/// process is left.
+async fn watch(
+    plan: &Plan,
+    sockets: &ControlSockets,
+    children: &mut [Running],
+    signals: &mut Signals,
+    out: &Out,
+) -> Result<(), CliError> {
     while any_alive(children) {
         tokio::select! {
             _ = signals.next() => return Ok(()),
+            Ok(command) = sockets.accept() => tokio::select! {
+                _ = signals.next() => return Ok(()),
+                () = faults::serve(command, plan, children, out) => {}
+            },
             (index, status) = next_end(children) => {
                 if let Some(running) = children.get(index) {
                     out.note(&format!(

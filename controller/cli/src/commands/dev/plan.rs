@@ -33,6 +33,7 @@ pub(crate) struct Controller {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Drone {
     pub(crate) name: String,
+    pub(crate) data_dir: PathBuf,
     pub(crate) process: Process,
 }
 
@@ -121,7 +122,7 @@ impl Plan {
             ];
             let log = dir.join(format!("{directory}.log"));
             let process = Process { label: format!("drone {name}"), args: words(flags), log };
-            drones.push(Drone { name, process });
+            drones.push(Drone { name, data_dir: dir.join(directory), process });
         }
         let flags = vec![
             ("--controller", urls),
@@ -174,6 +175,7 @@ mod tests {
             lease: None,
             max_ttl_ms: None,
             isolate_backends: false,
+            command: None,
         }
     }
 

@@ -66,10 +66,11 @@ impl Summary<'_> {
         lines.push(format!("  data and logs in {}{end}", self.dir.display()));
         lines.push(format!("  the files of keys (connect --files) are saved in {}", plan.store_url));
         lines.push(String::new());
-        lines.push("Try, in another terminal:".to_owned());
+        lines.push("Try:".to_owned());
         lines.push(String::new());
         lines.push(format!("  {} connect --key hello --wait -- {}", self.called(), sample_backend()));
         lines.push(format!("  {} keys list", self.called()));
+        lines.push(format!("  {} dev kill leader", self.called()));
         lines.push(String::new());
         lines.push("Ctrl-C stops everything.".to_owned());
         lines.join("\n")

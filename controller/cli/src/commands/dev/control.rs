@@ -1,0 +1,111 @@
+//! The socket on which other commands reach a running `holdfast dev`.
+//!
+//! ```text
+//!   dev ──Welcome──▶ command      once the cluster is ready; `cluster ready` stops here
+//!   dev ◀──Victim─── command
+//!   dev ──Killed───▶ command
+//!   dev ◀──(end)──── command      also if the command is interrupted
+//!   dev ──new pid──▶ command      the victim has been started again
+//! ```
+//!
+//! Each message is a line of JSON, and dev's are results. dev serves one command at a time, and kills only its own
+//! children, so no pid file can go stale. The sockets are abstract, and named after the controllers' URLs: like
+//! their ports, they belong to one network namespace and disappear with the process.
+
+use crate::common::CliError;
+use futures::future::select_all;
+use nix::unistd::geteuid;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+
+/// What runs at this moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Welcome {
+    pub(super) controller_urls: Vec<String>,
+    pub(super) live_controllers: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Victim {
+    Controller { url: String },
+    Drone { cluster: String, name: String, wipe: bool },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Killed {
+    /// Such as `drone dr-a`.
+    pub(super) label: String,
+    pub(super) pid: u32,
+}
+
+/// The leading NUL makes the name abstract.
+fn socket_name(controller_url: &str) -> String {
+    format!("\0holdfast-dev/{}", controller_url.replace("//localhost:", "//127.0.0.1:"))
+}
+
+/// dev's end. Connections wait in the kernel's queue until [`Self::accept`] is called.
+pub(super) struct ControlSockets(Vec<UnixListener>);
+
+impl ControlSockets {
+    pub(super) fn bind(controller_urls: &[String]) -> Result<Self, CliError> {
+        let listeners = controller_urls.iter().map(|url| UnixListener::bind(socket_name(url)));
+        listeners.collect::<io::Result<_>>().map(Self).map_err(|error| {
+            CliError::Failed(format!(
+                "another `holdfast dev` seems to use these ports ({error}); choose another --base-port"
+            ))
+        })
+    }
+
+    pub(super) async fn accept(&self) -> io::Result<ControlConnection> {
+        let (accepted, ..) = select_all(self.0.iter().map(|listener| Box::pin(listener.accept()))).await;
+        Ok(ControlConnection(BufReader::new(accepted?.0)))
+    }
+}
+
+pub(super) struct ControlConnection(BufReader<UnixStream>);
+
+impl ControlConnection {
+    /// Connects to the dev cluster that one of these controllers belongs to, if there is one.
+    pub(super) async fn find(controller_urls: &[String]) -> Option<Self> {
+        for url in controller_urls {
+            if let Ok(stream) = UnixStream::connect(socket_name(url)).await {
+                return Some(Self(BufReader::new(stream)));
+            }
+        }
+        None
+    }
+
+    /// Whether the other end runs as this user or as root. An abstract socket has no permissions.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.0.get_ref().peer_cred().is_ok_and(|peer| [0, geteuid().as_raw()].contains(&peer.uid()))
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let line = serde_json::to_string(message)? + "\n";
+        self.0.write_all(line.as_bytes()).await
+    }
+
+    /// Returns `None` if the other end has finished or sends something else.
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
+        let mut line = String::new();
+        (&mut self.0).take(LINE_BYTES_MAX).read_line(&mut line).await.ok()?;
+        serde_json::from_str(&line).ok()
+    }
+
+    /// Reads one of dev's messages.
+    pub(super) async fn reply<T: DeserializeOwned>(&mut self) -> Result<T, CliError> {
+        let reply: Option<Result<T, String>> = self.receive().await;
+        reply.unwrap_or_else(|| Err("`holdfast dev` has stopped".to_owned())).map_err(CliError::Failed)
+    }
+
+    /// Tells dev that nothing more follows.
+    pub(super) async fn finish(&mut self) {
+        // If dev has gone, the next read says so.
+        let _ = self.0.shutdown().await;
+    }
+}

@@ -1,0 +1,71 @@
+//! dev's side of `holdfast dev kill`.
+
+use super::children::Running;
+use super::control::{ControlConnection, Killed, Victim, Welcome};
+use super::plan::Plan;
+use crate::common::{CliError, Out};
+use std::path::Path;
+
+/// Serves one command until it ends its side of the connection. Whatever it has had killed is then started again.
+///
+/// `children` are in the order of the plan. Failed writes are ignored, since they mean that the command has gone.
+pub(super) async fn serve(mut command: ControlConnection, plan: &Plan, children: &mut [Running], out: &Out) {
+    let welcome = if command.is_trusted() {
+        Ok(welcome(plan, children))
+    } else {
+        Err("this `holdfast dev` belongs to another user".to_owned())
+    };
+    if command.send(&welcome).await.is_err() || welcome.is_err() {
+        return;
+    }
+    let Some(victim) = command.receive::<Victim>().await else { return };
+    let found = find(&victim, plan).and_then(|(index, wiped)| Some((children.get_mut(index)?, wiped)));
+    let Some((child, wiped)) = found else {
+        let refusal =
+            format!("{} was not started by `holdfast dev`, so nothing was killed", describe(&victim));
+        let _ = command.send(&Err::<Killed, _>(refusal)).await;
+        return;
+    };
+    let killed = kill(child, wiped).await.map_err(|error| error.to_string());
+    let _ = command.send(&killed).await;
+    command.receive::<()>().await;
+    let restarted = child.restart().map_err(|error| error.to_string());
+    restarted.as_ref().err().into_iter().for_each(|error| out.note(error));
+    let _ = command.send(&restarted).await;
+}
+
+fn welcome(plan: &Plan, children: &[Running]) -> Welcome {
+    let live_controllers = children.iter().take(plan.controllers.len()).filter(|it| it.is_alive()).count();
+    Welcome { controller_urls: plan.urls(), live_controllers }
+}
+
+/// The victim's index among the children, and the directory to delete.
+fn find<'a>(victim: &Victim, plan: &'a Plan) -> Option<(usize, Option<&'a Path>)> {
+    match victim {
+        Victim::Controller { url } => Some((plan.controllers.iter().position(|it| it.url == *url)?, None)),
+        Victim::Drone { cluster, name, wipe } => {
+            let (index, drone) = plan
+                .drones
+                .iter()
+                .enumerate()
+                .find(|(_, it)| it.name == *name && plan.cluster == *cluster)?;
+            Some((plan.controllers.len() + index, wipe.then_some(drone.data_dir.as_path())))
+        }
+    }
+}
+
+fn describe(victim: &Victim) -> String {
+    match victim {
+        Victim::Controller { url } => format!("the controller at {url}"),
+        Victim::Drone { name, .. } => format!("drone {name}"),
+    }
+}
+
+async fn kill(child: &mut Running, wiped: Option<&Path>) -> Result<Killed, CliError> {
+    child.kill_tree().await.map_err(|error| CliError::io(format!("killing {}", child.label), error))?;
+    if let Some(dir) = wiped {
+        holdfast_files::remove_tree(dir)
+            .map_err(|error| CliError::io(format!("removing {}", dir.display()), error))?;
+    }
+    Ok(Killed { label: child.label.clone(), pid: child.pid })
+}

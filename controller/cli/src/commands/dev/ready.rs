@@ -1,0 +1,107 @@
+//! Waits for the parts of a dev cluster. The callers limit how long.
+
+use super::control::{ControlConnection, Welcome};
+use super::plan::Plan;
+use crate::common::CliError;
+use futures::TryStreamExt;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::DroneInfo;
+use holdfast_client::{Client, DroneFilter};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// Time between two requests that ask whether something is ready.
+pub(super) const READY_POLL: Duration = Duration::from_millis(50);
+/// A running dev responds at once, so even `--timeout 0s` gives it this long.
+const WELCOME_WAIT_MIN: Duration = Duration::from_secs(1);
+const COPIES_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too.
+pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant) -> Result<(), CliError> {
+    // Another user could take the socket's name, and must not be able to fail a health check with it.
+    let dev = ControlConnection::find(controller_urls).await.filter(ControlConnection::is_trusted);
+    let Some(mut dev) = dev else { return Ok(()) };
+    let until = until.max(Instant::now() + WELCOME_WAIT_MIN);
+    match timeout_at(until, dev.receive::<Result<Welcome, String>>()).await {
+        Ok(Some(_)) => Ok(()),
+        Ok(None) => Err(CliError::Failed("`holdfast dev` has stopped; its output says why".to_owned())),
+        Err(_) => Err(dev_is_busy()),
+    }
+}
+
+pub(super) fn dev_is_busy() -> CliError {
+    CliError::Failed(
+        "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in progress"
+            .to_owned(),
+    )
+}
+
+/// Forms the cluster, unless the data directories already belong to one. Retries until all members respond.
+pub(super) async fn formed(client: &Client, plan: &Plan) {
+    let Some(first) = plan.controllers.first() else { return };
+    let init = plan.init();
+    loop {
+        match client.init_cluster_at(&first.url, &init).await {
+            Ok(_) => return,
+            Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => return,
+            Err(error) => tracing::debug!(%error, "the cluster is not formed yet"),
+        }
+        sleep(READY_POLL).await;
+    }
+}
+
+pub(super) async fn controller_ready(client: &Client, url: &str) {
+    poll(async || matches!(client.ready_at(url).await, Ok(true))).await;
+}
+
+/// Waits for everything that a first command may need besides the controllers.
+pub(super) async fn serving(client: &Client, plan: &Plan) {
+    // The proxy holds requests until it has a controller.
+    poll(async || TcpStream::connect(plan.proxy.listen).await.is_ok()).await;
+    poll(async || {
+        let ready = ready_drones(client, &plan.cluster).await;
+        plan.drones.iter().all(|drone| ready.iter().any(|ready| ready.name == drone.name))
+    })
+    .await;
+    poll(async || plan.drones.is_empty() || is_store_settled(client, plan).await).await;
+    copies_complete(client).await;
+}
+
+/// A controller that has just started checks its copy of the built-in store, and the cluster is not healthy until then.
+/// It serves meanwhile, so this wait ends by itself.
+pub(super) async fn copies_complete(client: &Client) {
+    let are_complete = async || {
+        let status = client.files_status().await;
+        status.is_ok_and(|status| !status.in_use || status.controllers.iter().all(|copy| copy.complete))
+    };
+    let _ = timeout(COPIES_WAIT_MAX, poll(are_complete)).await;
+}
+
+/// The first drone claims a new store only after it has registered. A store with a problem is not waited for, since
+/// the commands that mend it need the cluster.
+async fn is_store_settled(client: &Client, plan: &Plan) -> bool {
+    let Ok(stores) = client.files_stores().await else { return false };
+    stores.iter().filter(|store| store.url == plan.store_url).any(|store| {
+        store.drones >= plan.drones.len() as u64 && (store.epoch.is_some() || store.problem.is_some())
+    })
+}
+
+/// Waits until a drone is ready with another incarnation than `old`.
+pub(super) async fn drone_replaced(client: &Client, cluster: &str, name: &str, old: Option<&str>) {
+    let is_new = |drone: &DroneInfo| drone.name == name && Some(drone.incarnation.as_str()) != old;
+    poll(async || ready_drones(client, cluster).await.iter().any(is_new)).await;
+}
+
+pub(super) async fn ready_drones(client: &Client, cluster: &str) -> Vec<DroneInfo> {
+    let filter = DroneFilter { cluster: Some(cluster.to_owned()), page_rows: None };
+    let mut drones: Vec<DroneInfo> = client.list_drones(filter).try_collect().await.unwrap_or_default();
+    drones.retain(|drone| drone.ready && drone.cluster == cluster);
+    drones
+}
+
+async fn poll(holds: impl AsyncFn() -> bool) {
+    while !holds().await {
+        sleep(READY_POLL).await;
+    }
+}

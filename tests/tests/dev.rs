@@ -1,0 +1,132 @@
+//! `holdfast dev` and `holdfast dev kill`, with the real programs.
+
+use crate::cli::{for_controllers, said};
+use crate::support::repository;
+use holdfast_test_support::dev_base_port;
+use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
+use std::path::Path;
+use std::process::{Output, Stdio};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+pub struct DevCluster {
+    pub base_port: u16,
+    pub dir: TempDir,
+    urls: Vec<String>,
+    dev: Child,
+}
+
+impl DevCluster {
+    /// Returns at once, as `holdfast dev &` does.
+    pub fn start(controllers: u16, drones: u16) -> Self {
+        let base_port = dev_base_port();
+        let dir = tempfile::tempdir().unwrap();
+        let urls = Vec::from_iter((1..=controllers).map(|id| format!("http://127.0.0.1:{}", base_port + id)));
+        let flags = format!("dev --base-port={base_port} --controllers={controllers} --drones={drones}");
+        let mut dev = Command::from(for_controllers(&urls, &binary("holdfast")));
+        dev.args(flags.split(' ')).arg("--data-dir").arg(dir.path()).stdout(Stdio::null());
+        Self { base_port, urls, dev: dev.spawn().unwrap(), dir }
+    }
+
+    /// Runs commands in one shell at the root of the repository, until one fails.
+    pub async fn run(&self, script: &str) -> Output {
+        let mut shell = Command::from(for_controllers(&self.urls, Path::new("/bin/sh")));
+        shell.args(["-euc", script]).current_dir(repository()).output().await.unwrap()
+    }
+
+    pub async fn succeed(&self, script: &str) -> String {
+        let output = self.run(script).await;
+        assert!(output.status.success(), "{script}: {}", said(&output));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    async fn fail(&self, script: &str) -> String {
+        let output = self.run(script).await;
+        assert_eq!(output.status.code(), Some(1), "{script}: {}", said(&output));
+        said(&output)
+    }
+
+    pub async fn stop(mut self) {
+        self.succeed(&format!("kill {}", self.dev.id().unwrap())).await;
+        assert!(self.dev.wait().await.unwrap().success());
+    }
+}
+
+const CONNECT: &str = "holdfast connect --key k --ttl 6s --wait -- perl $PWD/deploy/demo-backend.pl";
+
+#[tokio::test]
+async fn a_process_without_a_spare_is_started_again_at_once() {
+    let cluster = DevCluster::start(1, 1);
+    cluster.succeed(&format!("holdfast cluster ready; {CONNECT}")).await;
+    let said = cluster.succeed("holdfast dev kill leader").await;
+    assert!(said.contains("no majority") && said.contains("the key has kept"), "{said}");
+    let said = cluster.succeed("holdfast dev kill drone --of k").await;
+    assert!(said.contains("no other drone") && said.contains("k is free after"), "{said}");
+    cluster.succeed(CONNECT).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_interrupted_kill_leaves_the_cluster_whole_and_a_wiped_disk_empty() {
+    let cluster = DevCluster::start(1, 2);
+    cluster.succeed(&format!("holdfast cluster ready; {CONNECT}")).await;
+    let marks = ["drone-1/mark", "drone-2/mark"].map(|mark| cluster.dir.path().join(mark));
+    marks.iter().for_each(|mark| std::fs::write(mark, "").unwrap());
+    let processes = "holdfast drones list --json | grep incarnation";
+    let before = cluster.succeed(processes).await;
+    let mut kill = Command::from(for_controllers(&cluster.urls, &binary("holdfast")));
+    let mut kill = kill.args(["dev", "kill", "drone", "--of", "k", "--wipe"]).spawn().unwrap();
+    wait_until("the disk is deleted", LONG, async || {
+        marks.iter().any(|mark| !mark.exists()).then_some(()).ok_or("not yet")
+    })
+    .await;
+    kill.kill().await.unwrap();
+    wait_until("the drone is back", LONG, async || {
+        (cluster.succeed(processes).await != before).then_some(()).ok_or("not yet")
+    })
+    .await;
+    assert_eq!(marks.iter().filter(|mark| mark.exists()).count(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_wiped_drone_is_not_waited_for_while_its_other_keys_are_leased() {
+    let cluster = DevCluster::start(1, 2);
+    let drones = format!("--cluster localhost:{}", cluster.base_port);
+    let long = CONNECT.replace("--key k --ttl 6s", "--key long --ttl 60s");
+    cluster
+        .succeed(&format!("holdfast cluster ready; holdfast drones drain dr-b {drones}; {long}; {CONNECT}"))
+        .await;
+    let said = cluster.succeed("holdfast dev kill drone --of k --wipe").await;
+    assert!(said.contains("drone dr-a rejoins in"), "{said}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn nothing_is_killed_that_dev_has_not_started() {
+    let cluster = DevCluster::start(1, 0);
+    cluster.succeed("holdfast cluster ready; holdfast lock acquire nightly").await;
+    assert!(cluster.fail("holdfast dev kill drone --of nightly").await.contains("nightly is a lock"));
+    assert!(cluster.fail("holdfast dev kill drone --of typo").await.contains("no drone runs typo"));
+
+    let other = Cluster::builder().controllers(1).drones(0).start().await;
+    let said = cluster.fail(&format!("holdfast --controller {} dev kill leader", other.urls()[0])).await;
+    assert!(said.contains("no `holdfast dev` runs at"), "{said}");
+
+    let data_dir = cluster.dir.path().join("by-hand");
+    let mut by_hand = Command::from(for_controllers(&cluster.urls, &binary("holdfast-drone")));
+    by_hand.args([
+        "--name=dr-a",
+        "--shared-user=true",
+        "--cluster",
+        &format!("localhost:{}", cluster.base_port),
+    ]);
+    let mut by_hand = by_hand.arg("--data-dir").arg(data_dir).kill_on_drop(true).spawn().unwrap();
+    cluster.succeed(&CONNECT.replace("--wait", "--wait --wait-for-drone")).await;
+    let said = cluster.fail("holdfast dev kill drone --of k --wipe").await;
+    assert!(said.contains("drone dr-a was not started by `holdfast dev`"), "{said}");
+    assert!(by_hand.try_wait().unwrap().is_none());
+    cluster.succeed(&format!("kill {}", by_hand.id().unwrap())).await;
+    by_hand.wait().await.unwrap();
+    cluster.stop().await;
+}
