@@ -1,8 +1,9 @@
 //! The examples and commands of the documents, run as their readers run them.
 
 use crate::cli::for_cluster;
-use crate::support::{KillOnDrop, wait_proxy};
-use holdfast_tests::harness::{Cluster, LONG, Process, binary, wait_until};
+use crate::dev::DevCluster;
+use crate::support::KillOnDrop;
+use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -162,53 +163,44 @@ async fn the_commands_of_locks_md_succeed() {
     assert!(said.contains("nightly has token "), "{said}");
 }
 
-/// A cluster with a store and key URLs, its proxy, and the first lines of a script whose `curl` goes to that proxy.
-async fn like_holdfast_dev() -> (Cluster, Process, String) {
-    let plan = Cluster::builder().controllers(1).drones(2).files();
-    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost:9090").start().await;
-    let (proxy, address) = cluster.start_proxy();
-    wait_proxy(&cluster, address).await;
-    let preamble = format!(
-        "export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n\
-         curl() {{ command curl -fsS --noproxy '*' --max-time 90 --connect-to ::{address} \"$@\"; }}\n"
-    );
-    (cluster, proxy, preamble)
-}
-
 #[tokio::test]
 async fn the_agent_of_agents_md_does_its_task() {
-    let (cluster, _proxy, mut script) = like_holdfast_dev().await;
+    let cluster = DevCluster::start(1, 2);
+    let mut script = "export no_proxy='*'; holdfast cluster ready\n".to_owned();
     script.extend(blocks(include_str!("../../docs/guides/agents.md")));
-    let said = tokio::time::timeout(2 * LONG, succeed(&cluster, &script)).await.expect("the work finishes");
+    let said = tokio::time::timeout(2 * LONG, cluster.succeed(&script)).await.expect("the work finishes");
     // On a busy machine the first backend may still be running at the task's time, so either may do the work.
     for expected in
         ["report: waiting\n", "report: done by a backend", "finished a run\n", "finished the job\n"]
     {
         assert!(said.contains(expected), "{expected:?} is missing from: {said}");
     }
+    cluster.stop().await;
 }
 
 #[tokio::test]
 async fn the_example_of_the_readme_keeps_its_rows_without_their_machine() {
-    // The first block builds, and runs these tests. `tests/deploy/acme.sh` runs the second.
-    let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(2).collect();
-    assert_eq!(examples.len(), 1, "each block needs a test");
-    let (cluster, _proxy, preamble) = like_holdfast_dev().await;
-    let disk = |drone: &Process| cluster.dir().join(&drone.label);
-    // `holdfast dev` needs fixed ports, so this cluster replaces it, and the test writes its JSON.
-    let describe = |drone: &Process| {
-        let log = disk(drone).with_extension("log");
-        serde_json::json!({ "name": drone.label, "pid": drone.pid().unwrap(), "log": log })
-    };
-    let drones: Vec<_> = cluster.drones.iter().map(describe).collect();
-    let summary = cluster.dir().join("dev.json");
-    fs::write(&summary, serde_json::json!({ "drones": drones }).to_string()).unwrap();
-    let example = examples[0].replace("holdfast dev --drones 2 --json >target/dev.json &\n", "");
-    assert!(!example.contains("holdfast dev"), "{example}");
-    let script = preamble + &example.replace("target/dev.json", &format!("'{}'", summary.display()));
-    let said = succeed(&cluster, &script).await;
-    assert!(said.ends_with("milk\neggs\n"), "{said}");
-    assert_eq!(cluster.drones.iter().filter(|it| disk(it).exists()).count(), 1);
+    let readme = include_str!("../../README.md");
+    let cluster = DevCluster::start(3, 2);
+    // The first block builds, and runs these tests. Our cluster replaces the README's, which has fixed ports.
+    let example = String::from_iter(blocks(readme).skip(1))
+        .replace("holdfast dev --drones 2 >/dev/null &\n", "")
+        .replace("target/rows.toml", &cluster.dir.path().join("rows.toml").display().to_string())
+        .replace(":7100", &format!(":{}", cluster.base_port));
+    let said = cluster.succeed(&format!("export no_proxy='*'\n{example}")).await;
+    assert!(said.ends_with("\nmilk\n"), "{said}");
+    let mut printed = said.lines().map(without_numbers);
+    let shown = readme.split("```text\n").skip(1).take(2).filter_map(|rest| rest.split("```").next());
+    for line in shown.flat_map(str::lines).filter(|line| *line != "…") {
+        assert!(printed.any(|it| it == without_numbers(line)), "the README shows {line:?}, but not: {said}");
+    }
+    cluster.stop().await;
+}
+
+/// The words of a line, without the times, tokens and drones that differ from run to run.
+fn without_numbers(line: &str) -> Vec<&str> {
+    let varies = |word: &str| word.contains(|c: char| c.is_ascii_digit()) || word.starts_with("dr-");
+    line.split(' ').filter(|word| !varies(word)).collect()
 }
 
 #[tokio::test]
