@@ -179,7 +179,7 @@ class FilesDetails {
       ["Drone", clean(files.drone)],
       ["Store", clean(files.store)],
       ["Last save", head ? `${ago(Date.now() - head.as_of_ms)}: ${saveInWords(head)}` : "none yet"],
-      ["Last loss", loss && `${ago(data.since(loss.at_ms))}: the key went on from ${from}, without any later changes on ${clean(loss.drone)}`],
+      ["Resumed", loss && `${ago(data.since(loss.at_ms))}: from ${from}, in place of the working copy on ${clean(loss.drone)}`],
     ]);
     // The history of an earlier save would offer that one as the newest.
     const saves = loaded?.headId === head?.id && loaded?.saves;

@@ -122,7 +122,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::KeyHeld if error.message.ends_with("not started from this template") => {
             "Use another key, or end that backend with `holdfast keys stop`."
         }
-        ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder. `run --wait` waits for a lock.",
+        ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder. `--wait` waits for a lock.",
         ApiErrorKind::KeyUnheldNoSpawnConfig => {
             "To start a backend, add a --template, an --image or -- COMMAND."
         }
@@ -176,7 +176,7 @@ mod tests {
         use ApiErrorKind::{KeyHeld, NoDroneAvailable, NotFound};
         for (kind, message, expected) in [
             (KeyHeld, "the key is held by a backend that was not started from this template", "keys stop"),
-            (KeyHeld, r#"the key is held by "lk-1""#, "run --wait"),
+            (KeyHeld, r#"the key is held by "lk-1""#, "`--wait`"),
             (NoDroneAvailable, "now: no drone of its cluster and pool is connected", "--pool"),
             (NotFound, r#"there is no template "dmeo""#, "templates list"),
             (NotFound, r#"there is no backend "ba-1""#, "backends list"),

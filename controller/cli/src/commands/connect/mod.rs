@@ -25,7 +25,7 @@ The `url` reaches this backend, and has a connection token in it. The `key url` 
 With --json it prints the whole response, which has the connection token and the proxy's secret as fields.
 
 Examples:
-  holdfast connect notes --wait -- python3 server.py    # the backend of notes; started if the key is free
+  holdfast connect notes --wait -- /usr/bin/my-server   # the backend of notes; started if the key is free
   holdfast connect notes                                # only if a backend is running
   holdfast connect notes --template app --key-url 1d    # a URL that starts the key whenever it is free")]
 pub(crate) struct ConnectArgs {
@@ -186,7 +186,8 @@ async fn wait(
     match timeout(limit, follow(client, stream, response, out)).await {
         Ok(end) => end,
         Err(_) => Err(CliError::Failed(format!(
-            "{0} is not ready after {1}; it is {2}. Wait longer with --wait-timeout, or see `holdfast backends logs {0}`",
+            "{0} is not ready after {1}; it is {2}. It must listen on $HOST:$PORT; see `holdfast backends \
+             logs {0}`, or wait longer with --wait-timeout",
             response.backend_id,
             duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
             response.status
@@ -241,6 +242,9 @@ fn why_not_ready(id: &str, end: &BackendStatusMessage) -> String {
         Some(why) if !has_run && end.termination_reason == Some(TerminationReason::InternalError) => {
             format!("{id} terminated before it was ready: {}", clean(why))
         }
+        _ if end.exit_code == Some(0) && end.termination_reason.is_none() => format!(
+            "{id} has exited with 0 without listening on $HOST:$PORT; see `holdfast backends logs {id}`"
+        ),
         _ => format!(
             "{id} terminated before it was ready: {}; see `holdfast backends logs {id}`",
             described(end)

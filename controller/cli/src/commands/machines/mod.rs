@@ -140,7 +140,7 @@ async fn require_majority(client: &Client) -> Result<u32, CliError> {
         Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
             Err(CliError::Failed(
                 "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
-                 status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/machines.md"
+                 status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
                     .to_owned(),
             ))
         }
