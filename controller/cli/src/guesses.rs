@@ -141,6 +141,9 @@ fn argument_tip(command: &Command, words: &[&str], wrong: &str) -> Option<String
     if wait.is_some_and(|wait| wait.get_action().takes_values()) && word_after_wait(words) == Some(wrong) {
         return parse_duration_ms("wait", wrong).err().map(|error| format!("--{error}"));
     }
+    if command.get_name() == "rollback" && wrong.parse::<u64>().is_ok() {
+        return Some(format!("give the version as --to {wrong}"));
+    }
     let takes_command = command.get_arguments().any(clap::Arg::is_last_set);
     (takes_command && !wrong.starts_with("--"))
         .then(|| "put -- before the command and its arguments".to_owned())
@@ -238,6 +241,7 @@ mod tests {
             ("--timeout 1s status", "holdfast cluster status"),
             ("help status", "holdfast cluster status"),
             ("rollback app", "holdfast templates rollback"),
+            ("templates rollback app 7", "give the version as --to 7"),
             ("drain dr-1", "holdfast drones drain"),
             ("lock --json ls", "holdfast keys list"),
             ("keys get k", "holdfast keys show"),
@@ -252,7 +256,7 @@ mod tests {
             ("restore notes", "holdfast files restore"),
             ("run nightly ./job", "put -- before the command"),
             ("keys exec k ls", "put -- before the command"),
-            ("lock acquire k --wait 60", "--wait has \"60\", which is not a duration"),
+            ("lock acquire k --wait long", "--wait has \"long\", which is not a duration"),
         ] {
             let said = refusal(guess);
             assert!(said.contains(&format!("tip: {tip}")), "{guess}: {said}");

@@ -3,16 +3,25 @@
 //! A command declares its key once, either as a positional `KEY` or as `--key`, and gets the other spelling
 //! from here. Only the declared flag has a variable and a setting.
 
+use crate::common::ANY_MS;
 use clap::builder::{Resettable, StyledStr};
 use clap::{Arg, Command};
-use holdfast_api::lease::parse_duration_ms;
+use holdfast_settings::duration_ms;
 
 /// The command line that parses `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
+    // A mistyped duration must not take the place of a key from the environment, or the command would run unlocked.
+    let has_default_key =
+        command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
-    let command = match word_after_wait(words) {
-        Some(word) if parse_duration_ms("wait", word).is_err() => command.mut_args(wait_without_value),
+    let value = words.iter().find_map(|word| word.strip_prefix("--wait=")).or(word_after_wait(words));
+    let command = match value {
+        // A variable may say 1 for true, but a typed number is a duration.
+        Some(word) if word.starts_with(|c: char| c.is_ascii_digit()) => {
+            change_wait(command, |arg| arg.value_parser(duration_ms("wait", ANY_MS)))
+        }
+        Some(_) if !has_default_key => change_wait(command, |arg| arg.require_equals(true)),
         _ => command,
     };
     command.mut_subcommands(|inner| adapt(inner, words))
@@ -62,12 +71,9 @@ fn with_positional_key(command: Command) -> Command {
     )
 }
 
-fn wait_without_value(arg: Arg) -> Arg {
-    if arg.get_long() == Some("wait") && arg.get_action().takes_values() {
-        arg.require_equals(true)
-    } else {
-        arg
-    }
+fn change_wait(command: Command, change: impl Fn(Arg) -> Arg) -> Command {
+    let is_wait = |arg: &Arg| arg.get_long() == Some("wait") && arg.get_action().takes_values();
+    command.mut_args(|arg| if is_wait(&arg) { change(arg) } else { arg })
 }
 
 #[cfg(test)]
@@ -119,6 +125,25 @@ mod tests {
             assert_eq!(with("--key the-key"), bare, "{line}");
             assert_eq!(with("--key=-k"), bare.replace("the-key", "-k"), "{line}");
         }
+    }
+
+    #[test]
+    fn a_mistyped_wait_is_never_the_key_and_never_endless() {
+        let key = [("HOLDFAST_RUN_KEY", "nightly")];
+        for (line, env) in [
+            ("run --wait 30 -- true", &key[..]),
+            ("run --wait forever -- true", &key),
+            ("lock acquire --wait 30", &[]),
+            ("lock acquire k --wait=1", &[]),
+        ] {
+            let said = parsed(&format!("holdfast {line}"), env).unwrap_err();
+            assert!(said.contains("not a duration"), "{line}: {said}");
+        }
+        let endless = parsed("holdfast run --wait k -- true", &[]);
+        assert_eq!(
+            parsed("holdfast run k -- true", &[("HOLDFAST_RUN_WAIT", "1")]).unwrap(),
+            endless.unwrap()
+        );
     }
 
     #[test]
