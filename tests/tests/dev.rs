@@ -31,7 +31,8 @@ impl DevCluster {
     /// Runs commands in one shell at the root of the repository, until one fails.
     pub async fn run(&self, script: &str) -> Output {
         let mut shell = Command::from(for_controllers(&self.urls, Path::new("/bin/sh")));
-        shell.args(["-euc", script]).current_dir(repository()).output().await.unwrap()
+        let output = shell.args(["-euc", script]).current_dir(repository()).output();
+        tokio::time::timeout(2 * LONG, output).await.expect(script).unwrap()
     }
 
     pub async fn succeed(&self, script: &str) -> String {
@@ -56,6 +57,8 @@ const CONNECT: &str = "holdfast connect --key k --ttl 6s --wait -- perl $PWD/dep
 
 #[tokio::test]
 async fn a_process_without_a_spare_is_started_again_at_once() {
+    // Like the first process of many containers, this one inherits orphans and never reaps them.
+    nix::sys::prctl::set_child_subreaper(true).unwrap();
     let cluster = DevCluster::start(1, 1);
     cluster.succeed(&format!("holdfast cluster ready; {CONNECT}")).await;
     let said = cluster.succeed("holdfast dev kill leader").await;
@@ -103,6 +106,19 @@ async fn a_wiped_drone_is_not_waited_for_while_its_other_keys_are_leased() {
 }
 
 #[tokio::test]
+async fn the_backends_of_a_drone_that_has_crashed_are_killed_too() {
+    let cluster = DevCluster::start(1, 1);
+    cluster.succeed(&format!("holdfast cluster ready; {CONNECT}")).await;
+    let address = cluster.succeed("holdfast connect k --wait --json").await;
+    let address = serde_json::from_str::<serde_json::Value>(&address).unwrap()["address"].take();
+    let crash = format!("pkill -9 --parent {} holdfast-drone", cluster.dev.id().unwrap());
+    // The pipe ends the command after its first line, long before the guard would end the backend.
+    cluster.succeed(&format!("{crash}; holdfast dev kill drone --of k --wipe | head -1 & sleep 1")).await;
+    assert!(std::net::TcpStream::connect(address.as_str().unwrap()).is_err());
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn nothing_is_killed_that_dev_has_not_started() {
     let cluster = DevCluster::start(1, 0);
     cluster.succeed("holdfast cluster ready; holdfast lock acquire nightly").await;
@@ -112,6 +128,8 @@ async fn nothing_is_killed_that_dev_has_not_started() {
     let other = Cluster::builder().controllers(1).drones(0).start().await;
     let said = cluster.fail(&format!("holdfast --controller {} dev kill leader", other.urls()[0])).await;
     assert!(said.contains("no `holdfast dev` runs at"), "{said}");
+    let both = cluster.run("holdfast dev kill leader --base-port 7100").await;
+    assert!(String::from_utf8_lossy(&both.stderr).contains("name different clusters"), "{both:?}");
 
     let data_dir = cluster.dir.path().join("by-hand");
     let mut by_hand = Command::from(for_controllers(&cluster.urls, &binary("holdfast-drone")));

@@ -168,7 +168,7 @@ async fn the_agent_of_agents_md_does_its_task() {
     let cluster = DevCluster::start(1, 2);
     let mut script = "export no_proxy='*'; holdfast cluster ready\n".to_owned();
     script.extend(blocks(include_str!("../../docs/guides/agents.md")));
-    let said = tokio::time::timeout(2 * LONG, cluster.succeed(&script)).await.expect("the work finishes");
+    let said = cluster.succeed(&script).await;
     // On a busy machine the first backend may still be running at the task's time, so either may do the work.
     for expected in
         ["report: waiting\n", "report: done by a backend", "finished a run\n", "finished the job\n"]

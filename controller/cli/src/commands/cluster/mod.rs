@@ -177,7 +177,8 @@ async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> 
 
 async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
     let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
-    for url in urls {
+    let texts = Vec::from_iter(urls.iter().map(|url| url.as_str().to_owned()));
+    for (position, url) in urls.iter().enumerate() {
         let is_ready = match becomes_ready(client, url, until).await {
             Err(ClientError::Unreachable { detail }) if another_responds(client, urls, url).await => {
                 return Err(CliError::PartlyUnreachable { url: url.to_string(), detail });
@@ -187,8 +188,11 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
+        // A dev has opened its socket before any of its controllers is ready.
+        if position + 1 >= await_dev_cluster(&texts, until).await? {
+            break;
+        }
     }
-    await_dev_cluster(&Vec::from_iter(urls.iter().map(|url| url.as_str().to_owned())), until).await?;
     out.result(&serde_json::json!({ "ready": true }), "ready")
 }
 

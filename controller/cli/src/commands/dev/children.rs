@@ -8,18 +8,23 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getppid};
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::{Child, Command};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The `HOLDFAST_` variables that children inherit. All other settings are given to them as flags.
 const KEPT_VARIABLES: [&str; 2] = ["HOLDFAST_LOG", "HOLDFAST_LOG_FORMAT"];
+/// How long killed processes get to end. The first process of a PID namespace ends only once the others there are reaped,
+/// which in a container without an init is never.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Time between two checks whether killed processes have ended.
 const EXIT_POLL: Duration = Duration::from_millis(5);
 
@@ -88,19 +93,20 @@ impl Running {
         !self.ended
     }
 
-    /// Kills the process and all below it, as the death of their machine would, and waits until they have ended.
-    pub(crate) async fn kill_tree(&mut self) -> std::io::Result<()> {
-        let Some(root) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) else { return Ok(()) };
+    /// Kills the process and all below it, as the death of their machine would. For a drone, that includes the backends in
+    /// its `data_dir` that an earlier process has started.
+    pub(crate) async fn kill_tree(&mut self, data_dir: Option<&Path>) -> std::io::Result<()> {
+        let root = self.child.id().and_then(|pid| i32::try_from(pid).ok());
         // All are stopped first, so that none can report the death of another.
         self.signal(Signal::SIGSTOP);
         let mut handles = BTreeMap::new();
-        let stopped = stop_descendants(root, &mut handles);
+        let stopped = stop_family(root, data_dir, &mut handles);
         self.signal(Signal::SIGKILL);
-        // One that refuses the signal, such as a setuid program, is not waited for.
         handles.retain(|_, handle| processes::signal(handle, Signal::SIGKILL as i32).is_ok());
         self.child.wait().await?;
         self.ended = true;
-        while !handles.values().all(|handle| processes::is_readable(handle.as_raw_fd())) {
+        let until = Instant::now() + EXIT_WAIT_MAX;
+        while Instant::now() < until && !handles.values().all(|it| processes::is_readable(it.as_raw_fd())) {
             sleep(EXIT_POLL).await;
         }
         stopped
@@ -130,11 +136,19 @@ impl Running {
     }
 }
 
-/// Sends SIGSTOP to all descendants of `root`, also to those that they start meanwhile, and collects their handles.
-fn stop_descendants(root: i32, handles: &mut BTreeMap<i32, OwnedFd>) -> std::io::Result<()> {
+/// Sends SIGSTOP to the descendants of `root` and the backends in `data_dir`, also to processes that they start
+/// meanwhile, and collects their handles.
+fn stop_family(
+    root: Option<i32>,
+    data_dir: Option<&Path>,
+    handles: &mut BTreeMap<i32, OwnedFd>,
+) -> std::io::Result<()> {
     loop {
         let mut found_more = false;
-        for process in processes::descendants(&processes::lineage()?, root) {
+        let all = processes::lineage()?;
+        let mut family = root.map_or_else(Vec::new, |root| processes::descendants(&all, root));
+        family.extend(all.iter().filter(|it| data_dir.is_some_and(|dir| is_backend_in(dir, it.pid))));
+        for process in family {
             let Entry::Vacant(entry) = handles.entry(process.pid) else { continue };
             let Some(handle) = processes::handle(process.pid)? else { continue };
             // The pid may have gone to another process since the scan.
@@ -148,6 +162,11 @@ fn stop_descendants(root: i32, handles: &mut BTreeMap<i32, OwnedFd>) -> std::io:
             return Ok(());
         }
     }
+}
+
+fn is_backend_in(data_dir: &Path, pid: i32) -> bool {
+    let dir = processes::variable(pid, "HOLDFAST_BACKEND_DIR").ok().flatten();
+    dir.is_some_and(|dir| Path::new(OsStr::from_bytes(&dir)).starts_with(data_dir))
 }
 
 /// Waits for the next child to end, and returns its index and status. Never returns if no child is alive.

@@ -19,14 +19,15 @@ pub(super) async fn serve(mut command: ControlConnection, plan: &Plan, children:
         return;
     }
     let Some(victim) = command.receive::<Victim>().await else { return };
-    let found = find(&victim, plan).and_then(|(index, wiped)| Some((children.get_mut(index)?, wiped)));
-    let Some((child, wiped)) = found else {
+    let found = find(&victim, plan).and_then(|(index, dir)| Some((children.get_mut(index)?, dir)));
+    let Some((child, data_dir)) = found else {
         let refusal =
             format!("{} was not started by `holdfast dev`, so nothing was killed", describe(&victim));
         let _ = command.send(&Err::<Killed, _>(refusal)).await;
         return;
     };
-    let killed = kill(child, wiped).await.map_err(|error| error.to_string());
+    let wipe = matches!(victim, Victim::Drone { wipe: true, .. });
+    let killed = kill(child, data_dir, wipe).await.map_err(|error| error.to_string());
     let _ = command.send(&killed).await;
     command.receive::<()>().await;
     let restarted = child.restart().map_err(|error| error.to_string());
@@ -39,17 +40,17 @@ fn welcome(plan: &Plan, children: &[Running]) -> Welcome {
     Welcome { controller_urls: plan.urls(), live_controllers }
 }
 
-/// The victim's index among the children, and the directory to delete.
+/// The victim's index among the children, and a drone's data directory.
 fn find<'a>(victim: &Victim, plan: &'a Plan) -> Option<(usize, Option<&'a Path>)> {
     match victim {
         Victim::Controller { url } => Some((plan.controllers.iter().position(|it| it.url == *url)?, None)),
-        Victim::Drone { cluster, name, wipe } => {
+        Victim::Drone { cluster, name, .. } => {
             let (index, drone) = plan
                 .drones
                 .iter()
                 .enumerate()
                 .find(|(_, it)| it.name == *name && plan.cluster == *cluster)?;
-            Some((plan.controllers.len() + index, wipe.then_some(drone.data_dir.as_path())))
+            Some((plan.controllers.len() + index, Some(&drone.data_dir)))
         }
     }
 }
@@ -61,9 +62,12 @@ fn describe(victim: &Victim) -> String {
     }
 }
 
-async fn kill(child: &mut Running, wiped: Option<&Path>) -> Result<Killed, CliError> {
-    child.kill_tree().await.map_err(|error| CliError::io(format!("killing {}", child.label), error))?;
-    if let Some(dir) = wiped {
+async fn kill(child: &mut Running, data_dir: Option<&Path>, wipe: bool) -> Result<Killed, CliError> {
+    child
+        .kill_tree(data_dir)
+        .await
+        .map_err(|error| CliError::io(format!("killing {}", child.label), error))?;
+    if wipe && let Some(dir) = data_dir {
         holdfast_files::remove_tree(dir)
             .map_err(|error| CliError::io(format!("removing {}", dir.display()), error))?;
     }

@@ -125,9 +125,7 @@ impl Failover<'_> {
         let disk = if wipe { ", and deleted its disk" } else { "" };
         self.say(&format!("killed {} with all its processes{disk}", killed.label))?;
         if others.iter().all(|drone| drone.draining) {
-            self.say(
-                "no other drone can take over, so it is started again at once; try `holdfast dev --drones 2`",
-            )?;
+            self.say("no other drone is ready to take over, so it is started again at once")?;
             self.restart().await?;
         }
         let lease_ms = lease_left_ms(&held);
@@ -236,14 +234,15 @@ impl Failover<'_> {
             .send(victim)
             .await
             .map_err(|error| CliError::Failed(format!("`holdfast dev` has stopped: {error}")))?;
-        self.dev.reply().await
+        timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())?
     }
 
     /// Has the victim started again, unless that is done already.
     async fn restart(&mut self) -> Result<(), CliError> {
         if !std::mem::replace(&mut self.is_restarted, true) {
             self.dev.finish().await;
-            let _pid: u32 = self.dev.reply().await?;
+            let _pid: u32 =
+                timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())??;
         }
         Ok(())
     }

@@ -41,7 +41,6 @@ use tempfile::TempDir;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, timeout};
 
-const BASE_PORT_DEFAULT: u16 = 7100;
 /// Controllers that `dev` can start.
 const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
 /// Drones that `dev` can start: their names end in one letter.
@@ -78,9 +77,9 @@ pub(crate) struct DevArgs {
     /// Number of drones
     #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = number("drones", DEV_DRONES))]
     pub(crate) drones: u16,
-    /// Port of the proxy. The controllers serve HTTP on the following ports, and replicate on ports 100 higher
-    #[arg(long, global = true, default_value_t = BASE_PORT_DEFAULT, value_name = "PORT")]
-    pub(crate) base_port: u16,
+    /// Port of the proxy, by default 7100. The controllers serve HTTP on the following ports, and replicate on ports 100 higher
+    #[arg(long, global = true, value_name = "PORT")]
+    pub(crate) base_port: Option<u16>,
     /// Directory for data and logs; by default they are removed on exit
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
@@ -156,9 +155,18 @@ pub(crate) async fn run(
     // Checks the flags before a directory is made.
     let planned = Plan::new(&args, Path::new("/"), false)?;
     let Some(DevCommand::Kill(command)) = args.command else { return run_cluster(args, out).await };
+    let given = Vec::from_iter(controllers.iter().map(|url| url.as_str().to_owned()));
     let urls = match args.base_port {
-        BASE_PORT_DEFAULT => controllers.iter().map(|url| url.as_str().to_owned()).collect(),
-        _ => planned.urls(),
+        None => given,
+        Some(_) if plan::are_default(&given) || given.iter().any(|url| planned.urls().contains(url)) => {
+            planned.urls()
+        }
+        Some(port) => {
+            return Err(CliError::Usage(format!(
+                "--base-port {port} and --controller {} name different clusters, so nothing was killed",
+                given.join(",")
+            )));
+        }
     };
     kill::run(&urls, command, options, out).await
 }

@@ -8,6 +8,7 @@ use holdfast_api::http::InitCluster;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+const BASE_PORT_DEFAULT: u16 = 7100;
 /// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 /// The `file://` store that version 0.4 made in every data directory. It stays in use, since keys name it.
@@ -64,16 +65,16 @@ impl Plan {
     /// Plans the cluster that `args` describe, with all its files below `dir`. The controllers keep the keys'
     /// files, unless `dir` has a [`DIRECTORY_STORE`].
     pub(crate) fn new(args: &DevArgs, dir: &Path, has_directory_store: bool) -> Result<Self, CliError> {
-        let address = |offset: u16| match args.base_port.checked_add(offset) {
-            Some(port) if args.base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
+        let base_port = args.base_port.unwrap_or(BASE_PORT_DEFAULT);
+        let address = |offset: u16| match base_port.checked_add(offset) {
+            Some(port) if base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
             _ => Err(CliError::Usage(format!(
-                "base-port must be {:?} for {} controllers, got {}",
+                "base-port must be {:?} for {} controllers, got {base_port}",
                 1..=u16::MAX - PEER_PORT_OFFSET - args.controllers,
-                args.controllers,
-                args.base_port
+                args.controllers
             ))),
         };
-        let cluster = format!("localhost:{}", args.base_port);
+        let cluster = format!("localhost:{base_port}");
         let proxy_listen = address(0)?;
         let path = |name: &str| dir.join(name).display().to_string();
         let mut controllers = Vec::new();
@@ -149,6 +150,11 @@ impl Plan {
     }
 }
 
+/// Whether these are the controllers that every command uses unless it is given others.
+pub(crate) fn are_default(urls: &[String]) -> bool {
+    urls == ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"]
+}
+
 /// Percent-encodes the path, which may have a space, `%`, `?` or `#`.
 fn file_url(path: &Path) -> String {
     let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
@@ -170,7 +176,7 @@ mod tests {
         DevArgs {
             controllers: 3,
             drones: 2,
-            base_port,
+            base_port: Some(base_port),
             data_dir: None,
             lease: None,
             max_ttl_ms: None,

@@ -1,7 +1,7 @@
 //! Waits for the parts of a dev cluster. The callers limit how long.
 
 use super::control::{ControlConnection, Welcome};
-use super::plan::Plan;
+use super::plan::{Plan, are_default};
 use crate::common::CliError;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
@@ -17,14 +17,16 @@ pub(super) const READY_POLL: Duration = Duration::from_millis(50);
 const WELCOME_WAIT_MIN: Duration = Duration::from_secs(1);
 const COPIES_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too.
-pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant) -> Result<(), CliError> {
+/// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too. Returns how
+/// many of the URLs to expect, since a dev cluster may have fewer controllers than the default list.
+pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant) -> Result<usize, CliError> {
     // Another user could take the socket's name, and must not be able to fail a health check with it.
     let dev = ControlConnection::find(controller_urls).await.filter(ControlConnection::is_trusted);
-    let Some(mut dev) = dev else { return Ok(()) };
+    let Some(mut dev) = dev else { return Ok(controller_urls.len()) };
     let until = until.max(Instant::now() + WELCOME_WAIT_MIN);
     match timeout_at(until, dev.receive::<Result<Welcome, String>>()).await {
-        Ok(Some(_)) => Ok(()),
+        Ok(Some(Ok(welcome))) if are_default(controller_urls) => Ok(welcome.controller_urls.len()),
+        Ok(Some(_)) => Ok(controller_urls.len()),
         Ok(None) => Err(CliError::Failed("`holdfast dev` has stopped; its output says why".to_owned())),
         Err(_) => Err(dev_is_busy()),
     }

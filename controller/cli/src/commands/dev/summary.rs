@@ -1,7 +1,7 @@
 //! What `dev` prints when everything runs.
 
 use super::children::Running;
-use super::plan::Plan;
+use super::plan::{Plan, are_default};
 use crate::common::format::{count, duration, shell_word};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -79,9 +79,8 @@ impl Summary<'_> {
     /// How to call this program: with `--controller` unless the controllers are the default ones.
     fn called(&self) -> String {
         let urls = self.plan.urls();
-        let default = ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"];
         let program = shell_word(&self.program);
-        if urls == default { program } else { format!("{program} --controller {}", urls.join(",")) }
+        if are_default(&urls) { program } else { format!("{program} --controller {}", urls.join(",")) }
     }
 }
 
