@@ -171,7 +171,7 @@ async fn a_mistake_that_shows_only_after_the_exec_is_named_in_the_message_and_th
             "app.sh does not exist (a relative path starts at the backend's working directory",
         ),
         (&["false", "--port=${PORT}"], "the program gets $PORT as literal text"),
-        (&["echo", "$HOST:$PORT"], "the program gets $HOST as literal text"),
+        (&["cat", "$HOST:$PORT"], "the program gets $HOST as literal text"),
     ];
     for (number, (command, expected)) in cases.into_iter().enumerate() {
         let backend = format!("ba-warned-{number}");
@@ -183,7 +183,7 @@ async fn a_mistake_that_shows_only_after_the_exec_is_named_in_the_message_and_th
         assert!(message.starts_with(expected), "{message}");
         assert!(drone.output(&backend).starts_with(&format!("holdfast: warning: {message}\n")));
     }
-    assert!(drone.output("ba-warned-8").ends_with("\n$HOST:$PORT\n"), "arguments are passed as they are");
+    assert!(drone.output("ba-warned-8").contains("$HOST:$PORT"), "arguments are passed as they are");
 
     let state = end_of(&mut conn, "ba-shell", json!({"command": ["sh", "-c", "test -z $PORT"]})).await;
     assert!(matches!(state, BackendState::Terminated { exit_code: Some(1), message: None, .. }), "{state:?}");

@@ -283,7 +283,7 @@ impl Lifecycle {
             (Some(warning), Some(TerminationReason::StartupTimeout), Some(problem)) => {
                 Some(format!("{warning}; {problem}"))
             }
-            (Some(warning), None, None) => Some(warning.clone()),
+            (Some(warning), None, None) if self.exit_code != Some(0) => Some(warning.clone()),
             _ => self.problem.clone(),
         }
     }
@@ -512,15 +512,15 @@ mod tests {
     #[test]
     fn a_warning_explains_only_a_start_that_has_failed() {
         for (observation, expected) in [
-            (Observation::Started, Some("CRLF")),
+            (exited(1), Some("CRLF")),
             (Observation::StartupTimeout("nothing listens".into()), Some("CRLF; nothing listens")),
             (Observation::OutOfRoom("too large".into()), Some("too large")),
             (Observation::Ready, None),
             (Observation::EndAsked, None),
+            (exited(0), None),
         ] {
             let mut life = Lifecycle::new(address());
-            for earlier in [Observation::Started, observation, exited(1), Observation::Warning("CRLF".into())]
-            {
+            for earlier in [Observation::Started, observation, Observation::Warning("CRLF".into())] {
                 life.learn(earlier);
             }
             let states = life.learn(Observation::Gone).states;

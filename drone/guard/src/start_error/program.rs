@@ -30,8 +30,9 @@ pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
     let Ok(found) = program.metadata() else {
         return Some(format!("{DENIED} (its user may not enter a directory on that path)"));
     };
-    if found.is_dir() {
-        return Some(format!("{DENIED} (it is a directory, not a program)"));
+    if !found.is_file() {
+        let kind = if found.is_dir() { "a directory" } else { "a special file" };
+        return Some(format!("{DENIED} (it is {kind}, not a program)"));
     }
     if !is_executable(&program) {
         return Some(format!("{DENIED} ({})", why_not_executable(arm, &program, found.mode())));
@@ -41,6 +42,10 @@ pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
         return Some(format!("it {flaw}"));
     }
     match head::interpreter_line(&head) {
+        Some(line) if error == Errno::ENOENT && Path::new(line.first()?).is_file() => Some(format!(
+            "its interpreter {} lacks an interpreter or loader of its own",
+            shown(line.first()?)
+        )),
         Some(line) => Some(format!("its interpreter {}: {}", shown(line.first()?), error.desc())),
         None => (error == Errno::ENOENT)
             .then(|| format!("{NOT_FOUND}: the file is there, but not the loader that it names")),
