@@ -165,6 +165,10 @@ async fn an_ignored_field_is_warned_of_hidden_and_never_tried() {
     let stored = site.ok(ADMIN, "PUT /ctrl/templates/app", body.clone()).await;
     assert!(stored["warnings"][0].as_str().unwrap().ends_with("executable.env"), "{stored}");
     assert_eq!(site.ok(ADMIN, "PUT /ctrl/templates/other", template()).await.get("warnings"), None);
+    let mut patient = template();
+    patient["ttl_ms"] = 3_600_000.into();
+    let stored = site.ok(ADMIN, "PUT /ctrl/templates/other", patient).await;
+    assert!(stored["warnings"][0].as_str().unwrap().contains("cluster max-ttl"), "{stored}");
     let reader = create(&site.server, json!({"name": "reader", "role": "read"})).await;
     for line in ["GET /ctrl/templates", "GET /ctrl/templates/app/versions"] {
         assert!(!site.ok(&reader, line, Value::Null).await.to_string().contains("hunter2"), "{line}");

@@ -31,7 +31,7 @@ const FILES_STATES = {
   running: ["busy", "A backend is using these files. They are saved whenever they have changed, and can be restored or deleted once it has ended."],
   saving: ["busy", "The backend has ended, and its drone is saving the files."],
   unsaved: ["bad", "The drone that has these files cannot save them."],
-  lost: ["bad", "The drone that has unsaved changes is lost."],
+  lost: ["bad", "The drone that has the working copy is lost, with any unsaved changes."],
   deleted: ["idle", "The files were deleted. The key's next backend starts with none."],
 };
 const SAVE_KINDS = {

@@ -64,7 +64,10 @@ pub fn info<R: ReadState>(
     let problem = match record.save_problem {
         _ if view.owned_files_store(&record.store)?.is_none() => Some(not_owned(&record.store)),
         Some(save_problem) => Some(save_problem.message),
-        None if state == FilesState::Lost => Some("the drone that has the unsaved changes is lost".to_owned()),
+        None if state == FilesState::Lost => Some(
+            "the drone that has the working copy is lost; the next start continues from the last save, unless `on_loss` is `wait`"
+                .to_owned(),
+        ),
         None => record.is_damaged.then(|| {
             "an object of the last save is missing or corrupt; see `holdfast files history` for earlier saves".to_owned()
         }),

@@ -193,6 +193,8 @@ pub struct Draft {
     /// The connected drones that have its cluster, pool and labels.
     pub drones: Vec<DroneRecord>,
     code_store: Option<String>,
+    /// The longest ttl that the cluster grants.
+    ceiling_ms: u64,
 }
 
 impl Draft {
@@ -227,6 +229,7 @@ impl Draft {
         let view = app.read(Consistency::Linearizable).await?.view;
         let mut template = code.add_to(template, &view, name)?;
         let code_store = view.code_store(&template.launch)?;
+        let ceiling_ms = view.cluster()?.map_or(u64::MAX, |cluster| cluster.ceiling_ms());
         let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
         template.launch = template.launch.for_level(view.format_level()?);
         let own_app = app.clone();
@@ -234,7 +237,7 @@ impl Draft {
         let template =
             scan(move || check_hosts(&view, &own_app, &name, &template).map(|()| template)).await?;
         let drones = drones::matching(app, &template).await?;
-        Ok(Self { template, spawn_config, drones, code_store })
+        Ok(Self { template, spawn_config, drones, code_store, ceiling_ms })
     }
 
     pub fn without_ignored_fields(self) -> Result<Self, Failure> {
@@ -251,6 +254,12 @@ impl Draft {
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(code::missing_code(&self.template));
         warnings.extend(self.lacks_code_store().map(str::to_owned));
+        if self.template.ttl_ms.is_some_and(|ttl_ms| ttl_ms > self.ceiling_ms) {
+            let seconds = self.ceiling_ms / 1_000;
+            warnings.push(format!(
+                "ttl_ms is above the cluster's limit, so keys get {seconds} s; `holdfast cluster max-ttl` raises it"
+            ));
+        }
         warnings
     }
 
