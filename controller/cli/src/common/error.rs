@@ -122,7 +122,9 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::KeyHeld if error.message.ends_with("not started from this template") => {
             "Use another key, or end that backend with `holdfast keys stop`."
         }
-        ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder. `--wait` waits for a lock.",
+        ApiErrorKind::KeyHeld => {
+            "`holdfast keys show` shows its holder. `--wait` without a duration waits for a lock until it is free."
+        }
         ApiErrorKind::KeyUnheldNoSpawnConfig => {
             "To start a backend, add a --template, an --image or -- COMMAND."
         }

@@ -90,7 +90,9 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
             if !client.remove_host(&host).await? {
                 return Err(CliError::Failed(format!("no key has the host name {}", clean(&host))));
             }
-            out.result(&json!({ "host": host }), &format!("{} is removed", clean(&host)))
+            out.result(&json!({ "host": host }), &format!("{} is removed", clean(&host)))?;
+            out.note("Proxies may still route it to its old key for 10 s. Wait that long before you give it to another.");
+            Ok(())
         }
     }
 }

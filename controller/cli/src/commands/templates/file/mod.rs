@@ -31,6 +31,13 @@ pub(super) struct TemplateFile {
 impl TemplateFile {
     /// Reads a file, or standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        if path.is_dir() {
+            let path = path.display();
+            return Err(CliError::Usage(format!(
+                "{path} is a directory, not a template. Write a template with `holdfast templates new`, and upload \
+                 the directory with --code {path}"
+            )));
+        }
         let bytes_max = BODY_BYTES_MAX as u64;
         let (name, text) = match path.to_str() {
             Some("-") => ("standard input".into(), read_text(std::io::stdin(), bytes_max)),
@@ -97,6 +104,12 @@ impl TemplateFile {
         let name = field.name();
         let table = field.parent();
         let advice = match field.usual_table() {
+            None if text.contains("must have a command") => match field.children(&self.config).as_slice() {
+                [] => String::new(),
+                fields => {
+                    format!("; it has only {}", Vec::from_iter(fields.iter().map(FieldPath::name)).join(", "))
+                }
+            },
             None => String::new(),
             Some(usual) if self.source.is_below_header(field) => {
                 let place = if usual.is_empty() { "above the first table" } else { "below [executable]" };
@@ -127,6 +140,15 @@ mod tests {
 
     fn refused(text: &str) -> String {
         TemplateFile::parse("app", text).err().unwrap().to_string()
+    }
+
+    #[test]
+    fn a_directory_and_a_misspelt_command_are_named() {
+        let said = TemplateFile::read(Path::new("/")).err().unwrap().to_string();
+        assert!(said.ends_with("with --code /"), "{said}");
+        let said =
+            located("[executable]\ncomand = ['a']", "spawn_config.executable must have a command (process)");
+        assert!(said.ends_with("; it has only comand"), "{said}");
     }
 
     #[test]
