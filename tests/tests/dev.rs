@@ -65,6 +65,8 @@ async fn a_process_without_a_spare_is_started_again_at_once() {
     assert!(said.contains("no majority") && said.contains("the key has kept"), "{said}");
     let said = cluster.succeed("holdfast dev kill drone --of k").await;
     assert!(said.contains("no other drone") && said.contains("k is free after"), "{said}");
+    let orphans = cluster.run(&format!("pgrep --parent {} --runstates Z", std::process::id())).await;
+    assert!(orphans.stdout.is_empty(), "{orphans:?}");
     cluster.succeed(CONNECT).await;
     cluster.stop().await;
 }

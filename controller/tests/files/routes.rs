@@ -52,9 +52,9 @@ async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
     ] {
         assert_refused(server.call(ADMIN, line, body).await, 400, "InvalidRequest", says);
     }
-    let foreign =
+    let unclaimed =
         server.call(ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k", "store": OTHER_STORE})).await;
-    assert_refused(foreign, 503, "FilesUnavailable", "take-over");
+    assert_refused(unclaimed, 503, "FilesUnavailable", "no drone has opened the store");
     assert_refused(
         server.call(ADMIN, "GET /ctrl/key/files?name=k", Value::Null).await,
         404,

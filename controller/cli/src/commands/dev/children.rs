@@ -4,13 +4,13 @@ use super::plan::Process;
 use crate::common::CliError;
 use futures::future::select_all;
 use holdfast_guard::processes;
-use nix::sys::prctl::set_pdeathsig;
+use nix::sys::prctl::{set_child_subreaper, set_pdeathsig};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getppid};
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -22,8 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The `HOLDFAST_` variables that children inherit. All other settings are given to them as flags.
 const KEPT_VARIABLES: [&str; 2] = ["HOLDFAST_LOG", "HOLDFAST_LOG_FORMAT"];
-/// How long killed processes get to end. The first process of a PID namespace ends only once the others there are reaped,
-/// which in a container without an init is never.
+/// How long killed processes get to end. They run no more code meanwhile.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Time between two checks whether killed processes have ended.
 const EXIT_POLL: Duration = Duration::from_millis(5);
@@ -101,14 +100,19 @@ impl Running {
         self.signal(Signal::SIGSTOP);
         let mut handles = BTreeMap::new();
         let stopped = stop_family(root, data_dir, &mut handles);
+        // The orphans come to this process. A container's first process may never reap them, and a backend's PID
+        // namespace would then not end.
+        set_child_subreaper(true)?;
         self.signal(Signal::SIGKILL);
         handles.retain(|_, handle| processes::signal(handle, Signal::SIGKILL as i32).is_ok());
         self.child.wait().await?;
         self.ended = true;
         let until = Instant::now() + EXIT_WAIT_MAX;
-        while Instant::now() < until && !handles.values().all(|it| processes::is_readable(it.as_raw_fd())) {
+        while Instant::now() < until && !handles.is_empty() {
             sleep(EXIT_POLL).await;
+            handles.retain(|pid, _| !is_reaped(*pid));
         }
+        set_child_subreaper(false)?;
         stopped
     }
 
@@ -162,6 +166,11 @@ fn stop_family(
             return Ok(());
         }
     }
+}
+
+/// Reaps a killed process if it is a child of this one by now.
+fn is_reaped(pid: i32) -> bool {
+    matches!(processes::reap(Some(pid)), Ok(Some(_))) || matches!(processes::one(pid), Ok(None))
 }
 
 fn is_backend_in(data_dir: &Path, pid: i32) -> bool {

@@ -113,7 +113,7 @@ impl Failover<'_> {
     ) -> Result<serde_json::Value, CliError> {
         let named = key(namespace, name);
         let (held, old) = self.holder(name, namespace).await?;
-        let drones = ready::ready_drones(&self.client, &old.cluster).await;
+        let drones = ready::drones(&self.client, &old.cluster).await;
         let (own, others): (Vec<_>, Vec<_>) = drones.into_iter().partition(|drone| drone.name == old.drone);
         let keys = self.held_keys().await?;
         let leases = keys.iter().filter(|key| key.drone == old.drone).map(lease_left_ms);
@@ -124,7 +124,7 @@ impl Failover<'_> {
         let killed = self.kill(&victim).await?;
         let disk = if wipe { ", and deleted its disk" } else { "" };
         self.say(&format!("killed {} with all its processes{disk}", killed.label))?;
-        if others.iter().all(|drone| drone.draining) {
+        if others.iter().all(|drone| drone.draining || !drone.ready) {
             self.say("no other drone is ready to take over, so it is started again at once")?;
             self.restart().await?;
         }

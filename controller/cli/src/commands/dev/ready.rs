@@ -62,8 +62,8 @@ pub(super) async fn serving(client: &Client, plan: &Plan) {
     // The proxy holds requests until it has a controller.
     poll(async || TcpStream::connect(plan.proxy.listen).await.is_ok()).await;
     poll(async || {
-        let ready = ready_drones(client, &plan.cluster).await;
-        plan.drones.iter().all(|drone| ready.iter().any(|ready| ready.name == drone.name))
+        let known = drones(client, &plan.cluster).await;
+        plan.drones.iter().all(|drone| known.iter().any(|it| it.name == drone.name && it.ready))
     })
     .await;
     poll(async || plan.drones.is_empty() || is_store_settled(client, plan).await).await;
@@ -91,14 +91,15 @@ async fn is_store_settled(client: &Client, plan: &Plan) -> bool {
 
 /// Waits until a drone is ready with another incarnation than `old`.
 pub(super) async fn drone_replaced(client: &Client, cluster: &str, name: &str, old: Option<&str>) {
-    let is_new = |drone: &DroneInfo| drone.name == name && Some(drone.incarnation.as_str()) != old;
-    poll(async || ready_drones(client, cluster).await.iter().any(is_new)).await;
+    let is_new =
+        |drone: &DroneInfo| drone.name == name && drone.ready && Some(drone.incarnation.as_str()) != old;
+    poll(async || drones(client, cluster).await.iter().any(is_new)).await;
 }
 
-pub(super) async fn ready_drones(client: &Client, cluster: &str) -> Vec<DroneInfo> {
+pub(super) async fn drones(client: &Client, cluster: &str) -> Vec<DroneInfo> {
     let filter = DroneFilter { cluster: Some(cluster.to_owned()), page_rows: None };
     let mut drones: Vec<DroneInfo> = client.list_drones(filter).try_collect().await.unwrap_or_default();
-    drones.retain(|drone| drone.ready && drone.cluster == cluster);
+    drones.retain(|drone| drone.cluster == cluster);
     drones
 }
 
