@@ -28,7 +28,6 @@ mod key_settings;
 mod kv;
 mod lease_pages;
 mod lock_rounds;
-mod log_generator;
 mod lost_drones;
 mod machine_commands;
 mod model;

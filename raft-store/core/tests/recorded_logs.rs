@@ -22,31 +22,31 @@ const RELEASED_LEVEL_MAX: u32 = 5;
 const LOGS: usize = 10;
 
 /// A table's number, a key and its value.
-pub type StoredRow = (u8, Vec<u8>, Vec<u8>);
+type StoredRow = (u8, Vec<u8>, Vec<u8>);
 
 /// The content of one file, in bincode and compressed with zstd.
 #[derive(Encode, Decode)]
-pub struct RecordedLog {
+struct RecordedLog {
     /// The highest format level that the log reaches.
-    pub level: u32,
+    level: u32,
     /// The state before the first entry, which is empty unless it was restored from a backup.
-    pub first_rows: Vec<StoredRow>,
-    pub entries: Vec<RecordedEntry>,
-    pub effects: Vec<Effect>,
+    first_rows: Vec<StoredRow>,
+    entries: Vec<RecordedEntry>,
+    effects: Vec<Effect>,
     /// A hash of the final state, which also covers what the running checksum leaves out.
-    pub last_rows_hash: u64,
+    last_rows_hash: u64,
 }
 
 #[derive(Encode, Decode)]
-pub struct RecordedEntry {
-    pub term: u64,
-    pub index: u64,
-    pub tells_renewals: bool,
-    pub payload: Payload,
+struct RecordedEntry {
+    term: u64,
+    index: u64,
+    tells_renewals: bool,
+    payload: Payload,
 }
 
 #[derive(Debug, Encode, Decode)]
-pub enum Payload {
+enum Payload {
     Blank,
     Membership { ids: Vec<u64>, voters: Vec<Vec<u64>> },
     Proposal { cluster_time_ms: u64, own_term_only: bool, bytes: Vec<u8> },
@@ -54,8 +54,8 @@ pub enum Payload {
 
 /// What one entry gave. Blank and membership entries give only a checksum.
 #[derive(Default, PartialEq, Encode, Decode)]
-pub struct Effect {
-    pub outcome: Vec<u8>,
+struct Effect {
+    outcome: Vec<u8>,
     replayed: bool,
     wakeups: String,
     cluster_time_ms: u64,
@@ -80,7 +80,7 @@ impl Effect {
 }
 
 impl RecordedEntry {
-    pub fn apply(&self, txn: &mut Txn<'_, MemState>) -> Result<Effect, StateError> {
+    fn apply(&self, txn: &mut Txn<'_, MemState>) -> Result<Effect, StateError> {
         let at = Position { term: self.term, index: self.index };
         let mut effect = Effect::default();
         match &self.payload {
@@ -115,7 +115,7 @@ impl RecordedLog {
         bincode::decode_from_slice(&bytes, standard()).unwrap().0
     }
 
-    pub fn write(&self, path: &Path) {
+    fn write(&self, path: &Path) {
         let bytes = bincode::encode_to_vec(self, standard()).unwrap();
         std::fs::write(path, zstd::bulk::compress(&bytes, 17).unwrap()).unwrap();
     }
@@ -178,15 +178,15 @@ impl RecordedLog {
     }
 }
 
-pub fn stored_rows(state: &MemState) -> Vec<StoredRow> {
+fn stored_rows(state: &MemState) -> Vec<StoredRow> {
     state.rows().map(|((table, key), value)| (*table as u8, key.clone(), value.clone())).collect()
 }
 
-pub fn rows_hash(state: &MemState) -> u64 {
+fn rows_hash(state: &MemState) -> u64 {
     xxh3_64(&bincode::encode_to_vec(stored_rows(state), standard()).unwrap())
 }
 
-pub fn folder() -> PathBuf {
+fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/logs")
 }
 
