@@ -8,7 +8,8 @@
 //! Invariant: a task that takes its [`Subscription`] before it reads the state misses no change after that read. If the
 //! whole state was replaced, every task is woken.
 
-use holdfast_core::outcome::{Renewal, Wakeup};
+use holdfast_core::entry::Wakeup;
+use holdfast_core::keys::Renewal;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

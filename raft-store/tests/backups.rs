@@ -1,16 +1,19 @@
 //! Backups of running replicas, and new clusters made from them.
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
-use holdfast_core::command::{
-    AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Join, MachineCommand, Renew, RenewKey,
-    Start, Starter, TlsCommand,
-};
-use holdfast_core::kv::{ReadState, Table};
-use holdfast_core::limits::CHECKSUM_EVERY;
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{
-    AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial, Validity,
-};
+use holdfast_core::alarms::{AlarmCommand, AlarmCounts};
+use holdfast_core::backends::SubdomainRecord;
+use holdfast_core::certificates::{TlsCommand, Validity};
+use holdfast_core::drones::{FromDrone, Renew};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::kept::StartQueue;
+use holdfast_core::keys::{RenewKey, RenewOutcome};
+use holdfast_core::log::Command;
+use holdfast_core::machines::{Join, MachineCommand};
+use holdfast_core::starts::{Start, Starter};
+use holdfast_core::tables::{CHECKSUM_EVERY, ReadState, Table};
+use holdfast_core::templates::{Template, TemplateCounts, Trial};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::machine::{MachineRole, ProgramToken};
@@ -606,7 +609,7 @@ async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
         save(new.store(1), &file).await;
         new.stop_all().await;
         let subdomain = rows(&file).into_iter().find(|row| row.table == Table::SuppliedIds).unwrap();
-        let record: SubdomainRecord = holdfast_core::codec::decode(&subdomain.value).unwrap();
+        let record: SubdomainRecord = holdfast_core::tables::codec::decode(&subdomain.value).unwrap();
         assert_eq!((&subdomain.key[..], &*record.namespace, record.backends), (&b"shop.c"[..], "a", 1));
     }
 }

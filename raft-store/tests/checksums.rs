@@ -3,12 +3,12 @@
 
 use crate::common;
 use crate::common::replicas::{self, DEADLINE};
-use holdfast_core::codec::encode;
-use holdfast_core::command::{Command, FromDrone, Proposal, Renew, RenewKey};
-use holdfast_core::kv::{Table, keys};
-use holdfast_core::limits::CHECKSUM_EVERY;
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::ChecksumSplit;
+use holdfast_core::drones::{FromDrone, Renew};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::{RenewKey, RenewOutcome};
+use holdfast_core::log::{Command, Proposal};
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{CHECKSUM_EVERY, ChecksumSplit, Table, row_keys};
 use holdfast_raft_store::{ChecksumState, ChecksumStatus, MemberError, ProposeError, Store, inspect};
 use holdfast_types::LeaseConfig;
 use std::ops::{Deref, DerefMut};
@@ -175,7 +175,7 @@ impl Cluster {
             };
             let mut record = disk.view().key("", "held").unwrap().unwrap();
             record.tag = tag.to_owned();
-            disk.overwrite(Table::Keys, &keys::pair("", "held"), encode(&record)).unwrap();
+            disk.overwrite(Table::Keys, &row_keys::pair("", "held"), encode(&record)).unwrap();
         }
         self.open(id).await.unwrap();
         self.settle().await;

@@ -1,8 +1,8 @@
 //! Exports of stopped replicas.
 
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, drone, end, hold, register};
-use holdfast_core::command::Proposal;
-use holdfast_core::kv::Table;
+use holdfast_core::log::Proposal;
+use holdfast_core::tables::Table;
 use holdfast_raft_store::backup_file::{Reader, Row};
 use holdfast_raft_store::{export_state, inspect};
 use std::path::Path;

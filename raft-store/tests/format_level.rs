@@ -1,8 +1,8 @@
 //! The format level of a running cluster.
 
 use crate::common;
-use holdfast_core::command::{Command, Proposal};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::{MemberChange, MemberError, Store, StoreConfig};
 use holdfast_types::LeaseConfig;
 use std::time::Duration;

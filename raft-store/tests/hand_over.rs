@@ -1,7 +1,7 @@
 //! A hand-over that races with a change of the membership.
 
 use crate::common::replicas::{Cluster, DEADLINE, propose};
-use holdfast_core::command::{Command, Proposal};
+use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::{MemberChange, MemberError};
 use std::time::{Duration, Instant};
 

@@ -3,8 +3,8 @@
 use crate::common::eventually;
 use crate::common::replicas::{Cluster, DEADLINE, propose};
 use futures::{SinkExt, StreamExt};
-use holdfast_core::codec::decode;
-use holdfast_core::command::Command;
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::decode;
 use holdfast_raft_store::fuzzed::{Greeting, Hello, Mode, Opening};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -3,8 +3,8 @@
 use crate::backups::{options, save};
 use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, propose, register};
-use holdfast_core::codec::FORMAT_LEVEL_SUCCESSORS;
-use holdfast_core::command::{Command, Proposal};
+use holdfast_core::log::{Command, Proposal};
+use holdfast_core::tables::codec::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_raft_store::MemberChange;
 use holdfast_raft_store::restore::restore;
 use holdfast_tls::authority::{Authority, Issued};

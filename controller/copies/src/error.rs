@@ -1,7 +1,7 @@
 //! Why a replica, or a majority of them, has not done what was asked.
 
 use bincode::{Decode, Encode};
-use holdfast_core::kv::StateError;
+use holdfast_core::tables::StateError;
 use holdfast_files::FilesError;
 
 pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;

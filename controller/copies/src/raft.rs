@@ -1,10 +1,9 @@
 //! What the store needs of its controller's Raft node.
 
 use async_trait::async_trait;
-use holdfast_core::command::Command;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::view::View;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveId};

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_api::files_copies::{KeyRollback, TakeOverPlan};
-use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
-use holdfast_core::kv::keys;
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_core::log::Command;
+use holdfast_core::tables::row_keys;
 use holdfast_files::{Folder, ObjectName, Store, claim_object, parse_claim};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, ReplicaId, Save, SaveId, have_all_saves};
@@ -230,7 +231,7 @@ impl TakeOver<'_> {
             let records =
                 self.quorum.peers.raft.view().files_from(&start, None, SCAN_ROWS).map_err(failed)?;
             let Some((last, _)) = records.last() else { return Ok(newest) };
-            start = keys::after(keys::pair(&last.namespace, &last.name));
+            start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
             for (key, _) in records.into_iter().filter(|(_, record)| record.store == CLUSTER_STORE) {
                 newest.entry(key).or_insert(None);
             }

@@ -4,9 +4,8 @@ use holdfast_api::drone::ClusterAddresses;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::network::is_public;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::ProxyAddresses;
-use holdfast_core::view::View;
+use holdfast_core::proxies::ProxyAddresses;
+use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

@@ -3,8 +3,8 @@
 use super::directory::AddressDirectory;
 use crate::wakeups::{Topic, Wakeups};
 use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
-use holdfast_core::codec::FORMAT_LEVEL_ISOLATION;
-use holdfast_core::kv::StateError;
+use holdfast_core::tables::StateError;
+use holdfast_core::tables::codec::FORMAT_LEVEL_ISOLATION;
 use holdfast_raft_store::{ReadPoint, Store};
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,9 +32,9 @@ use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
 use holdfast_copies::BuiltInStore;
-use holdfast_core::command::{Command, Idempotency};
-use holdfast_core::kv::StateError;
-use holdfast_core::records::ClusterRecord;
+use holdfast_core::entry::Idempotency;
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ClusterRecord, StateError};
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
 use parking_lot::Mutex;
@@ -364,7 +364,7 @@ impl App {
         if self.store.local().view.format_level()? < level
             && self.read(Consistency::Linearizable).await?.view.format_level()? < level
         {
-            return Err(holdfast_core::outcome::Refusal::LevelTooLow.into());
+            return Err(holdfast_core::entry::Refusal::LevelTooLow.into());
         }
         Ok(())
     }

@@ -4,7 +4,8 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::key_settings::is_host_name;
 use holdfast_api::key_url::host_name;
-use holdfast_core::command::{Command, TlsCommand};
+use holdfast_core::certificates::TlsCommand;
+use holdfast_core::log::Command;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

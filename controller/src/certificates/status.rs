@@ -1,9 +1,8 @@
 //! What listings and the health check show of a certificate.
 
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::{TlsName, TlsSettings, Validity, covering_wildcard};
-use holdfast_core::view::View;
+use holdfast_core::certificates::{TlsName, TlsSettings, Validity, covering_wildcard};
+use holdfast_core::tables::{ReadState, StateError, View};
 
 pub struct CertificateReader<'a, R: ReadState> {
     view: &'a View<R>,

@@ -8,9 +8,9 @@ use crate::files::jobs::StoreDrones;
 use crate::files::status::store_drones;
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
 use holdfast_api::files_socket::FilesJob;
-use holdfast_core::command::CodeAction;
-use holdfast_core::kv::{StateError, keys};
-use holdfast_core::records::DroneRecord;
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::files::CodeAction;
+use holdfast_core::tables::{StateError, row_keys};
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 
@@ -47,14 +47,14 @@ pub async fn release_code(app: App) {
 
 fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), StateError> {
     let ReadPoint { view, now_ms, .. } = point;
-    let mut start = keys::pair(CODE_NAMESPACE, "");
+    let mut start = row_keys::pair(CODE_NAMESPACE, "");
     // No UTF-8 has this byte.
     let end = [start.as_slice(), &[0xff]].concat();
     let mut found = Vec::new();
     loop {
         let page = view.files_from(&start, Some(&end), SCAN_ROWS)?;
         let Some((last, _)) = page.last() else { break };
-        start = keys::after(keys::pair(CODE_NAMESPACE, &last.name));
+        start = row_keys::after(row_keys::pair(CODE_NAMESPACE, &last.name));
         for (key, record) in page {
             if view.has_unneeded_code(&key.name, &record, *now_ms)?
                 && let Some(store) = view.owned_files_store(&record.store)?

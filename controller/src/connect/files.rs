@@ -6,7 +6,7 @@ use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesConfig;
-use holdfast_core::outcome::Holder;
+use holdfast_core::entry::Holder;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

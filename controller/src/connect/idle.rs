@@ -3,8 +3,8 @@
 use super::Plan;
 use crate::app::App;
 use crate::error::Failure;
-use holdfast_core::command::Idempotency;
-use holdfast_core::records::BackendRecord;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::entry::Idempotency;
 use std::time::Duration;
 
 /// Restarting the idle timer only this often per idle limit bounds the log entries for a popular key.

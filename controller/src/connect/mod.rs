@@ -31,15 +31,13 @@ use crate::wakeups::{Subscription, Topic};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::{
+use holdfast_core::backends::{CONNECTION_TOKEN_VALID_MS, Launch};
+use holdfast_core::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
+use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::tables::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
     FORMAT_LEVEL_VISITOR_PROBES,
 };
-use holdfast_core::command::{Idempotency, Starter};
-use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
-use holdfast_core::outcome::{Holder, Outcome, Refusal};
-use holdfast_core::records::{IdempotencyRecord, Launch};
-use holdfast_core::view::Prospect;
 use holdfast_raft_store::ReadPoint;
 use placement::Placement;
 use serde_json::Value;

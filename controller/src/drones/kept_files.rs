@@ -2,9 +2,9 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
-use holdfast_core::kv::{ReadState, StateError, keys};
-use holdfast_core::records::{StartQueue, Template};
-use holdfast_core::view::View;
+use holdfast_core::kept::StartQueue;
+use holdfast_core::tables::{ReadState, StateError, View, row_keys};
+use holdfast_core::templates::Template;
 
 /// Most keys of one template that one call examines.
 const EXAMINED_MAX: usize = 1024;
@@ -63,8 +63,8 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         cursor: &mut Vec<u8>,
         limit: usize,
     ) -> Result<Vec<KeyConfig>, StateError> {
-        let start = std::mem::take(cursor).max(keys::pair(self.name, ""));
-        let end = keys::due_start(self.name, version, self.now_ms.saturating_add(1), &[]);
+        let start = std::mem::take(cursor).max(row_keys::pair(self.name, ""));
+        let end = row_keys::due_start(self.name, version, self.now_ms.saturating_add(1), &[]);
         let mut found = Vec::new();
         if start >= end {
             return Ok(found);
@@ -75,7 +75,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
                 *cursor = entry;
                 break;
             }
-            let Some((_, (namespace, name))) = keys::split_due_start(&entry) else { continue };
+            let Some((_, (namespace, name))) = row_keys::split_due_start(&entry) else { continue };
             let key =
                 KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
             if self.may_start(&key, |_| true)?
@@ -92,18 +92,21 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
 mod tests {
     use super::*;
     use holdfast_api::files_record::FilesRecord;
-    use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Table, Writes};
-    use holdfast_core::records::{Keep, KeyRules};
+    use holdfast_core::kept::{Keep, KeyRules};
+    use holdfast_core::tables::codec::encode;
+    use holdfast_core::tables::{MemState, Table, Writes};
 
     #[test]
     fn every_due_key_gets_its_turn_however_many_wait_in_front_of_it() {
         let waiting = 2 * EXAMINED_MAX;
         let mut writes = Writes::new();
         for number in 0..waiting + 3 {
-            let row = keys::pair("", &number.to_string());
+            let row = row_keys::pair("", &number.to_string());
             let rules = KeyRules { keep: Some(Keep::default()), ..KeyRules::default() };
-            writes.insert((Table::DueStarts, keys::due_start("t", 1, number as u64, &row)), Some(Vec::new()));
+            writes.insert(
+                (Table::DueStarts, row_keys::due_start("t", 1, number as u64, &row)),
+                Some(Vec::new()),
+            );
             writes.insert((Table::KeyRules, row.clone()), Some(encode(&rules)));
             if number < waiting {
                 writes.insert(

@@ -4,9 +4,8 @@
 //! drone remembers its own ports, but not those of the machine, name or data directory that had its address before.
 
 use holdfast_api::drone::RoutedPorts;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::BackendRecord;
-use holdfast_core::view::View;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

@@ -12,11 +12,11 @@ use super::shortage::Shortage;
 use holdfast_api::files::FilesConfig;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{KeyConfig, Labels};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::CANDIDATES_MAX;
-use holdfast_core::outcome::Refusal;
-use holdfast_core::records::{DroneRecord, StartQueue};
-use holdfast_core::view::{Demand, Need, Rank, View, Wanted, is_eligible};
+use holdfast_core::backends::{Demand, DroneRecord, is_eligible};
+use holdfast_core::entry::Refusal;
+use holdfast_core::kept::StartQueue;
+use holdfast_core::starts::{CANDIDATES_MAX, Need, Rank, Wanted};
+use holdfast_core::tables::{ReadState, StateError, View};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use spread::Mobility;
@@ -393,9 +393,10 @@ mod tests {
     use super::*;
     use crate::test_records::{self, heartbeat};
     use holdfast_api::{DroneCondition, KeyConfig, Offer};
-    use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Table, Writes, keys};
-    use holdfast_core::records::{Demotion, Template, TemplateRecord, Workload};
+    use holdfast_core::backends::{Demotion, Workload};
+    use holdfast_core::tables::codec::encode;
+    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
+    use holdfast_core::templates::{Template, TemplateRecord};
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -426,10 +427,10 @@ mod tests {
     pub(super) fn state(count: i32) -> MemState {
         let cluster = test_records::cluster();
         let mut writes = Writes::new();
-        writes.insert((Table::Meta, keys::CLUSTER.to_vec()), Some(encode(&cluster)));
+        writes.insert((Table::Meta, row_keys::CLUSTER.to_vec()), Some(encode(&cluster)));
         for id in 1..=count {
-            writes.insert((Table::Drones, keys::drone(id)), Some(encode(&drone("", Some(90), false))));
-            writes.insert((Table::DronesHeard, keys::timed(90, &keys::drone(id))), Some(Vec::new()));
+            writes.insert((Table::Drones, row_keys::drone(id)), Some(encode(&drone("", Some(90), false))));
+            writes.insert((Table::DronesHeard, row_keys::timed(90, &row_keys::drone(id))), Some(Vec::new()));
         }
         let mut state = MemState::default();
         state.commit(writes);
@@ -460,8 +461,8 @@ mod tests {
         let mut state = state(silent);
         let mut writes = Writes::new();
         let live = encode(&drone("", Some(now_ms - 1000), false));
-        writes.insert((Table::Drones, keys::drone(silent + 1)), Some(live));
-        let heard = keys::timed(now_ms - 1000, &keys::drone(silent + 1));
+        writes.insert((Table::Drones, row_keys::drone(silent + 1)), Some(live));
+        let heard = row_keys::timed(now_ms - 1000, &row_keys::drone(silent + 1));
         writes.insert((Table::DronesHeard, heard), Some(Vec::new()));
         state.commit(writes);
         View(state)
@@ -645,21 +646,21 @@ mod tests {
     fn read_with(drones: &[DroneRecord], free_keys: u8, labels: &Labels, memory_bytes: u64) -> DroneList {
         let mut writes = Writes::new();
         for (id, drone) in (1..).zip(drones) {
-            writes.insert((Table::Drones, keys::drone(id)), Some(encode(drone)));
-            writes.insert((Table::DronesHeard, keys::timed(90, &keys::drone(id))), Some(Vec::new()));
+            writes.insert((Table::Drones, row_keys::drone(id)), Some(encode(drone)));
+            writes.insert((Table::DronesHeard, row_keys::timed(90, &row_keys::drone(id))), Some(Vec::new()));
         }
         let executable = serde_json::json!({ "resource_limits": { "memory_limit_bytes": memory_bytes } });
         let template = Template {
             cluster: "c:1".into(),
             labels: labels.clone(),
-            launch: holdfast_core::records::Launch::from_json(executable.to_string()),
+            launch: holdfast_core::backends::Launch::from_json(executable.to_string()),
             ..Template::default()
         };
         let record = TemplateRecord { template, version: 1, first_version: 1, kept_keys: free_keys.into() };
         writes.insert((Table::Templates, b"t".to_vec()), Some(encode(&record)));
         for number in 0..free_keys {
             // They are backing off.
-            let entry = keys::due_start("t", 1, 60_000, &keys::pair("", &number.to_string()));
+            let entry = row_keys::due_start("t", 1, 60_000, &row_keys::pair("", &number.to_string()));
             writes.insert((Table::DueStarts, entry), Some(Vec::new()));
         }
         let mut state = state(0);

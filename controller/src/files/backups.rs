@@ -3,9 +3,9 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::time::WallTime;
-use holdfast_core::codec::FORMAT_LEVEL_BACKUP_STATUS;
-use holdfast_core::command::Command;
-use holdfast_core::records::BackupChange;
+use holdfast_core::files::BackupChange;
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_BACKUP_STATUS;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -6,10 +6,9 @@ use crate::error::Failure;
 use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_core::command::{CheckpointAction, FilesAction, FilesCommand};
-use holdfast_core::kv::ReadState;
-use holdfast_core::outcome::Outcome;
-use holdfast_core::view::View;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CheckpointAction, FilesAction, FilesCommand};
+use holdfast_core::tables::{ReadState, View};
 
 fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)

@@ -4,11 +4,10 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
-use holdfast_core::codec::FORMAT_LEVEL_COPIES;
-use holdfast_core::command::{
-    CheckpointAction, CodeAction, Command, FilesAction, FilesCommand, ReplicasCommand,
-};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CheckpointAction, CodeAction, FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_COPIES;
 use holdfast_raft_store::Answer;
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use holdfast_api::files_record::SaveFormat;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::records::DroneRecord;
+use holdfast_core::backends::DroneRecord;
 use rand::seq::SliceRandom;
 use std::cmp::Reverse;
 use std::time::Duration;

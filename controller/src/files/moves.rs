@@ -8,10 +8,9 @@ use futures::future::join_all;
 use holdfast_api::files_copies::{KeyHead, MoveFiles};
 use holdfast_api::files_record::Verdict;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::command::{FilesAction, FilesCommand};
-use holdfast_core::kv::StateError;
-use holdfast_core::outcome::Outcome;
-use holdfast_core::view::View;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::tables::{StateError, View};
 use holdfast_raft_store::StateHandle;
 
 /// Returns for each key why it has not moved, if so.

@@ -14,11 +14,12 @@ use holdfast_api::files_socket::{
 };
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::codec::FORMAT_LEVEL_FILES;
-use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
-use holdfast_core::kv::StateError;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::KeyHolder;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::{FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_core::keys::KeyHolder;
+use holdfast_core::log::Command;
+use holdfast_core::tables::StateError;
+use holdfast_core::tables::codec::FORMAT_LEVEL_FILES;
 use holdfast_raft_store::{Answer, ReadPoint};
 use rand::seq::SliceRandom;
 use std::time::Duration;

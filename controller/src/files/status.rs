@@ -5,11 +5,12 @@ use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
 use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::FILES_AWAITED_MAX;
-use holdfast_core::outcome::Refusal;
-use holdfast_core::records::{DroneRecord, KeyHolder};
-use holdfast_core::view::{View, Wanted};
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::entry::Refusal;
+use holdfast_core::files::FILES_AWAITED_MAX;
+use holdfast_core::keys::KeyHolder;
+use holdfast_core::starts::Wanted;
+use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most open records that the verdict or a scrape reads, and most unsaved keys counted per drone.

@@ -8,10 +8,10 @@ use crate::health::key_status::why_not_running;
 use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
-use holdfast_core::kv::{ReadState, StateError, keys};
-use holdfast_core::limits::KEY_RULES_MAX;
-use holdfast_core::records::{BackendRecord, DroneRecord, Keep, Template};
-use holdfast_core::view::View;
+use holdfast_core::backends::{BackendRecord, DroneRecord};
+use holdfast_core::kept::{KEY_RULES_MAX, Keep};
+use holdfast_core::tables::{ReadState, StateError, View, row_keys};
+use holdfast_core::templates::Template;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many failures of a key in a row are no accident.
@@ -143,7 +143,7 @@ impl Fleet {
         let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
         let mut checked = 0;
         let has_due_alarms = view.alarm_counts()?.rung > 0;
-        while let Some(after) = page.last().map(|(key, _)| keys::pair(&key.namespace, &key.name)) {
+        while let Some(after) = page.last().map(|(key, _)| row_keys::pair(&key.namespace, &key.name)) {
             if checked >= CHECKED_KEYS_MAX {
                 fleet.has_unchecked_keys = true;
                 break;
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::BackendState;
-    use holdfast_core::records::Due;
+    use holdfast_core::kept::Due;
 
     fn at(now_ms: u64) -> Fleet {
         Fleet { now_ms, ..Fleet::default() }

@@ -6,11 +6,10 @@ use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::command::Starter;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, Presence};
-use holdfast_core::view::{Prospect, View};
+use holdfast_core::backends::{BackendRecord, Presence};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::tables::{ReadState, StateError, View};
 
 /// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
 pub fn why_not_running<R: ReadState>(

@@ -5,10 +5,9 @@ use crate::fleet::machine_reports::MachineReports;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, PEER_PORT};
-use holdfast_core::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::MachineRecord;
-use holdfast_core::view::View;
+use holdfast_core::machines::MachineRecord;
+use holdfast_core::tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::MemberStatus;
 use std::net::{IpAddr, SocketAddr};
 

@@ -6,7 +6,7 @@ use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
-use holdfast_core::records::Template;
+use holdfast_core::templates::Template;
 use std::sync::Arc;
 
 /// The holder of an access token; anyone, where the controller does not check access tokens.

@@ -5,8 +5,8 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
-use holdfast_core::kv::{ReadState, StateError, keys};
-use holdfast_core::view::{NamedKey, View};
+use holdfast_core::keys::NamedKey;
+use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 
 /// Most short scans for one page. Its cursor continues from there.
 const SCANS_MAX: usize = 250;
@@ -96,7 +96,7 @@ pub fn files_page<R: ReadState>(
         }
         match &next {
             Some((namespace, name)) if found.len() < limit => {
-                start = keys::pair(namespace, &skip(name, prefix));
+                start = row_keys::pair(namespace, &skip(name, prefix));
             }
             _ => break,
         }
@@ -107,9 +107,9 @@ pub fn files_page<R: ReadState>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Row, Table, Writes};
-    use holdfast_core::records::{KeyHolder, KeyRecord};
+    use holdfast_core::keys::{KeyHolder, KeyRecord};
+    use holdfast_core::tables::codec::encode;
+    use holdfast_core::tables::{MemState, Row, Table, Writes};
     use std::cell::Cell;
 
     /// A state that counts the rows of its scans.
@@ -165,7 +165,7 @@ mod tests {
         };
         let mut writes = Writes::new();
         for (namespace, name) in positions() {
-            let row = keys::pair(&namespace, &name);
+            let row = row_keys::pair(&namespace, &name);
             writes.insert((Table::Keys, row.clone()), Some(encode(&key)));
             writes.insert((Table::Files, row), Some(encode(&FilesRecord::default())));
         }
@@ -207,7 +207,7 @@ mod tests {
             assert!(rows.len() <= limit);
             all.extend(rows.into_iter().map(|(key, _)| (key.namespace, key.name)));
             let Some((namespace, name)) = next else { return all };
-            start = keys::pair(&namespace, &name);
+            start = row_keys::pair(&namespace, &name);
         }
     }
 

@@ -9,9 +9,9 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
 use holdfast_api::templates::StartedFrom;
-use holdfast_core::command::Command;
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::BackendRecord;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 

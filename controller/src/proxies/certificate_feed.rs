@@ -9,9 +9,8 @@ use holdfast_api::certificates_socket::{
     AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
 };
 use holdfast_api::proxy::MessageToProxy;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::{TlsPems, TlsSettings};
-use holdfast_core::view::View;
+use holdfast_core::certificates::{TlsPems, TlsSettings};
+use holdfast_core::tables::{ReadState, StateError, View};
 use std::convert::Infallible;
 use std::time::Instant;
 use tokio::sync::{mpsc, watch};

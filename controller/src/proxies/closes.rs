@@ -4,8 +4,7 @@
 
 use super::asking_proxy::AskingProxy;
 use holdfast_api::proxy::TokenHolder;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::view::View;
+use holdfast_core::tables::{ReadState, StateError, View};
 
 /// The holders whose connections the proxy must close. This may wait for a disk.
 pub fn revoked<R: ReadState>(

@@ -19,10 +19,13 @@ use holdfast_api::files_record::SaveMode;
 use holdfast_api::key_url::{Question, Verb, host_name};
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, HostRecord, Template, TemplateRecord, issuer_id};
-use holdfast_core::view::{Prospect, View};
+use holdfast_core::access::issuer_id;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::starts::Prospect;
+use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_core::templates::{Template, TemplateRecord};
 use holdfast_raft_store::ReadPoint;
 use serde_json::Value;
 use std::time::Duration;
@@ -387,7 +390,7 @@ fn reason(refusal: &Refusal) -> NoRoute {
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::records::{BackendTemplate, StartRecord};
+    use holdfast_core::backends::{BackendTemplate, StartRecord};
 
     const CURRENT: u64 = 7;
     const ON_TRIAL: u64 = 8;

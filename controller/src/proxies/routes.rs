@@ -14,10 +14,9 @@ use crate::websocket::End;
 use holdfast_api::BackendState;
 use holdfast_api::files_record::SaveMode;
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
-use holdfast_core::codec::FORMAT_LEVEL_TENANTS;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::{BackendRecord, Presence};
-use holdfast_core::view::View;
+use holdfast_core::backends::{BackendRecord, Presence};
+use holdfast_core::tables::codec::FORMAT_LEVEL_TENANTS;
+use holdfast_core::tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::net::SocketAddr;
 
@@ -152,9 +151,10 @@ mod tests {
     use crate::secrets::connection_token::Payload;
     use crate::test_records;
     use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
-    use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Table, Writes, keys};
-    use holdfast_core::records::{KeyHolder, KeyRecord, Revocation};
+    use holdfast_core::backends::Revocation;
+    use holdfast_core::keys::{KeyHolder, KeyRecord};
+    use holdfast_core::tables::codec::encode;
+    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
 
     const NOW_MS: u64 = 5_000;
     const ENDED: Route = Route::Nowhere(NoRoute::Ended);
@@ -196,7 +196,7 @@ mod tests {
         };
         let mut writes = Writes::new();
         writes.insert((Table::Backends, b"ba-1".to_vec()), Some(encode(backend)));
-        writes.insert((Table::Keys, keys::pair("", "k")), Some(encode(&key)));
+        writes.insert((Table::Keys, row_keys::pair("", "k")), Some(encode(&key)));
         let mut state = MemState::default();
         state.commit(writes);
         View(state)
@@ -294,7 +294,7 @@ mod tests {
             let token = Token::Issued(Payload { issued_index, ..payload.clone() });
             let mut view = state(&BackendRecord { id_supplied, ..ready() }, NOW_MS + 1);
             view.0.commit(
-                [((Table::Meta, keys::FORMAT.to_vec()), Some(level.to_be_bytes().to_vec()))]
+                [((Table::Meta, row_keys::FORMAT.to_vec()), Some(level.to_be_bytes().to_vec()))]
                     .into_iter()
                     .collect(),
             );

@@ -33,10 +33,10 @@ use holdfast_api::proxy::{
     ROUTES_AWAITED_MAX, RouteInfo, SaveRequest, TokenHolder,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_core::codec::FORMAT_LEVEL_SITES;
-use holdfast_core::kv::StateError;
-use holdfast_core::limits::NAME_HELD_MS;
-use holdfast_core::records::BackendRecord;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::drones::NAME_HELD_MS;
+use holdfast_core::tables::StateError;
+use holdfast_core::tables::codec::FORMAT_LEVEL_SITES;
 use holdfast_files::{Share, Shares};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 
 use axum::response::Response;
 use holdfast_api::{AccessRole, ApiErrorKind, BackendState, BackendStatus, TerminationReason};
-use holdfast_core::command::Command;
-use holdfast_core::outcome::RenewOutcome;
+use holdfast_core::keys::RenewOutcome;
+use holdfast_core::log::Command;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

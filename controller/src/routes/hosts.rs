@@ -20,9 +20,11 @@ use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMI
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_core::command::{Command, KeySettingsCommand};
-use holdfast_core::outcome::Refusal;
-use holdfast_core::records::{HostRecord, Template};
+use holdfast_core::entry::Refusal;
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::key_settings::KeySettingsCommand;
+use holdfast_core::log::Command;
+use holdfast_core::templates::Template;
 use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;

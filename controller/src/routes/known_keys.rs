@@ -18,11 +18,12 @@ use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{KnownKey, KnownKeyPage};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::codec::FORMAT_LEVEL_KEY_SETTINGS;
-use holdfast_core::command::{Command, KeySettingsCommand};
-use holdfast_core::kv::{StateError, keys};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::KeyHolder;
+use holdfast_core::entry::Outcome;
+use holdfast_core::key_settings::KeySettingsCommand;
+use holdfast_core::keys::KeyHolder;
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_KEY_SETTINGS;
+use holdfast_core::tables::{StateError, row_keys};
 use holdfast_raft_store::ReadPoint;
 
 pub fn routes() -> Vec<Route> {
@@ -85,7 +86,7 @@ async fn list(
     let mut start = query.cursor()?.unwrap_or_default().into_bytes();
     let mut end = None;
     if let Some(namespace) = namespace {
-        let first = keys::pair(&namespace, &prefix);
+        let first = row_keys::pair(&namespace, &prefix);
         // No UTF-8 has this byte.
         let last = [first.as_slice(), &[0xff]].concat();
         start = start.clamp(first, last.clone());

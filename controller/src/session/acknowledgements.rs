@@ -5,10 +5,9 @@ use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
-use holdfast_core::command::FromDrone;
-use holdfast_core::kv::keys;
-use holdfast_core::limits::ACKS_PER_ENTRY_MAX;
-use holdfast_core::outcome::Outcome;
+use holdfast_core::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
+use holdfast_core::entry::Outcome;
+use holdfast_core::tables::row_keys;
 use holdfast_raft_store::ProposeError;
 
 /// Acknowledgements that wait for an entry. If one does not fit, its action is sent again.
@@ -36,7 +35,7 @@ impl Acknowledgements {
     /// Whether all that is queued acknowledges spawns, which have the number 0 within their entries.
     pub fn can_wait(&self) -> bool {
         self.action_ids.len() <= DEFERRED_MAX
-            && self.action_ids.iter().all(|id| matches!(keys::split_action_id(id), Some((_, 0))))
+            && self.action_ids.iter().all(|id| matches!(row_keys::split_action_id(id), Some((_, 0))))
     }
 
     /// The next proposal, if one can begin now.

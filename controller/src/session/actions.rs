@@ -12,9 +12,7 @@ use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{StartCause, TerminationKind, TerminationReason};
-use holdfast_core::limits::ACTIONS_PER_READ_MAX;
-use holdfast_core::records::{PendingAction, SpawnTarget};
-use holdfast_core::view::DueAction;
+use holdfast_core::backends::{ACTIONS_PER_READ_MAX, DueAction, PendingAction, SpawnTarget};
 use holdfast_link::flow_control::Lane;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -319,7 +317,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::LeaseConfig;
-    use holdfast_core::records::{ActionRecord, Launch};
+    use holdfast_core::backends::{ActionRecord, Launch};
     use serde_json::json;
     use std::convert::Infallible;
 

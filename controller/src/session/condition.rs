@@ -10,10 +10,10 @@ use holdfast_api::files::check_store;
 use holdfast_api::names::check_text;
 use holdfast_api::network::MACHINE_ADDRESSES_MAX;
 use holdfast_api::{DroneCondition, FieldError};
-use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
-use holdfast_core::command::Command;
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::condition_for_level;
+use holdfast_core::backends::condition_for_level;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_raft_store::ProposeError;
 use std::time::Duration;
 

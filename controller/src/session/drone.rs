@@ -7,7 +7,7 @@ use crate::websocket::End;
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
 use std::time::Instant;

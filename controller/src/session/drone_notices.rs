@@ -9,11 +9,9 @@ use crate::proposals::batcher::{Urgency, within};
 use crate::websocket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
-use holdfast_core::command::{ActivityReport, FromDrone};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::ACTIVITIES_PER_ENTRY_MAX;
-use holdfast_core::outcome::Outcome;
-use holdfast_core::view::View;
+use holdfast_core::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
+use holdfast_core::entry::Outcome;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::ProposeError;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -149,9 +147,9 @@ async fn propose(app: App, command: FromDrone, acknowledgement: MessageToDrone) 
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Table, Writes, keys};
-    use holdfast_core::records::{BackendLimits, BackendRecord, DroneRecord};
+    use holdfast_core::backends::{BackendLimits, BackendRecord, DroneRecord};
+    use holdfast_core::tables::codec::encode;
+    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
 
     fn activity(activity_id: i64, backends: &[(&str, u64)]) -> BackendActivity {
         let item = |(backend, connections): &(&str, u64)| ActivityItem {
@@ -171,7 +169,7 @@ mod tests {
             BackendRecord { limits, ..test_records::backend() }
         };
         let mut writes = Writes::new();
-        writes.insert((Table::Drones, keys::drone(1)), Some(encode(&drone)));
+        writes.insert((Table::Drones, row_keys::drone(1)), Some(encode(&drone)));
         writes.insert((Table::Backends, b"limited".to_vec()), Some(encode(&backend(Some(7)))));
         writes.insert((Table::Backends, b"free".to_vec()), Some(encode(&backend(None))));
         let mut state = MemState::default();

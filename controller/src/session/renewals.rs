@@ -16,12 +16,11 @@ use holdfast_api::drone::{
     MessageToDrone, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse, RenewRefusal,
     RenewedKey,
 };
-use holdfast_core::command::RenewKey;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::RENEWALS_PER_ENTRY_MAX;
-use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_core::renewal::RenewalPlan;
-use holdfast_core::view::View;
+use holdfast_core::drones::RENEWALS_PER_ENTRY_MAX;
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{RenewKey, RenewOutcome};
+use holdfast_core::log::RenewalPlan;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::ProposeError;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, VecDeque};

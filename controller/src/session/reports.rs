@@ -12,11 +12,10 @@ use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
 use holdfast_api::{BackendState, BackendStatus, StartCause};
-use holdfast_core::command::{FromDrone, ReportStates, StateReport};
-use holdfast_core::kv::StateError;
-use holdfast_core::limits::REPORTS_PER_ENTRY_MAX;
-use holdfast_core::outcome::{Outcome, ReportOutcome};
-use holdfast_core::records::BackendRecord;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
+use holdfast_core::entry::{Outcome, ReportOutcome};
+use holdfast_core::tables::StateError;
 use holdfast_raft_store::ProposeError;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -199,7 +198,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::{TerminationKind, TerminationReason};
-    use holdfast_core::records::Presence;
+    use holdfast_core::backends::Presence;
 
     #[test]
     fn an_early_state_waits_unless_its_backend_must_end_or_it_paces_the_leaders_starts() {

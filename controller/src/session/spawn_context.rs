@@ -4,10 +4,9 @@ use crate::secrets::{key_url, proxy_secret};
 use crate::settings::shared_settings::{ClusterNames, connect_origin};
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use holdfast_api::output::Provenance;
-use holdfast_core::codec::FORMAT_LEVEL_KEY_OUTPUT;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::BackendRecord;
-use holdfast_core::view::View;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
+use holdfast_core::tables::{ReadState, StateError, View};
 
 /// [`RunOptions`] describes the fields.
 #[derive(Debug, Default)]

@@ -2,9 +2,8 @@
 
 use crate::settings::shared_settings::ClusterNames;
 use holdfast_api::key_url::{host_name, is_key_host};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::HostRecord;
-use holdfast_core::view::View;
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::tables::{ReadState, StateError, View};
 
 /// The last base32 character of a key's label holds three bits of the hash and two zeros.
 const LABEL_ENDINGS: [char; 8] = ['a', 'e', 'i', 'm', 'q', 'u', 'y', '4'];

@@ -5,10 +5,9 @@ use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
 use holdfast_api::time::{ClusterTime, WallTime};
-use holdfast_core::command::{AlarmCommand, Command};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::AlarmRecord;
-use holdfast_core::view::View;
+use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 

@@ -4,9 +4,8 @@
 //! through the rest, a little in each pass, and remembers a few keys of each namespace that it finds.
 
 use holdfast_api::KeyConfig;
-use holdfast_core::kv::{ReadState, StateError, keys};
-use holdfast_core::records::StartQueue;
-use holdfast_core::view::View;
+use holdfast_core::kept::StartQueue;
+use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
@@ -66,8 +65,8 @@ impl NamespaceTurns {
     }
 
     fn walk<R: ReadState>(&mut self, view: &View<R>, range: &DueRange<'_>) -> Result<(), StateError> {
-        let start = std::mem::take(&mut self.cursor).max(keys::pair(range.template, ""));
-        let end = keys::due_start(range.template, range.version, range.now_ms.saturating_add(1), &[]);
+        let start = std::mem::take(&mut self.cursor).max(row_keys::pair(range.template, ""));
+        let end = row_keys::due_start(range.template, range.version, range.now_ms.saturating_add(1), &[]);
         if start >= end {
             return Ok(());
         }
@@ -76,7 +75,7 @@ impl NamespaceTurns {
             self.cursor = entries.pop().unwrap_or_default().0;
         }
         for (entry, _) in &entries {
-            let Some((_, (namespace, _))) = keys::split_due_start(entry) else { continue };
+            let Some((_, (namespace, _))) = row_keys::split_due_start(entry) else { continue };
             if let Some(known) = self.found.get_mut(namespace) {
                 if known.len() < KEYS_PER_NAMESPACE_MAX && !known.contains(entry) {
                     known.push(entry.clone());
@@ -97,7 +96,7 @@ impl NamespaceTurns {
     ) -> Result<Vec<KeyConfig>, StateError> {
         let mut due = Vec::new();
         for entry in self.found.remove(namespace).unwrap_or_default() {
-            if let Some((_, (_, name))) = keys::split_due_start(&entry)
+            if let Some((_, (_, name))) = row_keys::split_due_start(&entry)
                 && view.0.get(queue.table(), &entry)?.is_some()
                 && let Some(keep) = view.key_rules(namespace, name)?.keep
             {

@@ -7,9 +7,9 @@ use crate::drones::relayed_jobs::RelayedJob;
 use futures::StreamExt;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_socket::FilesJob;
-use holdfast_core::command::{AlarmCommand, Command};
-use holdfast_core::kv::{ReadState, StateError, keys};
-use holdfast_core::view::{AlarmResults, View};
+use holdfast_core::alarms::{AlarmCommand, AlarmResults};
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub fn settlements<R: ReadState>(
     }
     let alarms = view.unsaved_alarms(&after, EXAMINED_MAX)?;
     if let Some((last, _)) = alarms.get(EXAMINED_MAX - 1) {
-        *cursor = keys::pair(&last.namespace, &last.name);
+        *cursor = row_keys::pair(&last.namespace, &last.name);
     }
     for (key, alarm) in alarms {
         let save = match view.alarm_results(&key.namespace, &key.name, &alarm, now_ms)? {

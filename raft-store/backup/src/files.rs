@@ -1,8 +1,8 @@
 //! Reads what a backup knows of the keys' files.
 
 use crate::{BackupError, Reader};
-use holdfast_core::codec::decode;
-use holdfast_core::kv::{Table, keys};
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{Table, row_keys};
 use holdfast_types::files::FilesRecord;
 use std::io::Read;
 
@@ -15,7 +15,8 @@ pub fn each_files_record(
     let mut reader = Reader::open(source)?;
     while let Some(rows) = reader.next_rows()? {
         for row in rows.iter().filter(|row| row.table == Table::Files) {
-            let (namespace, name) = keys::split_pair(&row.key).ok_or_else(|| bad("it has no key".into()))?;
+            let (namespace, name) =
+                row_keys::split_pair(&row.key).ok_or_else(|| bad("it has no key".into()))?;
             visit(namespace, name, decode(&row.value).map_err(|error| bad(error.to_string()))?);
         }
     }

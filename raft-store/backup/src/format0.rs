@@ -5,13 +5,12 @@
 
 use crate::{Header, Row};
 use bincode::Decode;
-use holdfast_core::codec::{encode, newer, read_body};
-use holdfast_core::kv::{StateError, Table, keys};
-use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, SUPPLIED_ID_KEEP_MS};
-use holdfast_core::records::{
-    BackendAccess, BackendDrone, BackendLimits, BackendRecord, ClusterRecord, DroneRecord, DroneSession,
-    KeyHolder, KeyRecord, ProgressRecord,
+use holdfast_core::backends::{
+    BackendAccess, BackendDrone, BackendLimits, BackendRecord, DroneRecord, DroneSession, SUPPLIED_ID_KEEP_MS,
 };
+use holdfast_core::keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord};
+use holdfast_core::tables::codec::{encode, newer, read_body};
+use holdfast_core::tables::{ClusterRecord, ProgressRecord, StateError, Table, row_keys};
 use holdfast_types::{
     BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason,
 };
@@ -38,7 +37,7 @@ pub fn header_of_state(
 ) -> Result<Header, StateError> {
     type Membership = (Option<(u64, u64)>, Vec<Vec<u64>>, BTreeMap<u64, String>);
     let (cluster, progress) =
-        (decode::<Cluster>(&meta(keys::CLUSTER)?)?, decode::<Progress>(&meta(keys::PROGRESS)?)?);
+        (decode::<Cluster>(&meta(row_keys::CLUSTER)?)?, decode::<Progress>(&meta(row_keys::PROGRESS)?)?);
     let (term, index) = decode(&meta(b"applied")?)?;
     let (_, mut voters, members) = decode::<Membership>(&meta(b"membership")?)?;
     Ok(Header::from(OldHeader {
@@ -75,15 +74,17 @@ pub fn is_dispensable(entry: &[u8]) -> bool {
 pub(crate) fn convert(row: Row, now_ms: u64, rows: &mut Vec<Row>) -> Result<(), StateError> {
     let Row { table, key, value } = row;
     let value = match table {
-        Table::Meta if key == keys::CLUSTER => encode(&ClusterRecord::from(decode::<Cluster>(&value)?)),
-        Table::Meta if key == keys::PROGRESS => encode(&ProgressRecord::from(decode::<Progress>(&value)?)),
+        Table::Meta if key == row_keys::CLUSTER => encode(&ClusterRecord::from(decode::<Cluster>(&value)?)),
+        Table::Meta if key == row_keys::PROGRESS => {
+            encode(&ProgressRecord::from(decode::<Progress>(&value)?))
+        }
         Table::Keys => encode(&KeyRecord::from(decode::<Key>(&value)?)),
         Table::Backends => encode(&BackendRecord::from(decode::<Backend>(&value)?)),
         Table::Drones => encode(&DroneRecord::from(decode::<Drone>(&value)?)),
         Table::Terminated | Table::DroneNames => value,
         Table::SuppliedIds => {
             // Format 0 lacks the backend's end time, so the period in which its id is refused begins now.
-            let key = keys::timed(now_ms.saturating_add(SUPPLIED_ID_KEEP_MS), &key);
+            let key = row_keys::timed(now_ms.saturating_add(SUPPLIED_ID_KEEP_MS), &key);
             rows.push(Row { table: Table::SuppliedEnds, key, value: Vec::new() });
             value
         }

@@ -1,12 +1,12 @@
 //! Checks a backup from end to end and summarises it.
 
 use crate::{BackupError, Reader, Row};
-use holdfast_core::codec::decode;
-use holdfast_core::kv::{Table, keys};
-use holdfast_core::records::{
-    BackendRecord, ClusterRecord, DroneRecord, KeyRecord, ProgressRecord, RestoredRecord,
+use holdfast_core::backends::{BackendRecord, DroneRecord};
+use holdfast_core::keys::KeyRecord;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{
+    ClusterRecord, ProgressRecord, RestoredRecord, Table, WallClockRecord, row_keys,
 };
-use holdfast_core::wall_clock::WallClockRecord;
 use holdfast_types::lineage::{KnownState, StatePosition};
 use holdfast_types::time::ClusterTime;
 use holdfast_types::{BackendStatus, LeaseConfig};
@@ -140,22 +140,24 @@ struct Counts {
 
 impl Counts {
     fn add(&mut self, row: &Row) -> Result<(), BackupError> {
-        let bad = |error: holdfast_core::kv::StateError| {
+        let bad = |error: holdfast_core::tables::StateError| {
             BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
         };
         match row.table {
-            Table::Meta if row.key == keys::CLUSTER => self.cluster = Some(decode(&row.value).map_err(bad)?),
-            Table::Meta if row.key == keys::PROGRESS => {
+            Table::Meta if row.key == row_keys::CLUSTER => {
+                self.cluster = Some(decode(&row.value).map_err(bad)?)
+            }
+            Table::Meta if row.key == row_keys::PROGRESS => {
                 self.progress = Some(decode(&row.value).map_err(bad)?)
             }
-            Table::Meta if row.key == keys::RESTORED => {
+            Table::Meta if row.key == row_keys::RESTORED => {
                 let restored = decode::<RestoredRecord>(&row.value).map_err(bad)?;
                 self.acquisitions_from_ms = restored.acquisitions_from_ms;
                 self.restored_from = Some(restored.fork());
                 self.formed_at_ms =
                     restored.acquisitions_from_ms.map(|ms| ms.saturating_sub(restored.quarantine_ms));
             }
-            Table::Meta if row.key == keys::WALL_CLOCK => {
+            Table::Meta if row.key == row_keys::WALL_CLOCK => {
                 self.wall_clock = decode(&row.value).map_err(bad)?
             }
             Table::Keys => {

@@ -1,7 +1,7 @@
 use super::*;
-use holdfast_core::codec::encode;
-use holdfast_core::kv::{Table, keys};
-use holdfast_core::records::{ClusterRecord, KeyHolder, KeyRecord, ProgressRecord};
+use holdfast_core::keys::{KeyHolder, KeyRecord};
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{ClusterRecord, ProgressRecord, Table, row_keys};
 use proptest::prelude::*;
 
 fn header(keys_held: u64) -> Header {
@@ -58,10 +58,10 @@ fn backup_with(keys_held: u64, header: &Header, filler: usize) -> Vec<u8> {
     let mut add = |table, key: &[u8], value: &[u8]| {
         bytes.extend(writer.row(table, key, value).unwrap().unwrap_or_default());
     };
-    add(Table::Meta, keys::CLUSTER, &encode(&cluster));
-    add(Table::Meta, keys::PROGRESS, &encode(&progress));
+    add(Table::Meta, row_keys::CLUSTER, &encode(&cluster));
+    add(Table::Meta, row_keys::PROGRESS, &encode(&progress));
     for n in 0..keys_held {
-        add(Table::Keys, &keys::pair("", &format!("k{n:08}")), &key_record(n, filler));
+        add(Table::Keys, &row_keys::pair("", &format!("k{n:08}")), &key_record(n, filler));
     }
     bytes.extend(writer.finish());
     bytes
@@ -188,8 +188,8 @@ fn a_backup_of_a_newer_program_is_refused_by_name() {
 
 #[test]
 fn settings_differ_by_what_users_have_set_and_not_by_leases_or_rung_alarms() {
-    use holdfast_core::codec::encode_at;
-    use holdfast_core::records::{Keep, KeyRules};
+    use holdfast_core::kept::{Keep, KeyRules};
+    use holdfast_core::tables::codec::encode_at;
 
     let differing = |table: Table, value: Vec<u8>| {
         let (mut writer, mut bytes) = Writer::new(&header(0));

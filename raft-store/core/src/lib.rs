@@ -112,19 +112,22 @@
 //! (under which keys), then [`apply`]. The state is a set of ordered tables behind the trait [`kv::ReadState`]:
 //! RocksDB in `raft-store`, a `BTreeMap` in tests.
 
-pub mod apply;
-pub mod checksums;
-pub mod clock;
-pub mod codec;
-pub mod command;
-mod extensible;
-pub mod kv;
-pub mod limits;
-pub mod listing;
-pub mod outcome;
-pub mod records;
-pub mod renewal;
-mod state_error;
-pub mod txn;
-pub mod view;
-pub mod wall_clock;
+pub mod access;
+pub mod alarms;
+pub mod backends;
+pub mod certificates;
+pub mod cluster;
+pub mod deploys;
+pub mod drones;
+pub mod entry;
+pub mod files;
+pub mod hosts;
+pub mod kept;
+pub mod key_settings;
+pub mod keys;
+pub mod log;
+pub mod machines;
+pub mod proxies;
+pub mod starts;
+pub mod tables;
+pub mod templates;

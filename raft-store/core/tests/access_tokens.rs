@@ -2,12 +2,11 @@
 
 use crate::common::access_tokens::count;
 use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree};
-use holdfast_core::apply::{Position, apply};
-use holdfast_core::command::{Command, Join, MachineCommand};
-use holdfast_core::kv::{MemState, ReadState, Row, StateError, Table};
-use holdfast_core::limits::ACCESS_TOKENS_MAX;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::txn::Txn;
+use holdfast_core::access::ACCESS_TOKENS_MAX;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::{Command, apply};
+use holdfast_core::machines::{Join, MachineCommand};
+use holdfast_core::tables::{MemState, Position, ReadState, Row, StateError, Table, Txn};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{AccessGrant, AccessRole};
 use std::cell::Cell;

@@ -9,7 +9,7 @@ use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::files_commands::next;
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
-use holdfast_core::command::Command;
+use holdfast_core::log::Command;
 use std::fmt::Write as _;
 
 pub const NAMES: [&str; 7] =

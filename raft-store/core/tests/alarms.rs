@@ -4,11 +4,15 @@ use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, start, template};
 use crate::common::{LEASE, from_drone, key};
-use holdfast_core::codec::FORMAT_LEVEL_MAX;
-use holdfast_core::command::{ActivityReport, Command, FromDrone, Starter};
-use holdfast_core::limits::{ALARMS_PER_ENTRY_MAX, BACK_OFF_MS_MAX, BACK_OFF_MS_MIN};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{AlarmCounts, KeyRules, Template};
+use holdfast_core::alarms::{ALARMS_PER_ENTRY_MAX, AlarmCounts};
+use holdfast_core::backends::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN};
+use holdfast_core::drones::{ActivityReport, FromDrone};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::KeyRules;
+use holdfast_core::log::Command;
+use holdfast_core::starts::Starter;
+use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_core::templates::Template;
 use holdfast_types::{StartCause, TerminationKind, TerminationReason};
 
 /// A wall-clock time, far from the cluster's time.

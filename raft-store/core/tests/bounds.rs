@@ -7,16 +7,19 @@ use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
     with_ceiling,
 };
-use holdfast_core::codec::encode;
-use holdfast_core::command::{AlarmCommand, Command, Lock, Spawn, Starter, Sweep};
-use holdfast_core::kv::{Table, Writes, keys};
-use holdfast_core::limits::{
-    ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, IDEMPOTENCY_RECORDS_MAX, ISSUER_REVOCATIONS_MAX,
-    KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, KEY_RULES_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS,
-    REVOCATIONS_PER_ISSUER_MAX, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX, TEMPLATES_MAX,
+use holdfast_core::access::{
+    ISSUER_REVOCATIONS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, REVOCATIONS_PER_ISSUER_MAX,
 };
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{AlarmCounts, ProgressRecord, TemplateCounts};
+use holdfast_core::alarms::{ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, AlarmCommand, AlarmCounts};
+use holdfast_core::backends::{REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, Spawn};
+use holdfast_core::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
+use holdfast_core::kept::KEY_RULES_MAX;
+use holdfast_core::keys::{IDEMPOTENCY_RECORDS_MAX, KEYS_HELD_FOR_LOCK_MAX, Lock};
+use holdfast_core::log::{Command, Sweep};
+use holdfast_core::starts::Starter;
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{ProgressRecord, Table, Writes, row_keys};
+use holdfast_core::templates::{TEMPLATES_MAX, TemplateCounts};
 use holdfast_types::KeyConfig;
 
 fn at_level_2() -> Replica {
@@ -69,7 +72,9 @@ fn past_the_bound_a_new_subdomain_displaces_one_that_is_out_of_use() {
     let keys = replica.view().expired_candidates(now_ms, 10).unwrap();
     replica.apply(1, stamp(now_ms), &plain(Command::Sweep(Sweep { keys, records: true })));
     let progress = ProgressRecord { supplied_ids: SUPPLIED_IDS_MAX, ..replica.progress() };
-    replica.state.commit(Writes::from([((Table::Meta, keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
+    replica
+        .state
+        .commit(Writes::from([((Table::Meta, row_keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
 
     assert!(!start(&mut replica, "b", "old", now_ms));
     assert!(start(&mut replica, "a", "new", now_ms));
@@ -86,7 +91,7 @@ fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
         replica.apply(1, stamp(0), &plain(command));
     }
     let progress = ProgressRecord { keys_held: KEYS_HELD_FOR_LOCK_MAX - 1, ..replica.progress() };
-    let row = ((Table::Meta, keys::PROGRESS.to_vec()), Some(encode(&progress)));
+    let row = ((Table::Meta, row_keys::PROGRESS.to_vec()), Some(encode(&progress)));
     replica.state.commit(Writes::from([row]));
 
     let mut run = |command| replica.apply(1, stamp(0), &plain(command)).0.outcome;
@@ -101,7 +106,9 @@ fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
 fn a_full_table_of_idempotency_records_refuses_nothing_at_level_2() {
     let mut replica = at_level_2();
     let progress = ProgressRecord { idempotency_records: IDEMPOTENCY_RECORDS_MAX, ..replica.progress() };
-    replica.state.commit(Writes::from([((Table::Meta, keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
+    replica
+        .state
+        .commit(Writes::from([((Table::Meta, row_keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
 
     let lock = Lock { key: key("job", ""), holder: "cron".to_owned(), expiry_ms: None };
     let claim = |attempt| Command::Claim { lock: lock.clone(), claim: 1, attempt };
@@ -145,7 +152,7 @@ fn nearly_full() -> Replica {
     };
     replica
         .state
-        .commit(Writes::from([((Table::Meta, keys::TEMPLATE_COUNTS.to_vec()), Some(encode(&counts)))]));
+        .commit(Writes::from([((Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec()), Some(encode(&counts)))]));
     replica
 }
 
@@ -201,7 +208,7 @@ fn each_issuer_has_a_quota_of_revocations_that_the_sweep_gives_back() {
         issuer_revocations: ISSUER_REVOCATIONS_MAX - 2,
         ..TemplateCounts::default()
     };
-    let row = (Table::Meta, keys::TEMPLATE_COUNTS.to_vec());
+    let row = (Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec());
     replica.state.commit(Writes::from([(row, Some(encode(&counts)))]));
     for (name, issuer, is_refused) in [
         ("last", Some("a"), false),
@@ -231,9 +238,9 @@ fn with_row(table: Table, row: Vec<u8>, value: Vec<u8>) -> Replica {
 #[test]
 fn past_their_bounds_only_new_alarms_are_refused() {
     let counts = AlarmCounts { alarms: ALARMS_MAX - 1, ..AlarmCounts::default() };
-    let in_all = with_row(Table::Meta, keys::ALARM_COUNTS.to_vec(), encode(&counts));
+    let in_all = with_row(Table::Meta, row_keys::ALARM_COUNTS.to_vec(), encode(&counts));
     let count = (ALARMS_PER_NAMESPACE_MAX - 1).to_be_bytes().to_vec();
-    let in_namespace = with_row(Table::NamespaceAlarms, keys::pair("", ""), count);
+    let in_namespace = with_row(Table::NamespaceAlarms, row_keys::pair("", ""), count);
     for (mut replica, refuses_others) in [(in_all, true), (in_namespace, false)] {
         let key = KeyConfig { namespace: "other".to_owned(), ..key("more", "") };
         let elsewhere = Command::Alarm(AlarmCommand::Wake { key, template: "t".to_owned(), at_ms: 1 });
@@ -255,7 +262,7 @@ fn past_their_bounds_only_new_alarms_are_refused() {
 #[test]
 fn due_alarms_do_not_count_as_rules_of_keys() {
     let counts = TemplateCounts { templates: 1, key_rules: KEY_RULES_MAX, ..TemplateCounts::default() };
-    let mut replica = with_row(Table::Meta, keys::TEMPLATE_COUNTS.to_vec(), encode(&counts));
+    let mut replica = with_row(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), encode(&counts));
     assert!(!is_full(&mut replica, wake("k", "t", 1)) && !is_full(&mut replica, ring(1)));
     assert!(is_full(&mut replica, keep("k", Some("t"))));
     assert!(replica.view().key_rules("", "k").unwrap().is_by_alarm);

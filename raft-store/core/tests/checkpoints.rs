@@ -4,10 +4,13 @@ use crate::common::files::{STORE, command, condition, executable, newer_conditio
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{keep, put, template};
-use holdfast_core::command::{CheckpointAction, Command, FilesAction, LockToken};
-use holdfast_core::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::Template;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::{
+    ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, CheckpointAction, FilesAction, RESTORE_PAUSE_MS,
+};
+use holdfast_core::keys::LockToken;
+use holdfast_core::log::Command;
+use holdfast_core::templates::Template;
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveKind, Verdict,

@@ -1,10 +1,10 @@
 //! The record of replicas whose checksums differ without a majority, and the operator's decision.
 
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
-use holdfast_core::command::Command;
-use holdfast_core::limits::{CHECKSUM_EVERY, CHECKSUM_SPLIT_VALUES_MAX};
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{AcceptedChecksum, ChecksumsRecord};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::RenewOutcome;
+use holdfast_core::log::Command;
+use holdfast_core::tables::{AcceptedChecksum, CHECKSUM_EVERY, CHECKSUM_SPLIT_VALUES_MAX, ChecksumsRecord};
 
 fn run(replica: &mut Replica, command: Command) -> Outcome {
     let now_ms = replica.progress().cluster_time_ms + 1;

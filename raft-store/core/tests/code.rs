@@ -4,10 +4,10 @@
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{put, roll_back, template, try_template};
 use crate::common::{code, files};
-use holdfast_core::codec::FORMAT_LEVEL_CODE;
-use holdfast_core::command::{CodeAction, Command, FilesAction};
-use holdfast_core::limits::CODE_UPLOAD_MS;
-use holdfast_core::records::Template;
+use holdfast_core::files::{CODE_UPLOAD_MS, CodeAction, FilesAction};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_CODE;
+use holdfast_core::templates::Template;
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, code_key};
 use proptest::collection::vec;

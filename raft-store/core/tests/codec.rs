@@ -10,28 +10,40 @@ use crate::common::{
     register, register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
-use holdfast_core::codec::{
+use holdfast_core::access::{AccessTokenRecord, KeyRevocation};
+use holdfast_core::alarms::{AlarmCommand, AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
+use holdfast_core::backends::{
+    ActionRecord, ActivityRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate,
+    Demotion, DroneRecord, DroneSession, HeartbeatRecord, Launch, LostDroneRecord, PendingAction, Presence,
+    Revocation, SchedulingState, Spawn, SpawnTarget, StartRecord, SubdomainRecord, Workload,
+};
+use holdfast_core::drones::{
+    ActivityReport, FromDrone, Listed, RegisterDrone, Renew, ReportStates, StateReport,
+};
+use holdfast_core::entry::{Holder, IdempotencyRecord, Outcome, Refusal, ReportOutcome};
+use holdfast_core::files::{
+    FilesAction, FilesCommand, FilesStoreRecord, ReplicasCommand, ReplicasRecord, RequiredSave, Undo,
+};
+use holdfast_core::kept::{Due, Keep, KeyRules};
+use holdfast_core::keys::{
+    Claim, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, LeasePage, Lock, LockClient, LockToken,
+    PagedLease, RenewKey, RenewOutcome, RenewRound, RenewStep, Renewable, Round, Rounds, SweepKey,
+    Withdrawal,
+};
+use holdfast_core::log::{Command, Proposal, Sweep};
+use holdfast_core::machines::{Join, JoinTokenRecord, MachineCommand, MachineRecord};
+use holdfast_core::proxies::{CertificateRecord, CertificateRequest, ProxiesRecord};
+use holdfast_core::starts::Starter;
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at,
 };
-use holdfast_core::command::{
-    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FilesCommand, FromDrone, Join,
-    Listed, Lock, LockClient, LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey,
-    RenewRound, RenewStep, ReplicasCommand, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep,
-    SweepKey, Withdrawal,
+use holdfast_core::tables::{
+    AcceptedChecksum, ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord,
+    RestoredRecord, StateError,
 };
-use holdfast_core::kv::StateError;
-use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
-use holdfast_core::records::Launch;
-use holdfast_core::records::{
-    AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
-    BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
-    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, Due,
-    FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange, KeyEventRecord,
-    KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord, MachineRecord,
-    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
-    ReplicasRecord, RequiredSave, RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget,
-    StartRecord, SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo,
-    UnsavedAlarm, VersionState, Workload,
+use holdfast_core::templates::{
+    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState,
 };
 use holdfast_types::files::{
     CLUSTER_STORE, Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss,
@@ -558,7 +570,7 @@ fn paged_saves(out: &mut String) {
 }
 
 fn checkpoints(out: &mut String, mut record: FilesRecord) {
-    use holdfast_core::command::CheckpointAction;
+    use holdfast_core::files::CheckpointAction;
     let end = save(SaveKind::End);
     let text = str::to_owned;
     record.checkpoints.saves.insert(text("good"), end);
@@ -582,8 +594,9 @@ fn checkpoints(out: &mut String, mut record: FilesRecord) {
 }
 
 fn key_settings(out: &mut String) {
-    use holdfast_core::command::KeySettingsCommand::{AddHost, ChangeEnv, Delete, RemoveHost};
-    use holdfast_core::records::{HostRecord, KeySettings};
+    use holdfast_core::hosts::HostRecord;
+    use holdfast_core::key_settings::KeySettings;
+    use holdfast_core::key_settings::KeySettingsCommand::{AddHost, ChangeEnv, Delete, RemoveHost};
     let text = str::to_owned;
     let host = HostRecord { key: key(), template: text("t"), is_public: true };
     let settings = KeySettings { env: [(text("A"), text("1"))].into(), hosts: [text("a.example")].into() };
@@ -843,7 +856,7 @@ fn round_records(out: &mut String) {
 
 fn lock_rounds(out: &mut String, locked: KeyRecord) {
     let client = LockClient { namespace: "games".to_owned(), id: 1 << 100 };
-    part(out, "row", "client-page", &holdfast_core::records::Renewer::from(&client).page("room"));
+    part(out, "row", "client-page", &holdfast_core::keys::Renewer::from(&client).page("room"));
     line(out, "record", "paged_lock", &KeyRecord { client: Some(client.id), ..locked });
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave: vec!["a".to_owned()], members: 300 };
     let keys = vec![RenewKey { id: "room".to_owned(), token: Some(77) }];
@@ -868,8 +881,8 @@ fn stopped_locks(out: &mut String, record: KeyRecord) {
 }
 
 fn successors(out: &mut String) {
-    use holdfast_core::command::SuccessorCommand;
-    use holdfast_core::records::{Outage, RestoreOrigin, SuccessorsRecord};
+    use holdfast_core::cluster::SuccessorCommand;
+    use holdfast_core::tables::{Outage, RestoreOrigin, SuccessorsRecord};
     let text = str::to_owned;
     let outage = Outage { from_wall_ms: 1 << 40, to_wall_ms: 1 << 41, ended_at_ms: 300 };
     let successor =
@@ -892,7 +905,7 @@ fn successors(out: &mut String) {
 }
 
 fn backups(out: &mut String) {
-    use holdfast_core::records::{BackupChange, BackupsRecord};
+    use holdfast_core::files::{BackupChange, BackupsRecord};
     let mut record = BackupsRecord::default();
     for (name, change) in [
         ("backup_forgotten", BackupChange::Forgotten),
@@ -914,7 +927,7 @@ fn backups(out: &mut String) {
 }
 
 fn isolation(out: &mut String) {
-    use holdfast_core::records::{AddressesRecord, ProxyAddresses};
+    use holdfast_core::proxies::{AddressesRecord, ProxyAddresses};
     let own = std::collections::BTreeSet::from([std::net::IpAddr::from([192, 0, 2, 1])]);
     let proxy = ProxyAddresses {
         cluster: "c".to_owned(),
@@ -947,10 +960,9 @@ fn isolation(out: &mut String) {
 
 fn certificates(out: &mut String) {
     use crate::common::tls;
-    use holdfast_core::command::{OrderStep, TlsCommand};
-    use holdfast_core::records::{
-        FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsDue, TlsName, TlsPems,
-        TlsSettings, Validity,
+    use holdfast_core::certificates::{
+        FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, OrderStep, TlsCommand,
+        TlsDue, TlsName, TlsPems, TlsSettings, Validity,
     };
     let text = str::to_owned;
     let account = || tls::account("ca", "new");
@@ -1012,7 +1024,7 @@ fn certificates(out: &mut String) {
 fn template_code(out: &mut String) {
     use crate::common::code;
     use crate::common::templates::{put, template};
-    use holdfast_core::command::CodeAction;
+    use holdfast_core::files::CodeAction;
     let id = "1-77-5".parse().unwrap();
     line(out, "record", "backend_with_code", &BackendRecord { code: Some(id), ..backend() });
     part(out, "outcome", "no_such_code", &Outcome::Refused(Refusal::NoSuchCode(id)));

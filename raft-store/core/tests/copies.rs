@@ -7,11 +7,14 @@ use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{put, template};
 use crate::files_commands::disown_stores;
-use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
-use holdfast_core::kv::Table;
-use holdfast_core::limits::{ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackupChange, FilesStoreRecord, ReplicasRecord, RequiredSave, Template};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::{
+    ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX, BackupChange, FilesAction, FilesCommand, FilesStoreRecord,
+    ReplicasCommand, ReplicasRecord, RequiredSave,
+};
+use holdfast_core::log::Command;
+use holdfast_core::tables::Table;
+use holdfast_core::templates::Template;
 use holdfast_types::files::{
     CLUSTER_STORE, FilesChange, FilesRecord, Generation, HomeState, ReplicaId, Save, SaveId, SaveKind,
     SaveProblemKind, Verdict,

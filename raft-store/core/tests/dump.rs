@@ -5,13 +5,17 @@ use crate::show::{
     seconds, show_action, show_backend, show_drone, show_files, show_key, show_key_event, show_outcome,
     show_pair, show_rules,
 };
-use holdfast_core::codec::decode;
-use holdfast_core::kv::{ReadState, Table, keys};
-use holdfast_core::records::{
-    AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
-    KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
-    RequiredSave, Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm,
-};
+use holdfast_core::access::{AccessTokenRecord, KeyRevocation};
+use holdfast_core::alarms::{AlarmRecord, UnsavedAlarm};
+use holdfast_core::backends::{LostDroneRecord, SubdomainRecord};
+use holdfast_core::entry::IdempotencyRecord;
+use holdfast_core::files::{FilesStoreRecord, RequiredSave, Undo};
+use holdfast_core::keys::{LeasePage, Renewable, Round, Rounds};
+use holdfast_core::machines::{JoinTokenRecord, MachineRecord};
+use holdfast_core::proxies::{CertificateRecord, ProxiesRecord};
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemberIdsRecord, ReadState, Table, row_keys};
+use holdfast_core::templates::{TemplateRecord, TemplateVersion, Trial};
 use holdfast_types::machine::roles_text;
 use std::error::Error;
 use std::fmt::Write as _;
@@ -19,7 +23,7 @@ use std::fmt::Write as _;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 fn show_page(row_key: &[u8]) -> Result<String> {
-    Ok(format!("drone={} page={}", keys::split_drone(&row_key[..4]).ok_or("a drone")?, row_key[4]))
+    Ok(format!("drone={} page={}", row_keys::split_drone(&row_key[..4]).ok_or("a drone")?, row_key[4]))
 }
 
 pub fn dump(replica: &Replica, table: &str) -> Result<String> {
@@ -27,7 +31,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
     let table = Table::ALL.into_iter().find(|t| t.name() == table).ok_or("no such table")?;
     for (key, value) in replica.state.scan(table, &[], None, usize::MAX)? {
         let line = match table {
-            Table::Meta if key == keys::PROGRESS => {
+            Table::Meta if key == row_keys::PROGRESS => {
                 let p = replica.progress();
                 format!(
                     "time={} keys={} idempotency={} supplied={} last_drone={}",
@@ -38,20 +42,22 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     p.last_drone_id
                 )
             }
-            Table::Meta if key == keys::MEMBER_IDS => {
+            Table::Meta if key == row_keys::MEMBER_IDS => {
                 let used: MemberIdsRecord = decode(&value)?;
                 format!("members={:?} used ids={:?}", used.members(), used.ranges())
             }
-            Table::Meta if key == keys::FORMAT => {
+            Table::Meta if key == row_keys::FORMAT => {
                 format!("format level={}", replica.view().format_level()?)
             }
-            Table::Meta if key == keys::FORMAT_SINCE => {
+            Table::Meta if key == row_keys::FORMAT_SINCE => {
                 format!("format level since entry {}", replica.view().format_since()?)
             }
-            Table::Meta if key == keys::TEMPLATE_COUNTS => format!("{:?}", replica.view().template_counts()?),
-            Table::Meta if key == keys::ALARM_COUNTS => format!("{:?}", replica.view().alarm_counts()?),
-            Table::Meta if key == keys::COPIES => format!("{:?}", replica.view().copies()?),
-            Table::Meta if key == keys::ACCESS_TOKEN_COUNT => {
+            Table::Meta if key == row_keys::TEMPLATE_COUNTS => {
+                format!("{:?}", replica.view().template_counts()?)
+            }
+            Table::Meta if key == row_keys::ALARM_COUNTS => format!("{:?}", replica.view().alarm_counts()?),
+            Table::Meta if key == row_keys::COPIES => format!("{:?}", replica.view().copies()?),
+            Table::Meta if key == row_keys::ACCESS_TOKEN_COUNT => {
                 format!("access tokens={}", u64::from_be_bytes(value.as_slice().try_into()?))
             }
             Table::Meta => {
@@ -59,7 +65,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("cluster={} lease={} keep={}", c.cluster_id, c.lease, seconds(c.terminated_keep_ms))
             }
             Table::Keys => {
-                let (namespace, name) = keys::split_pair(&key).ok_or("a name")?;
+                let (namespace, name) = row_keys::split_pair(&key).ok_or("a name")?;
                 show_key(&key, &replica.view().key(namespace, name)?.ok_or("a key")?)
             }
             Table::LeasePages => {
@@ -79,7 +85,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{}:{}", show_page(&key)?, leases.collect::<String>())
             }
             Table::PageExpiry => {
-                let (at, row_key) = keys::split_timed(&key).ok_or("an entry")?;
+                let (at, row_key) = row_keys::split_timed(&key).ok_or("an entry")?;
                 format!("{} {}", seconds(at), show_page(row_key)?)
             }
             Table::Rounds => {
@@ -88,10 +94,14 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     let ttl = own_ttl_ms.map_or_else(String::new, |ms| format!(" ttl={}", seconds(ms)));
                     format!("{ttl} members={members} serial={serial} expires={};", seconds(expires_at_ms))
                 });
-                format!("drone={}:{}", keys::split_drone(&key).ok_or("a drone")?, rounds.collect::<String>())
+                format!(
+                    "drone={}:{}",
+                    row_keys::split_drone(&key).ok_or("a drone")?,
+                    rounds.collect::<String>()
+                )
             }
             Table::KeyExpiry => {
-                let (at, pair) = keys::split_timed(&key).ok_or("an entry")?;
+                let (at, pair) = row_keys::split_timed(&key).ok_or("an entry")?;
                 let token = u64::from_be_bytes(value.as_slice().try_into()?);
                 format!("{} {} token={token}", seconds(at), show_pair(pair))
             }
@@ -102,22 +112,22 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             | Table::SuppliedEnds
             | Table::KeyRevocationEnds
             | Table::AccessTokenEnds => {
-                let (at, name) = keys::split_timed(&key).ok_or("an entry")?;
+                let (at, name) = row_keys::split_timed(&key).ok_or("an entry")?;
                 format!("{} {}", seconds(at), String::from_utf8_lossy(name).replace('\0', "/"))
             }
             Table::DroneBackends => {
-                let drone = keys::split_drone(&key[..4]).ok_or("a drone")?;
+                let drone = row_keys::split_drone(&key[..4]).ok_or("a drone")?;
                 let token = u64::from_be_bytes(value.as_slice().try_into()?);
-                let id = keys::split_drone_backend(&key).ok_or("a backend")?;
+                let id = row_keys::split_drone_backend(&key).ok_or("a backend")?;
                 format!("drone={drone} {id} token={token}")
             }
             Table::DronesHeard | Table::RoundExpiry => {
-                let (at, drone) = keys::split_timed(&key).ok_or("an entry")?;
-                format!("{} drone={}", seconds(at), keys::split_drone(drone).ok_or("a drone")?)
+                let (at, drone) = row_keys::split_timed(&key).ok_or("an entry")?;
+                format!("{} drone={}", seconds(at), row_keys::split_drone(drone).ok_or("a drone")?)
             }
             Table::DrainEnds => {
-                let (at, drone) = keys::split_timed(&key).ok_or("an entry")?;
-                let drone = keys::split_drone(drone).ok_or("a drone")?;
+                let (at, drone) = row_keys::split_timed(&key).ok_or("an entry")?;
+                let drone = row_keys::split_drone(drone).ok_or("a drone")?;
                 format!("{} drone={drone} looked up to {:?}", seconds(at), String::from_utf8_lossy(&value))
             }
             Table::SuppliedIds if value.is_empty() => String::from_utf8_lossy(&key).into_owned(),
@@ -131,11 +141,11 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::NamespaceBackends => show_pair(&key),
             Table::Drones => show_drone(&key, &decode(&value)?),
             Table::DroneNames => {
-                format!("{} id={}", show_pair(&key), keys::split_drone(&value).ok_or("an id")?)
+                format!("{} id={}", show_pair(&key), row_keys::split_drone(&value).ok_or("an id")?)
             }
             Table::Actions => {
-                let (index, sub) = keys::split_action(&key).ok_or("an action")?;
-                let drone = keys::split_drone(&key[..4]).ok_or("a drone")?;
+                let (index, sub) = row_keys::split_action(&key).ok_or("an action")?;
+                let drone = row_keys::split_drone(&key[..4]).ok_or("a drone")?;
                 format!("drone={drone} ak-{index}-{sub} {}", show_action(&decode(&value)?, None))
             }
             Table::Idempotency => {
@@ -151,7 +161,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Proxies => {
                 let record: ProxiesRecord = decode(&value)?;
                 let names: Vec<String> = record.proxies.into_iter().map(|proxy| proxy.name).collect();
-                let controller = keys::split_member(&key).ok_or("a controller")?;
+                let controller = row_keys::split_member(&key).ok_or("a controller")?;
                 format!("controller={controller} {} at {}", names.join(" "), seconds(record.at_ms))
             }
             Table::Certificates => {
@@ -217,14 +227,14 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),
             Table::DueStarts | Table::DueAlarms | Table::AlarmTimes => {
-                let (template, (namespace, name)) = keys::split_due_start(&key).ok_or("an entry")?;
-                format!("{template} {}", show_pair(&keys::pair(namespace, name)))
+                let (template, (namespace, name)) = row_keys::split_due_start(&key).ok_or("an entry")?;
+                format!("{template} {}", show_pair(&row_keys::pair(namespace, name)))
             }
             Table::Alarms => format!("{} {:?}", show_pair(&key), decode::<AlarmRecord>(&value)?),
             Table::UnsavedAlarms => format!("{} {:?}", show_pair(&key), decode::<UnsavedAlarm>(&value)?),
             Table::AlarmCursors => {
-                let (template, (namespace, name)) = keys::split_due_start(&value).ok_or("a cursor")?;
-                format!("{template} {}", show_pair(&keys::pair(namespace, name)))
+                let (template, (namespace, name)) = row_keys::split_due_start(&value).ok_or("a cursor")?;
+                format!("{template} {}", show_pair(&row_keys::pair(namespace, name)))
             }
             Table::NamespaceAlarms => {
                 format!("{} alarms={}", show_pair(&key), u64::from_be_bytes(value.as_slice().try_into()?))
@@ -242,28 +252,32 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Files => format!("{} {}", show_pair(&key), show_files(&decode(&value)?)),
             Table::RequiredSaves => format!("{} {:?}", show_pair(&key), decode::<RequiredSave>(&value)?),
             Table::KeySettings => {
-                format!("{} {:?}", show_pair(&key), decode::<holdfast_core::records::KeySettings>(&value)?)
+                format!(
+                    "{} {:?}",
+                    show_pair(&key),
+                    decode::<holdfast_core::key_settings::KeySettings>(&value)?
+                )
             }
             Table::Hosts => {
-                format!("{} {:?}", key.escape_ascii(), decode::<holdfast_core::records::HostRecord>(&value)?)
+                format!("{} {:?}", key.escape_ascii(), decode::<holdfast_core::hosts::HostRecord>(&value)?)
             }
             Table::TlsNames | Table::TlsPems | Table::TlsDue | Table::TlsOrders => {
                 crate::tls_commands::show_row(table, &key, &value)?
             }
             Table::RetiredIssuers => format!("{} of {}", key.escape_ascii(), value.escape_ascii()),
-            Table::CodeBackends => format!("{} {:?}", show_pair(&key), keys::split_token(&value)),
-            Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), keys::split_token(&value)),
+            Table::CodeBackends => format!("{} {:?}", show_pair(&key), row_keys::split_token(&value)),
+            Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), row_keys::split_token(&value)),
             Table::RequiredSaveLog => {
-                let (index, pair) = keys::split_timed(&key).ok_or("an entry")?;
+                let (index, pair) = row_keys::split_timed(&key).ok_or("an entry")?;
                 format!("#{index} {}", show_pair(pair))
             }
             Table::FilesHomes => {
-                let (data_id, pair) = keys::split_pair(&key).ok_or("an entry")?;
+                let (data_id, pair) = row_keys::split_pair(&key).ok_or("an entry")?;
                 format!("{data_id} {}", show_pair(pair.as_bytes()))
             }
             Table::FilesCollections => {
                 let (store, timed) = key.split_at(key.iter().position(|byte| *byte == 0).ok_or("a store")?);
-                let (at, pair) = keys::split_timed(&timed[1..]).ok_or("an entry")?;
+                let (at, pair) = row_keys::split_timed(&timed[1..]).ok_or("an entry")?;
                 format!("{} {} {}", String::from_utf8_lossy(store), seconds(at), show_pair(pair))
             }
             Table::FilesStores => {

@@ -12,11 +12,10 @@
 use crate::common::{Replica, code, files, key};
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
-use holdfast_core::codec::encode_at;
-use holdfast_core::command::{CodeAction, Command, FilesAction};
-use holdfast_core::kv::Table;
-use holdfast_core::records::FilesStoreRecord;
-use holdfast_core::txn::Txn;
+use holdfast_core::files::{CodeAction, FilesAction, FilesStoreRecord};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::encode_at;
+use holdfast_core::tables::{Table, Txn};
 use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, SaveProblemKind};
 
 pub const NAMES: [&str; 12] = [

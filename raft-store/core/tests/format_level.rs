@@ -8,12 +8,14 @@ use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
     stamp, with_leases, with_ttl,
 };
-use holdfast_core::apply::{Position, apply_encoded};
-use holdfast_core::codec::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at};
-use holdfast_core::command::{Command, Proposal, RegisterDrone, Stamp};
-use holdfast_core::limits::SWEEP_RECORDS_MAX;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::txn::Txn;
+use holdfast_core::drones::RegisterDrone;
+use holdfast_core::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
+use holdfast_core::log::{Command, Proposal, apply_encoded};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{
+    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at,
+};
+use holdfast_core::tables::{Position, Txn};
 
 /// A proposal of version 1 with variant 250.
 const UNKNOWN_COMMAND: [u8; 3] = [1, 250, 0];

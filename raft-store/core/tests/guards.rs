@@ -4,13 +4,11 @@
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, report, spawn, stamp, state_of,
 };
-use holdfast_core::apply::{Position, apply};
-use holdfast_core::codec::encode;
-use holdfast_core::command::Command;
-use holdfast_core::kv::{StateError, Table, Writes, keys};
-use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_core::records::{KeyHolder, KeyRecord};
-use holdfast_core::txn::Txn;
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{KeyHolder, KeyRecord, RenewOutcome};
+use holdfast_core::log::{Command, apply};
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{Position, StateError, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.
@@ -35,7 +33,7 @@ fn put(replica: &mut Replica, table: Table, key: Vec<u8>, value: Option<Vec<u8>>
 fn change_key(replica: &mut Replica, change: impl FnOnce(&mut KeyRecord)) {
     let mut record = replica.view().key("", "k").unwrap().unwrap();
     change(&mut record);
-    put(replica, Table::Keys, keys::pair("", "k"), Some(encode(&record)));
+    put(replica, Table::Keys, row_keys::pair("", "k"), Some(encode(&record)));
 }
 
 #[test]
@@ -43,7 +41,7 @@ fn a_spawn_of_another_session_is_not_due() {
     let mut replica = with_a_holder();
     let mut drone = replica.view().drone(1).unwrap().unwrap();
     drone.session.id = "s2".to_owned();
-    put(&mut replica, Table::Drones, keys::drone(1), Some(encode(&drone)));
+    put(&mut replica, Table::Drones, row_keys::drone(1), Some(encode(&drone)));
     for session in ["s1", "s2"] {
         assert_eq!(replica.view().due_actions(1, session, None, 0, 10).unwrap(), [], "{session}");
     }
@@ -60,7 +58,7 @@ fn a_spawn_without_its_key_is_not_due() {
     assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
-    put(&mut replica, Table::Keys, keys::pair("", "k"), None);
+    put(&mut replica, Table::Keys, row_keys::pair("", "k"), None);
     assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
 }
 

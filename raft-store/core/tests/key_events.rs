@@ -3,11 +3,10 @@
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, report, spawn, stamp, state_of,
 };
-use holdfast_core::apply::{Position, apply};
-use holdfast_core::command::{Command, Lock, LockToken, Proposal, Sweep};
-use holdfast_core::outcome::{Renewal, RenewedKey, Wakeup};
-use holdfast_core::records::{KeyChange, KeyEventRecord, KeyHolder};
-use holdfast_core::txn::Txn;
+use holdfast_core::entry::Wakeup;
+use holdfast_core::keys::{KeyChange, KeyEventRecord, KeyHolder, Lock, LockToken, Renewal, RenewedKey};
+use holdfast_core::log::{Command, Proposal, Sweep, apply};
+use holdfast_core::tables::{Position, Txn};
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

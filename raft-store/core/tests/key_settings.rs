@@ -4,11 +4,17 @@ use crate::common::alarms::wake;
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, template};
 use crate::common::{files, key};
-use holdfast_core::command::{Command, FilesAction, KeySettingsCommand};
-use holdfast_core::kv::{ReadState, Table};
-use holdfast_core::limits::{KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{HostRecord, KeyRules, KeySettings, Launch, Template};
+use holdfast_core::backends::Launch;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::FilesAction;
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::kept::KeyRules;
+use holdfast_core::key_settings::{
+    KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX, KeySettings, KeySettingsCommand,
+};
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ReadState, Table};
+use holdfast_core::templates::Template;
 use holdfast_types::run_options::RunOptions;
 use holdfast_types::{TerminationKind, TerminationReason};
 use serde_json::json;

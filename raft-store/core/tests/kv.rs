@@ -1,7 +1,6 @@
 //! A transaction on top of a state reads as if its writes were already in it.
 
-use holdfast_core::kv::{MemState, ReadState, Table};
-use holdfast_core::txn::Txn;
+use holdfast_core::tables::{MemState, ReadState, Table, Txn};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]

@@ -4,11 +4,13 @@ use crate::common::{
     LEASE, Replica, acquire, form, from_drone, heartbeat, key, plain, register, report, spawn, stamp,
     state_of, tables_agree,
 };
-use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
-use holdfast_core::kv::{MemState, ReadState, Row, StateError, Table, Writes, keys};
-use holdfast_core::limits::{LEASES_PER_PAGE_MAX, PAGES_PER_DRONE, SWEEP_KEYS_MAX};
-use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_core::view::View;
+use holdfast_core::drones::{FromDrone, Renew};
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{LEASES_PER_PAGE_MAX, RenewKey, RenewOutcome, SWEEP_KEYS_MAX};
+use holdfast_core::log::Command;
+use holdfast_core::tables::{
+    MemState, PAGES_PER_DRONE, ReadState, Row, StateError, Table, View, Writes, row_keys,
+};
 use holdfast_types::{BackendState, BackendStatus};
 use proptest::prelude::*;
 use std::cell::Cell;
@@ -77,7 +79,7 @@ fn ids() -> impl Iterator<Item = String> {
 }
 
 fn ids_of_pages(pages: u8) -> impl Iterator<Item = String> {
-    ids().filter(move |id| keys::page_number(id) < pages)
+    ids().filter(move |id| row_keys::page_number(id) < pages)
 }
 
 fn rows_of(writes: &Writes, table: Table) -> usize {
@@ -161,7 +163,7 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
 
     let mut damaged = before.clone();
     damaged.commit(Writes::from([(
-        (Table::LeasePages, holdfast_core::records::Renewer::Drone(1).page("b0")),
+        (Table::LeasePages, holdfast_core::keys::Renewer::Drone(1).page("b0")),
         None,
     )]));
     assert!(matches!(View(&damaged).key("", "b0"), Err(StateError::Damaged(_))));

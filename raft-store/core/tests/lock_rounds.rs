@@ -1,11 +1,13 @@
 //! Locks that are renewed in rounds behave like locks that are renewed one by one, and cost less.
 
 use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree};
-use holdfast_core::command::{Command, FormCluster, Lock, LockClient, LockToken, RenewKey, Withdrawal};
-use holdfast_core::kv::{ReadState, Table};
-use holdfast_core::limits::PAGE_ID_BYTES_MAX;
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::renewal::RenewalPlan;
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::{
+    Lock, LockClient, LockToken, PAGE_ID_BYTES_MAX, RenewKey, RenewOutcome, Withdrawal,
+};
+use holdfast_core::log::{Command, RenewalPlan};
+use holdfast_core::tables::{ReadState, Table};
 use holdfast_types::KeyConfig;
 use proptest::prelude::*;
 

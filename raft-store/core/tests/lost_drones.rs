@@ -4,9 +4,10 @@ use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register_from, renew, spawn, stamp,
     tables_agree,
 };
-use holdfast_core::command::Command;
-use holdfast_core::limits::LOST_BACKENDS_PER_ENTRY_MAX;
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
+use holdfast_core::drones::LOST_BACKENDS_PER_ENTRY_MAX;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::RenewOutcome;
+use holdfast_core::log::Command;
 
 fn run(replica: &mut Replica, command: Command) -> Outcome {
     replica.apply(1, stamp(0), &plain(command)).0.outcome

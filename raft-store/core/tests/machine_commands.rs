@@ -8,7 +8,8 @@
 
 use crate::scripts::{Result, next};
 use goldenscript::ArgumentConsumer;
-use holdfast_core::command::{Command, Join, MachineCommand};
+use holdfast_core::log::Command;
+use holdfast_core::machines::{Join, MachineCommand};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use std::collections::BTreeSet;
 

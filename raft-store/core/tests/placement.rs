@@ -3,10 +3,9 @@
 use crate::common::fleet::{BOTH, Fleet, KEEP_MS};
 use crate::common::key;
 use crate::common::templates::{keep, put, template};
-use holdfast_core::command::{Command, Sweep};
-use holdfast_core::limits::{BACK_OFF_MS_MIN, CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MIN};
-use holdfast_core::outcome::Refusal;
-use holdfast_core::records::Workload;
+use holdfast_core::backends::{BACK_OFF_MS_MIN, CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MIN, Workload};
+use holdfast_core::entry::Refusal;
+use holdfast_core::log::{Command, Sweep};
 use holdfast_types::TerminationReason::StartupTimeout;
 use holdfast_types::{DroneCondition, KeyConfig};
 

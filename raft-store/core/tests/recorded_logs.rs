@@ -7,13 +7,11 @@
 
 use bincode::config::standard;
 use bincode::{Decode, Encode};
-use holdfast_core::apply::{Position, apply_blank, apply_encoded, apply_membership};
-use holdfast_core::codec::decode;
-use holdfast_core::command::{Proposal, Stamp};
-use holdfast_core::kv::{MemState, StateError, Table};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::{Proposal, apply_blank, apply_encoded, apply_membership};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemState, Position, StateError, Table, Txn, View};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 

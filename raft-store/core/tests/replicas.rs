@@ -5,15 +5,11 @@ use crate::common::{
     LEASE, STATUSES, acquire, form, from_drone, heartbeat, idempotent, key, plain, register, report, spawn,
     state_of, tables_agree,
 };
-use holdfast_core::apply::{Applied, Position, apply, apply_blank};
-use holdfast_core::command::{
-    ActivityReport, Command, FromDrone, Proposal, Renew, RenewKey, Stamp, Sweep, SweepKey,
-};
-use holdfast_core::kv::MemState;
-use holdfast_core::limits::{CHECKSUM_EVERY, CHECKSUMS_KEPT};
-use holdfast_core::records::ProgressRecord;
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
+use holdfast_core::drones::{ActivityReport, FromDrone, Renew};
+use holdfast_core::keys::{RenewKey, SweepKey};
+use holdfast_core::log::{Applied, Command, Proposal, Sweep, apply, apply_blank};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::{CHECKSUM_EVERY, CHECKSUMS_KEPT, MemState, Position, ProgressRecord, Txn, View};
 use holdfast_types::{TerminationKind, TerminationReason};
 use proptest::prelude::*;
 
@@ -246,7 +242,7 @@ proptest! {
             let applied = apply_one(&mut txn, i as u64 + 1, time_ms, entry);
             let writes = txn.into_writes();
             let refused = applied.is_some_and(|applied| {
-                applied.replayed || matches!(applied.outcome, holdfast_core::outcome::Outcome::Refused(_))
+                applied.replayed || matches!(applied.outcome, holdfast_core::entry::Outcome::Refused(_))
             });
             if refused {
                 prop_assert_eq!(writes.len(), 1, "{:?} wrote {:?}", entry, writes);

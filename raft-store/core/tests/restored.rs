@@ -1,12 +1,10 @@
 //! A cluster made from a backup is formed again and acquires nothing for one full expiry.
 
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, spawn, stamp};
-use holdfast_core::codec::encode;
-use holdfast_core::command::Command;
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{ProgressRecord, RestoredRecord};
-use holdfast_core::txn::Txn;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{MemState, ProgressRecord, ReadState, RestoredRecord, Table, Txn, row_keys};
 use holdfast_types::LeaseConfig;
 
 /// Cluster time of the backup, in milliseconds.
@@ -28,8 +26,8 @@ pub fn restored(quarantine_ms: u64) -> Replica {
         max_ttl_ms: None,
     };
     let progress = ProgressRecord { cluster_time_ms: BACKUP_MS, ..ProgressRecord::default() };
-    txn.put(Table::Meta, keys::RESTORED.to_vec(), encode(&record));
-    txn.put(Table::Meta, keys::PROGRESS.to_vec(), encode(&progress));
+    txn.put(Table::Meta, row_keys::RESTORED.to_vec(), encode(&record));
+    txn.put(Table::Meta, row_keys::PROGRESS.to_vec(), encode(&progress));
     let writes = txn.into_writes();
     state.commit(writes);
     Replica { state, index: JUMPED }

@@ -4,13 +4,14 @@ use crate::common::{
     LEASE, Replica, acquire, form, from_drone, heartbeat, key, list, listed, listed_backend, plain, register,
     register_from, report, spawn, stamp, state_of, tables_agree, with_leases, with_ttl,
 };
-use holdfast_core::apply::{Position, Tally, apply};
-use holdfast_core::command::{Command, FormCluster, FromDrone, Renew, RenewKey, RenewRound};
-use holdfast_core::kv::{ReadState, Table, Writes, keys};
-use holdfast_core::limits::{ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX};
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey, Wakeup};
-use holdfast_core::renewal::RenewalPlan;
-use holdfast_core::txn::Txn;
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::drones::{FromDrone, Renew};
+use holdfast_core::entry::{Outcome, Refusal, Wakeup};
+use holdfast_core::keys::{
+    ROUNDS_PER_DRONE_MAX, RenewKey, RenewOutcome, RenewRound, RenewedKey, SWEEP_EXPIRED_ROUNDS_MAX, Tally,
+};
+use holdfast_core::log::{Command, RenewalPlan, apply};
+use holdfast_core::tables::{Position, ReadState, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -70,7 +71,7 @@ impl Leader {
 
     /// The table of each row that was written since the last call, except for the progress.
     fn take_written(&mut self) -> Vec<Table> {
-        self.writes.remove(&(Table::Meta, keys::PROGRESS.to_vec()));
+        self.writes.remove(&(Table::Meta, row_keys::PROGRESS.to_vec()));
         std::mem::take(&mut self.writes).into_keys().map(|(table, _)| table).collect()
     }
 
@@ -429,7 +430,7 @@ fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
     assert!(commands.len() > 1);
     for command in commands {
         let FromDrone::RenewAndJoin(renew) = command else { panic!("{command:?}") };
-        pages.extend(renew.keys.iter().map(|key| keys::page_number(&key.id)));
+        pages.extend(renew.keys.iter().map(|key| row_keys::page_number(&key.id)));
     }
     assert!(pages.len() == asked.len() && pages.is_sorted());
     // By name, and then with two rounds.

@@ -42,13 +42,16 @@ use crate::format_level::assert_layouts_agree;
 use crate::machine_commands;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
-use holdfast_core::command::{
-    ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
-};
-use holdfast_core::kv::keys;
-use holdfast_core::records::Launch;
-use holdfast_core::records::{ProxyAddresses, StartQueue, Template};
+use holdfast_core::backends::Launch;
+use holdfast_core::drones::{ActivityReport, FromDrone, Listed, Renew, ReportStates, StateReport};
+use holdfast_core::kept::StartQueue;
+use holdfast_core::keys::{Lock, LockToken, RenewKey, SweepKey, Withdrawal};
+use holdfast_core::log::{Command, Proposal, Sweep};
+use holdfast_core::proxies::{CertificateRequest, ProxyAddresses};
+use holdfast_core::starts::Starter;
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::row_keys;
+use holdfast_core::templates::Template;
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -582,7 +585,8 @@ impl World {
 
     fn due(&self, args: &mut ArgumentConsumer<'_>) -> Result<String> {
         let drone_id = next(args, "the drone")?.parse()?;
-        let after = args.lookup("after").map(|arg| keys::split_action_id(&arg.value).ok_or("an action id"));
+        let after =
+            args.lookup("after").map(|arg| row_keys::split_action_id(&arg.value).ok_or("an action id"));
         let limit = args.lookup_parse("limit")?.unwrap_or(100);
         let session = args.lookup("session").map(|arg| arg.value.clone());
         args.reject_rest()?;

@@ -1,11 +1,12 @@
 //! How the golden scripts write down records and outcomes.
 
-use holdfast_core::kv::{ReadState, StateError, Table, Writes, keys};
-use holdfast_core::outcome::{Holder, Outcome, Wakeup};
-use holdfast_core::records::{
-    ActionRecord, BackendRecord, DroneRecord, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRules,
-    PendingAction, Presence, SpawnTarget,
+use holdfast_core::backends::{
+    ActionRecord, BackendRecord, DroneRecord, PendingAction, Presence, SpawnTarget,
 };
+use holdfast_core::entry::{Holder, Outcome, Wakeup};
+use holdfast_core::kept::KeyRules;
+use holdfast_core::keys::{KeyChange, KeyEventRecord, KeyHolder, KeyRecord};
+use holdfast_core::tables::{ReadState, StateError, Table, Writes, row_keys};
 use holdfast_types::BackendState;
 use holdfast_types::files::{FilesRecord, Generation, Save, SaveFormat};
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ pub fn seconds(ms: u64) -> String {
 }
 
 pub fn show_pair(key: &[u8]) -> String {
-    match keys::split_pair(key) {
+    match row_keys::split_pair(key) {
         Some(("", name)) => name.to_owned(),
         Some((namespace, name)) => format!("{}/{name}", namespace.trim_start_matches(char::is_control)),
         None => format!("{key:?}"),
@@ -74,7 +75,7 @@ pub fn show_backend(id: &[u8], backend: &BackendRecord) -> String {
     let mut out = format!(
         "{} key={} drone={} token={} {}",
         String::from_utf8_lossy(id),
-        show_pair(&keys::pair(&backend.key.namespace, &backend.key.name)),
+        show_pair(&row_keys::pair(&backend.key.namespace, &backend.key.name)),
         backend.drone.name,
         backend.token,
         history.join(" ")
@@ -130,7 +131,7 @@ pub fn show_drone(id: &[u8], drone: &DroneRecord) -> String {
     }
     format!(
         "{} {} pool={:?} incarnation={} session={} backends={} draining={draining} heartbeat={heartbeat}",
-        keys::split_drone(id).unwrap_or(-1),
+        row_keys::split_drone(id).unwrap_or(-1),
         drone.name,
         drone.pool,
         drone.incarnation,
@@ -245,7 +246,7 @@ pub fn show_key_event(event: &KeyEventRecord) -> String {
             format!("resumed without {drone} from {}", show_save(*from))
         }
     };
-    let key = show_pair(&keys::pair(namespace, name));
+    let key = show_pair(&row_keys::pair(namespace, name));
     format!("#{index}.{number} {} {key} token={token} {change}", seconds(*time_ms))
 }
 
@@ -254,7 +255,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
         Wakeup::Actions { drone_id } => format!("actions of {drone_id}"),
         Wakeup::Backend { backend_id } => backend_id.clone(),
         Wakeup::KeyFreed { namespace, name } => {
-            format!("{} freed", show_pair(&keys::pair(namespace, name)))
+            format!("{} freed", show_pair(&row_keys::pair(namespace, name)))
         }
         Wakeup::KeyEvents => "key events".to_owned(),
         Wakeup::Renewed(renewal) => format!("{:?} renewed", renewal.key),
@@ -272,7 +273,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
 pub fn show_writes(before: &impl ReadState, writes: &Writes) -> Result<String, StateError> {
     let mut counts: BTreeMap<(Table, char), usize> = BTreeMap::new();
     for ((table, key), value) in writes {
-        if *table == Table::Meta && key == keys::PROGRESS {
+        if *table == Table::Meta && key == row_keys::PROGRESS {
             continue;
         }
         let sign = match (before.get(*table, key)?, value) {

@@ -1,12 +1,13 @@
 //! A cluster that a restore has superseded neither grants nor renews keys until an operator resumes it.
 
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
-use holdfast_core::codec::FORMAT_LEVEL_SUCCESSORS;
-use holdfast_core::command::{
-    Command, FormCluster, FromDrone, Lock, LockToken, Renew, RenewKey, RenewRound, SuccessorCommand,
-};
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{Outage, RestoreOrigin, TermStart};
+use holdfast_core::cluster::{FormCluster, SuccessorCommand};
+use holdfast_core::drones::{FromDrone, Renew};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::{Lock, LockToken, RenewKey, RenewOutcome, RenewRound};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_SUCCESSORS;
+use holdfast_core::tables::{Outage, RestoreOrigin, TermStart};
 use holdfast_types::KeyConfig;
 
 const FORMED_MS: u64 = 1_000_000;

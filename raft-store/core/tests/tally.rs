@@ -1,8 +1,8 @@
 //! What metrics count of the entries.
 
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
-use holdfast_core::apply::Tally;
-use holdfast_core::command::Command;
+use holdfast_core::keys::Tally;
+use holdfast_core::log::Command;
 
 #[test]
 fn late_renewals_and_expired_keys_are_counted() {

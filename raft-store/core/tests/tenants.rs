@@ -7,10 +7,11 @@ use crate::common::templates::{
     template, try_template,
 };
 use crate::common::{idempotent, key, stamp};
-use holdfast_core::command::{Command, Starter, Sweep};
-use holdfast_core::limits::KEY_REVOCATION_KEEP_MS;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::StartQueue;
+use holdfast_core::access::KEY_REVOCATION_KEEP_MS;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::StartQueue;
+use holdfast_core::log::{Command, Sweep};
+use holdfast_core::starts::Starter;
 use holdfast_types::KeyConfig;
 
 /// Also returns the version of the template `t`, which serves all namespaces.

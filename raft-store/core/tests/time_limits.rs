@@ -3,9 +3,9 @@
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, spawn, stamp, tables_agree,
 };
-use holdfast_core::command::Command;
-use holdfast_core::kv::Table;
-use holdfast_core::limits::{DRAIN_ENDS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
+use holdfast_core::drones::{DRAIN_ENDS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
+use holdfast_core::log::Command;
+use holdfast_core::tables::Table;
 use holdfast_types::{TerminationKind, TerminationReason};
 
 const SWEPT: Option<(TerminationKind, TerminationReason)> =

@@ -8,10 +8,10 @@
 use crate::common::tls;
 use crate::scripts::Result;
 use crate::show::seconds;
-use holdfast_core::codec::decode;
-use holdfast_core::command::{Command, OrderStep, TlsCommand};
-use holdfast_core::kv::{Table, keys};
-use holdfast_core::records::{FailureKind, TlsName, TlsPems};
+use holdfast_core::certificates::{FailureKind, OrderStep, TlsCommand, TlsName, TlsPems};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{Table, row_keys};
 use holdfast_types::SecretText;
 
 fn ms(text: &str) -> Result<u64> {
@@ -67,7 +67,7 @@ pub fn show_row(table: Table, key: &[u8], value: &[u8]) -> Result<String> {
         ];
         return Ok(Vec::from_iter(parts.into_iter().flatten()).join(" "));
     }
-    let (number, rest) = keys::split_timed(key).ok_or("an entry")?;
+    let (number, rest) = row_keys::split_timed(key).ok_or("an entry")?;
     if table != Table::TlsPems {
         return Ok(format!("{} {}", seconds(number), rest.escape_ascii()));
     }

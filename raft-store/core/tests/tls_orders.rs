@@ -3,12 +3,12 @@
 use crate::common::fleet::Fleet;
 use crate::common::templates::{put, template};
 use crate::common::tls::{add_host, command, enable, failed, issued, lease, order, remove_host, step};
-use holdfast_core::command::{Command, OrderStep, TlsCommand};
-use holdfast_core::limits::{
-    HOUR_MS, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS, TLS_REVIEW_HOSTS_MAX, WEEK_MS,
+use holdfast_core::certificates::{
+    FailureKind, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS, OrderStep, TLS_REVIEW_HOSTS_MAX, TlsCommand,
 };
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::FailureKind;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
+use holdfast_core::tables::{HOUR_MS, WEEK_MS};
 use proptest::prelude::*;
 
 const NAME: &str = "a.test";

@@ -5,13 +5,12 @@ use crate::common::files::{STORE, command, condition, executable};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{CONNECT, end_trial, put, start, template, try_template};
-use holdfast_core::command::FilesAction;
-use holdfast_core::kv::{ReadState, Table};
-use holdfast_core::limits::{BACK_OFF_MS_MAX, TRIAL_SAVE_WAIT_MS, UNDO_WAIT_MS};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::Launch;
-use holdfast_core::records::Template;
-use holdfast_core::view::DueUndo;
+use holdfast_core::backends::{BACK_OFF_MS_MAX, Launch};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::{DueUndo, FilesAction, TRIAL_SAVE_WAIT_MS};
+use holdfast_core::starts::UNDO_WAIT_MS;
+use holdfast_core::tables::{ReadState, Table};
+use holdfast_core::templates::Template;
 use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are

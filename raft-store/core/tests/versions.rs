@@ -5,11 +5,12 @@ use crate::common::templates::{
     CONNECT, end_trial, keep, placed, put, roll_back, start, template, try_template,
 };
 use crate::common::{files, key};
-use holdfast_core::command::{Command, FilesAction};
-use holdfast_core::limits::{BACK_OFF_MS_MAX, TEMPLATE_VERSIONS_MAX};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::VersionState::{Failed, OnTrial, Released, Withdrawn};
-use holdfast_core::records::{Template, Trial, VersionState};
+use holdfast_core::backends::BACK_OFF_MS_MAX;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::FilesAction;
+use holdfast_core::log::Command;
+use holdfast_core::templates::VersionState::{Failed, OnTrial, Released, Withdrawn};
+use holdfast_core::templates::{TEMPLATE_VERSIONS_MAX, Template, Trial, VersionState};
 use holdfast_types::files::FilesChange;
 use holdfast_types::{DroneCondition, TerminationReason};
 

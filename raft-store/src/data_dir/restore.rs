@@ -34,13 +34,16 @@ use crate::state::memory::StateMemory;
 use crate::system::boot_clock::wall_ms;
 use crate::system::files::{remove_dir_if_there, sync_dir, write_durably};
 use holdfast_backup::{BackupError, Reader, Row, Summary, inspect};
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
-use holdfast_core::kv::{StateError, Table, keys};
-use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
-use holdfast_core::records::{
-    AccessTokenRecord, BackendRecord, ClusterRecord, DroneRecord, Due, FIRST_ACCESS_TOKEN, KeyRules,
-    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, StartQueue, TemplateCounts, Trial,
+use holdfast_core::access::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
+use holdfast_core::backends::{BackendRecord, DroneRecord, Presence, SUPPLIED_ID_KEEP_MS};
+use holdfast_core::drones::NAME_HELD_MS;
+use holdfast_core::kept::{Due, KeyRules, StartQueue};
+use holdfast_core::keys::TOKEN_MAX;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
+use holdfast_core::tables::{
+    ClusterRecord, MemberIdsRecord, ProgressRecord, RestoredRecord, StateError, Table, row_keys,
 };
+use holdfast_core::templates::{TemplateCounts, Trial};
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, FilesCondition, LeaseConfig};
@@ -364,13 +367,15 @@ impl<'a> Carry<'a> {
     fn row(&mut self, row: Row, kept: &mut Vec<TableRow>) -> Result<(), StateError> {
         let Row { table, key, value } = row;
         match table {
-            Table::Meta if key == keys::WALL_CLOCK || key == keys::ALARM_COUNTS || key == keys::TLS => {
+            Table::Meta
+                if key == row_keys::WALL_CLOCK || key == row_keys::ALARM_COUNTS || key == row_keys::TLS =>
+            {
                 kept.push((table, key, value))
             }
             // Without it, the next backup would begin afresh on a disk that is not mounted yet.
-            Table::Meta if key == keys::BACKUPS => kept.push((table, key, value)),
-            Table::Meta if key == keys::CLUSTER => self.cluster = Some(decode(&value)?),
-            Table::Meta if key == keys::PROGRESS => self.progress = Some(decode(&value)?),
+            Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
+            Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
+            Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
             Table::Meta
             | Table::Keys
             | Table::KeyExpiry
@@ -432,15 +437,15 @@ impl<'a> Carry<'a> {
                 let last_status = backend.state().status();
                 if last_status != BackendStatus::Terminated {
                     backend.history.push((self.now_ms, BackendState::lost(last_status)));
-                    kept.push((Table::Terminated, keys::timed(self.now_ms, &key), Vec::new()));
+                    kept.push((Table::Terminated, row_keys::timed(self.now_ms, &key), Vec::new()));
                     if backend.id_supplied {
                         let forget_at_ms = self.now_ms.saturating_add(SUPPLIED_ID_KEEP_MS);
-                        kept.push((Table::SuppliedEnds, keys::timed(forget_at_ms, &key), Vec::new()));
+                        kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
                     // It may have held its key until now, and not be filed yet.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
-                    kept.push((Table::Terminated, keys::timed(ended_at_ms, &key), Vec::new()));
+                    kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
                 // Its actions are gone, and it has ended before any limit.
                 backend.terminate_action = None;
@@ -468,7 +473,7 @@ impl<'a> Carry<'a> {
                 drone.session.is_listed = false;
                 // It counts as silent from now on, so that it is swept if it never joins the new cluster.
                 drone.heard_filed_at_ms = Some(self.now_ms);
-                kept.push((Table::DronesHeard, keys::timed(self.now_ms, &key), Vec::new()));
+                kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));
             }
             Table::Terminated
@@ -498,7 +503,7 @@ impl<'a> Carry<'a> {
                 let token = decode::<AccessTokenRecord>(&value)?;
                 if self.is_carried_over(&key, &token) {
                     if let Some(at_ms) = token.expires_at_ms {
-                        kept.push((Table::AccessTokenEnds, keys::timed(at_ms, &key), Vec::new()));
+                        kept.push((Table::AccessTokenEnds, row_keys::timed(at_ms, &key), Vec::new()));
                     }
                     kept.push((table, key, value));
                     self.access_tokens.push(token.name);
@@ -550,13 +555,13 @@ impl<'a> Carry<'a> {
             (Table::AccessTokens, digest.clone().into_bytes(), encode_at(&record, level))
         });
         let meta = [
-            (Table::Meta, keys::FORMAT.to_vec(), level.to_be_bytes().to_vec()),
-            (Table::Meta, keys::MEMBER_IDS.to_vec(), encode_at(&ids, level)),
-            (Table::Meta, keys::PROGRESS.to_vec(), encode_at(&progress, level)),
-            (Table::Meta, keys::RESTORED.to_vec(), encode_at(&restored, level)),
+            (Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec()),
+            (Table::Meta, row_keys::MEMBER_IDS.to_vec(), encode_at(&ids, level)),
+            (Table::Meta, row_keys::PROGRESS.to_vec(), encode_at(&progress, level)),
+            (Table::Meta, row_keys::RESTORED.to_vec(), encode_at(&restored, level)),
         ];
         let counts = (self.counts != TemplateCounts::default())
-            .then(|| (Table::Meta, keys::TEMPLATE_COUNTS.to_vec(), encode_at(&self.counts, level)));
+            .then(|| (Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), encode_at(&self.counts, level)));
         Ok(meta.into_iter().chain(first).chain(counts).collect())
     }
 }

@@ -8,9 +8,9 @@ use crate::raft::types::{
 };
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_core::codec::{OneVersion, decode, encode, newer};
-use holdfast_core::command::Stamp;
-use holdfast_core::kv::StateError;
+use holdfast_core::tables::StateError;
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{OneVersion, decode, encode, newer};
 use openraft::Membership;
 use openraft::entry::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,9 +3,9 @@
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
-use holdfast_core::codec::encode;
-use holdfast_core::kv::{Table, Writes, keys};
-use holdfast_core::records::{KeyHolder, KeyRecord};
+use holdfast_core::keys::{KeyHolder, KeyRecord};
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{Table, Writes, row_keys};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ fn key(n: u64, expires_at_ms: u64) -> ((Table, Vec<u8>), Option<Vec<u8>>) {
         is_managed: false,
         is_stopped: false,
     };
-    ((Table::Keys, keys::pair("", &format!("key-{n:012}"))), Some(encode(&record)))
+    ((Table::Keys, row_keys::pair("", &format!("key-{n:012}"))), Some(encode(&record)))
 }
 
 fn at(index: u64) -> LogId {

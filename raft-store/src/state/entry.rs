@@ -2,10 +2,9 @@
 
 use crate::raft::types::{Applied, LogEntry, Response};
 use crate::system::files::io_error;
-use holdfast_core::apply::{Position, apply_blank, apply_encoded, apply_membership};
-use holdfast_core::kv::ReadState;
-use holdfast_core::outcome::Wakeup;
-use holdfast_core::txn::Txn;
+use holdfast_core::entry::Wakeup;
+use holdfast_core::log::{apply_blank, apply_encoded, apply_membership};
+use holdfast_core::tables::{Position, ReadState, Txn};
 use openraft::entry::EntryPayload;
 use std::io;
 

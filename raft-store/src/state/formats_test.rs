@@ -5,8 +5,8 @@ use crate::rocksdb::options::db_options;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use crate::state::read_only::{read_meta, scrub_dir};
-use holdfast_core::codec::FORMAT_LEVEL_MAX;
-use holdfast_core::kv::{ReadState, Table, Writes, keys};
+use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_core::tables::{ReadState, Table, Writes, row_keys};
 use rocksdb::{DB, DBRecoveryMode, Options};
 use std::path::Path;
 
@@ -51,7 +51,7 @@ fn a_state_of_a_later_format_level_is_refused_by_name() {
     let (root, copy) = (dir.path().join("state"), dir.path().join("copy"));
     let state = StateHandle::open(&root, StateMemory::default()).unwrap();
     write(&state, 1, Table::Keys, b"k", b"v");
-    write(&state, 2, Table::Meta, keys::FORMAT, &(FORMAT_LEVEL_MAX + 1).to_be_bytes());
+    write(&state, 2, Table::Meta, row_keys::FORMAT, &(FORMAT_LEVEL_MAX + 1).to_be_bytes());
     let noted = std::fs::read_to_string(dir.path().join("format")).unwrap();
     assert!(noted.starts_with(&format!("{}\n", FORMAT_LEVEL_MAX + 1)), "{noted}");
     state.checkpoint(&copy).unwrap();

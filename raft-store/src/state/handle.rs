@@ -19,8 +19,8 @@ use crate::system::files::{
 };
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
-use holdfast_core::codec::{check_level, decode};
-use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes, format_level, keys};
+use holdfast_core::tables::codec::{check_level, decode};
+use holdfast_core::tables::{ReadState, Row, StateError, Table, Writes, format_level, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
@@ -96,7 +96,7 @@ fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>)
 fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
     let row = db
         .db
-        .get_cf(cf(&db.db, Table::Meta).map_err(io_error)?, keys::FORMAT)
+        .get_cf(cf(&db.db, Table::Meta).map_err(io_error)?, row_keys::FORMAT)
         .map_err(|e| with_damaged_table(&db.db, e))?;
     let Some(row) = row else { return Ok(None) };
     let level = format_level(Some(&row)).map_err(io_error)?;
@@ -179,7 +179,7 @@ impl StateHandle {
         membership: Option<StoredMembership>,
     ) -> io::Result<()> {
         may_wait_for_disk();
-        if let Some(level) = writes.get(&(Table::Meta, keys::FORMAT.to_vec())) {
+        if let Some(level) = writes.get(&(Table::Meta, row_keys::FORMAT.to_vec())) {
             self.note_level(format_level(level.as_deref()).map_err(io_error)?)?;
         }
         let current = self.current();

@@ -18,7 +18,7 @@
 //! at, so the database is always a state that some entry left behind.
 
 use crate::raft::types::{LogId, StoredMembership};
-use holdfast_core::kv::{Row, Table, Writes, keys};
+use holdfast_core::tables::{Row, Table, Writes, row_keys};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
@@ -141,7 +141,7 @@ impl Layer {
 
     /// Whether that row can only have been made in this layer or above it.
     fn is_new(&self, table: Table, key: &[u8]) -> bool {
-        let made = || key.get(..keys::ACTION_BYTES).and_then(keys::split_action);
+        let made = || key.get(..row_keys::ACTION_BYTES).and_then(row_keys::split_action);
         table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)
     }
 
@@ -252,9 +252,9 @@ impl Layers {
 
     /// Whether the database can add no row of `start..end` to those of the layers.
     pub fn have_all(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> bool {
-        let drone = || start.get(..size_of::<i32>()).and_then(keys::split_drone);
+        let drone = || start.get(..size_of::<i32>()).and_then(row_keys::split_drone);
         self.lowest().is_new(table, start)
-            && drone().zip(end).is_some_and(|(drone, end)| *end <= *keys::after_drone(drone))
+            && drone().zip(end).is_some_and(|(drone, end)| *end <= *row_keys::after_drone(drone))
     }
 
     /// Last entry and membership, if the layers know them.

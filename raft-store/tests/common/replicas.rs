@@ -2,11 +2,11 @@
 
 use crate::common;
 use futures::StreamExt;
-use holdfast_core::command::{
-    Acquire, Command, FromDrone, HeartbeatItem, Proposal, RegisterDrone, ReportStates, Spawn, StateReport,
-};
-use holdfast_core::outcome::{Holder, Outcome, Refusal};
-use holdfast_core::records::Launch;
+use holdfast_core::backends::{Launch, Spawn};
+use holdfast_core::drones::{FromDrone, HeartbeatItem, RegisterDrone, ReportStates, StateReport};
+use holdfast_core::entry::{Holder, Outcome, Refusal};
+use holdfast_core::log::{Command, Proposal};
+use holdfast_core::starts::Acquire;
 use holdfast_raft_store::{Answer, MemberChange, MemberError, Store, StoreConfig};
 use holdfast_tls::PeerTls;
 use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer};

@@ -3,12 +3,11 @@
 use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
-use holdfast_core::apply::{Position, apply};
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
-use holdfast_core::command::{Command, FromDrone, Proposal, Stamp};
-use holdfast_core::kv::{MemState, StateError};
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
+use holdfast_core::drones::FromDrone;
+use holdfast_core::log::{Command, Proposal, apply};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
+use holdfast_core::tables::{MemState, Position, StateError, Txn, View};
 use holdfast_raft_store::fuzzed::{decode_entry, encode_entry};
 use holdfast_raft_store::simulated::{LogEntry, Payload, Proposed};
 

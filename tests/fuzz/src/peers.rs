@@ -4,7 +4,7 @@ use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, log};
 use holdfast_api::LeaseConfig;
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
+use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
 use holdfast_raft_store::fuzzed::*;
 use holdfast_raft_store::simulated::{Disk, Me, Naming, Starts};
 use holdfast_raft_store::{Answer, DiskIdentity};

@@ -3,10 +3,25 @@
 use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
-use holdfast_core::codec::encode;
-use holdfast_core::kv::{format_level, keys};
-use holdfast_core::records::*;
-use holdfast_core::wall_clock::WallClockRecord;
+use holdfast_core::access::{AccessTokenRecord, KeyRevocation};
+use holdfast_core::alarms::{AlarmCounts, AlarmRecord, UnsavedAlarm};
+use holdfast_core::backends::{ActionRecord, BackendRecord, DroneRecord, LostDroneRecord, SubdomainRecord};
+use holdfast_core::certificates::{TlsDue, TlsName, TlsPems, TlsSettings};
+use holdfast_core::entry::IdempotencyRecord;
+use holdfast_core::files::{FilesStoreRecord, ReplicasRecord, RequiredSave, Undo};
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::kept::KeyRules;
+use holdfast_core::key_settings::KeySettings;
+use holdfast_core::keys::{KeyEventRecord, KeyRecord, LeasePage, Rounds};
+use holdfast_core::machines::{JoinTokenRecord, MachineRecord};
+use holdfast_core::proxies::{AddressesRecord, CertificateRecord, ProxiesRecord};
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{
+    ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord, RestoreOrigin,
+    RestoredRecord, SuccessorsRecord,
+};
+use holdfast_core::tables::{WallClockRecord, format_level, row_keys};
+use holdfast_core::templates::{TemplateCounts, TemplateRecord, TemplateVersion, Trial};
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::{WireLogId, WireStoredMembership, WireVote};
 use holdfast_raft_store::simulated::{Naming, Starts, StoredMembership};
@@ -14,12 +29,13 @@ use holdfast_types::files::FilesRecord;
 
 pub fn run(input: &[u8]) -> bool {
     let _ = (
-        keys::split_pair(input),
-        keys::split_timed(input),
-        keys::split_action(input),
-        keys::split_token(input),
+        row_keys::split_pair(input),
+        row_keys::split_timed(input),
+        row_keys::split_action(input),
+        row_keys::split_token(input),
     );
-    let _ = (keys::split_drone(input), keys::split_drone_backend(input), keys::split_member(input));
+    let _ =
+        (row_keys::split_drone(input), row_keys::split_drone_backend(input), row_keys::split_member(input));
     let _ = format_level(Some(input));
     binary::<ClusterRecord>(input).map(|cluster| cluster.lease.check()).is_some()
         | binary::<BackendRecord>(input).map(|backend| backend.state().status()).is_some()

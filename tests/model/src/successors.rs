@@ -7,8 +7,7 @@
 //! while. Each step takes five seconds. Left out: Raft, and the checks of the transport, which are repeated
 //! here.
 
-use holdfast_core::records::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
-use holdfast_core::wall_clock::WallClockRecord;
+use holdfast_core::tables::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart, WallClockRecord};
 use holdfast_types::time::{ClusterTime, WallTime};
 use stateright::{Model, Property};
 

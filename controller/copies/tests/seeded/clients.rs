@@ -6,10 +6,10 @@ use crate::reference::{KnownSave, Origin};
 use crate::world::{World, keys};
 use bytes::Bytes;
 use holdfast_copies::{RaftNode, folder_of};
-use holdfast_core::command::{
-    CheckpointAction, Command, FilesAction, FilesCommand, LockToken, ReplicasCommand,
-};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CheckpointAction, FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_core::keys::LockToken;
+use holdfast_core::log::Command;
 use holdfast_files::{NewSave, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{

@@ -1,13 +1,12 @@
 //! Stands in for Raft: one list of entries, applied by the real state machine. Each node reads the state
 //! at an index of its own.
 
-use holdfast_core::apply::{Position, apply, apply_membership};
-use holdfast_core::codec::FORMAT_LEVEL_MAX;
-use holdfast_core::command::{Command, FormCluster, Proposal, Stamp};
-use holdfast_core::kv::{MemState, Table};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::{Command, Proposal, apply, apply_membership};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_core::tables::{MemState, Position, Table, Txn, View};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, Save, SaveId};
 use std::sync::Arc;

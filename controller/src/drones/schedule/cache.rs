@@ -1,8 +1,7 @@
 //! The list of drones that all requests of a controller share.
 
 use super::{DroneList, LIST_VALID};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::view::View;
+use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::{ReadPoint, StateHandle};
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -115,7 +114,7 @@ mod tests {
     use super::super::tests::state;
     use super::*;
     use futures::FutureExt;
-    use holdfast_core::kv::{MemState, Row, Table, keys};
+    use holdfast_core::tables::{MemState, Row, Table, row_keys};
     use std::sync::atomic::{AtomicU32, Ordering};
 
     fn at_100_ms<R: ReadState>(state: R) -> TimedView<R> {
@@ -128,7 +127,7 @@ mod tests {
 
     impl ReadState for Counted {
         fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-            if table == Table::Meta && key == keys::CLUSTER {
+            if table == Table::Meta && key == row_keys::CLUSTER {
                 self.0.1.fetch_add(1, Ordering::SeqCst);
             }
             self.0.0.get(table, key)

@@ -6,9 +6,8 @@
 use super::{DronePresence, ListedDrone, SAMPLE_DRONES, SuitableDrones};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::CANDIDATES_MAX;
-use holdfast_core::view::{Need, View};
+use holdfast_core::starts::{CANDIDATES_MAX, Need};
+use holdfast_core::tables::{ReadState, StateError, View};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 

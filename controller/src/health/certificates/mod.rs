@@ -11,8 +11,7 @@ use crate::health::unreadable;
 use crate::reporting::certificates::CertificateVerdict;
 use holdfast_api::key_url::host_name;
 use holdfast_api::time::WallTime;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::view::View;
+use holdfast_core::tables::{ReadState, StateError, View};
 use rules::CertificateFacts;
 use std::time::Duration;
 

@@ -7,9 +7,9 @@ use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};
 use holdfast_api::key_url::Question;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::{BackendRecord, ConnectedProxy};
-use holdfast_core::view::View;
+use holdfast_core::backends::BackendRecord;
+use holdfast_core::proxies::ConnectedProxy;
+use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A failure counts once no request has succeeded for this long, in milliseconds.
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use KeyFault::{NotReady, NotRun, NotServing};
-    use holdfast_core::records::BackendTemplate;
+    use holdfast_core::backends::BackendTemplate;
 
     const VERSION: u64 = 7;
 

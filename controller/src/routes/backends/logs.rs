@@ -26,7 +26,7 @@ use holdfast_api::drone::LogLines;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::output::{TAIL_MAX, TextSource};
 use holdfast_api::schemas::{integer, of_type};
-use holdfast_core::records::DroneRecord;
+use holdfast_core::backends::DroneRecord;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::time::Duration;

@@ -20,9 +20,11 @@ use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
 use holdfast_api::time::WallTime;
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord, TemplateCounts};
-use holdfast_core::view::{Demand, View};
+use holdfast_core::alarms::AlarmCounts;
+use holdfast_core::backends::{Demand, DroneRecord};
+use holdfast_core::files::FilesStoreRecord;
+use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_core::templates::TemplateCounts;
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -478,9 +480,9 @@ mod tests {
     use super::*;
     use crate::health::drone_state::DRONE_SHOWN_MS;
     use crate::test_records;
-    use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
-    use holdfast_core::kv::{MemState, Table, Writes, keys};
-    use holdfast_core::records::{BackendRecord, ClusterRecord};
+    use holdfast_core::backends::BackendRecord;
+    use holdfast_core::tables::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
+    use holdfast_core::tables::{ClusterRecord, MemState, Table, Writes, row_keys};
 
     /// A cluster with the default lease and a two-hour ceiling, whose only drone was last seen at time 0.
     fn state(drone: DroneRecord, own_ttls_ms: &[Option<u64>]) -> View<MemState> {
@@ -489,14 +491,14 @@ mod tests {
         let drone = DroneRecord { heartbeat, backend_count: own_ttls_ms.len() as u64, ..drone };
         let mut writes = Writes::new();
         let mut put = |table, key: &[u8], value| writes.insert((table, key.to_vec()), Some(value));
-        put(Table::Meta, keys::FORMAT, FORMAT_LEVEL_OWN_LEASES.to_be_bytes().to_vec());
-        put(Table::Meta, keys::CLUSTER, encode(&cluster));
-        put(Table::Drones, &keys::drone(1), encode(&drone));
-        put(Table::DronesHeard, &keys::timed(0, &keys::drone(1)), Vec::new());
+        put(Table::Meta, row_keys::FORMAT, FORMAT_LEVEL_OWN_LEASES.to_be_bytes().to_vec());
+        put(Table::Meta, row_keys::CLUSTER, encode(&cluster));
+        put(Table::Drones, &row_keys::drone(1), encode(&drone));
+        put(Table::DronesHeard, &row_keys::timed(0, &row_keys::drone(1)), Vec::new());
         for (number, &ttl_ms) in own_ttls_ms.iter().enumerate() {
             let id = format!("ba-{number}");
             put(Table::Backends, id.as_bytes(), encode(&BackendRecord { ttl_ms, ..test_records::backend() }));
-            put(Table::DroneBackends, &keys::drone_backend(1, &id), 9_u64.to_be_bytes().to_vec());
+            put(Table::DroneBackends, &row_keys::drone_backend(1, &id), 9_u64.to_be_bytes().to_vec());
         }
         let mut state = MemState::default();
         state.commit(writes);

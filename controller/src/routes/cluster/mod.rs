@@ -26,8 +26,9 @@ use holdfast_api::http::{
     MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader,
 };
 use holdfast_api::schemas::words;
-use holdfast_core::checksums::show_value;
-use holdfast_core::command::{Command, SuccessorCommand};
+use holdfast_core::cluster::SuccessorCommand;
+use holdfast_core::cluster::checksums::show_value;
+use holdfast_core::log::Command;
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, OtherCluster, ReplicaStatus};
 use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};

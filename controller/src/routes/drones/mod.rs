@@ -18,12 +18,11 @@ use holdfast_api::http::{
 };
 use holdfast_api::names::{check_cluster, check_drone_name};
 use holdfast_api::schemas::ClusterName;
-use holdfast_core::command::Command;
-use holdfast_core::kv::ReadState;
-use holdfast_core::limits::PROXIES_KEEP_MS;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{ConnectedProxy, DroneRecord, ProxiesRecord};
-use holdfast_core::view::{Demand, View, is_eligible};
+use holdfast_core::backends::{Demand, DroneRecord, is_eligible};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::Command;
+use holdfast_core::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord};
+use holdfast_core::tables::{ReadState, View};
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
@@ -338,7 +337,7 @@ async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Re
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::records::DroneSession;
+    use holdfast_core::backends::DroneSession;
     use serde_json::json;
 
     #[test]

@@ -28,10 +28,10 @@ use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_core::codec::{
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::tables::codec::{
     FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES, FORMAT_LEVEL_UPLOADED_RESTORES,
 };
-use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

@@ -24,7 +24,7 @@ use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::of_type;
 use holdfast_api::{AccessRole, KeyConfig};
-use holdfast_core::kv::keys;
+use holdfast_core::tables::row_keys;
 use holdfast_raft_store::ReadPoint;
 use utoipa::openapi::Type;
 
@@ -84,7 +84,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     if let Some(namespace) = query.text("namespace")?.or(caller.namespace()) {
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
         caller.check_namespace(namespace)?;
-        let first = keys::pair(namespace, &prefix);
+        let first = row_keys::pair(namespace, &prefix);
         // No UTF-8 has this byte.
         let last = [first.as_slice(), &[0xff]].concat();
         (start, end) = (start.clamp(first, last.clone()), Some(last));

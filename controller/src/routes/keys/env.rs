@@ -14,11 +14,10 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
 use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::command::{Command, KeySettingsCommand};
-use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX};
-use holdfast_core::outcome::Refusal;
-use holdfast_core::view::View;
+use holdfast_core::entry::Refusal;
+use holdfast_core::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand};
+use holdfast_core::log::Command;
+use holdfast_core::tables::{ReadState, StateError, View};
 use utoipa::PartialSchema;
 
 const PATH: &str = "/ctrl/key/env";

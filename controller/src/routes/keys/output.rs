@@ -19,8 +19,9 @@ use holdfast_api::output::{
 };
 use holdfast_api::schemas::{Name, Namespace, integer};
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::limits::{KEY_REVOCATION_KEEP_MS, TOKEN_MAX};
-use holdfast_core::records::DroneRecord;
+use holdfast_core::access::KEY_REVOCATION_KEEP_MS;
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -22,9 +22,11 @@ use holdfast_api::templates::{
     KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens,
 };
 use holdfast_api::{AccessRole, KeyConfig};
-use holdfast_core::command::Command;
-use holdfast_core::kv::StateError;
-use holdfast_core::records::{KeyRecord, KeyRules, issuer_id};
+use holdfast_core::access::issuer_id;
+use holdfast_core::kept::KeyRules;
+use holdfast_core::keys::KeyRecord;
+use holdfast_core::log::Command;
+use holdfast_core::tables::StateError;
 use holdfast_raft_store::ReadPoint;
 use utoipa::PartialSchema;
 

@@ -7,15 +7,13 @@
 use super::granted;
 use holdfast_api::lock::LockLease;
 use holdfast_api::{KeyConfig, LeaseConfig};
-use holdfast_core::apply::{Applied, Position, apply};
-use holdfast_core::codec::encode;
-use holdfast_core::command::{
-    Command, FormCluster, Idempotency, Lock, LockToken, Proposal, Stamp, Withdrawal,
-};
-use holdfast_core::kv::{MemState, Table, keys};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{ProgressRecord, RestoredRecord};
-use holdfast_core::txn::Txn;
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::entry::{Idempotency, Outcome};
+use holdfast_core::keys::{Lock, LockToken, Withdrawal};
+use holdfast_core::log::{Applied, Command, Proposal, apply};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::encode;
+use holdfast_core::tables::{MemState, Position, ProgressRecord, RestoredRecord, Table, Txn, row_keys};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -125,8 +123,8 @@ impl Store {
             max_ttl_ms: None,
         };
         let mut txn = Txn::new(&store.state);
-        txn.put(Table::Meta, keys::RESTORED.to_vec(), encode(&record));
-        txn.put(Table::Meta, keys::PROGRESS.to_vec(), encode(&ProgressRecord::default()));
+        txn.put(Table::Meta, row_keys::RESTORED.to_vec(), encode(&record));
+        txn.put(Table::Meta, row_keys::PROGRESS.to_vec(), encode(&ProgressRecord::default()));
         store.state.commit(txn.into_writes());
         store.formed(lease)
     }

@@ -23,10 +23,11 @@ use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, ReleaseLock, STOPPED_STATUS, WithdrawClaim};
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
-use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::ClusterRecord;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::{Lock, LockToken, RenewOutcome, Withdrawal};
+use holdfast_core::log::Command;
+use holdfast_core::tables::ClusterRecord;
+use holdfast_core::tables::codec::FORMAT_LEVEL_CLAIMS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -15,7 +15,8 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, JoinTokenList, MachineList};
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::{matching, of_type};
-use holdfast_core::command::{Command, MachineCommand};
+use holdfast_core::log::Command;
+use holdfast_core::machines::MachineCommand;
 use holdfast_joining::JoinToken;
 use utoipa::openapi::Type;
 

@@ -16,9 +16,8 @@ use holdfast_api::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_api::machines::{
     ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
-use holdfast_core::command::{Join, MachineCommand};
-use holdfast_core::outcome::Refusal;
-use holdfast_core::view::Admission;
+use holdfast_core::entry::Refusal;
+use holdfast_core::machines::{Admission, Join, MachineCommand};
 use holdfast_joining::{machine_token, program_token};
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -15,12 +15,12 @@ use holdfast_api::files_record::{FilesRecord, Generation, Save, SaveId, SaveKind
 use holdfast_api::names::check_name;
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::time::WallTime;
-use holdfast_core::codec::FORMAT_LEVEL_CODE;
-use holdfast_core::command::CodeAction;
-use holdfast_core::kv::ReadState;
-use holdfast_core::outcome::Refusal;
-use holdfast_core::records::{DroneRecord, Template};
-use holdfast_core::view::View;
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::entry::Refusal;
+use holdfast_core::files::CodeAction;
+use holdfast_core::tables::codec::FORMAT_LEVEL_CODE;
+use holdfast_core::tables::{ReadState, View};
+use holdfast_core::templates::Template;
 use serde_json::Value;
 use std::collections::BTreeMap;
 

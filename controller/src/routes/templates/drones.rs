@@ -4,7 +4,8 @@ use crate::app::App;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
 use crate::http::responses::scan;
-use holdfast_core::records::{DroneRecord, Template};
+use holdfast_core::backends::DroneRecord;
+use holdfast_core::templates::Template;
 use holdfast_raft_store::ReadPoint;
 
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
-    use holdfast_core::records::Launch;
+    use holdfast_core::backends::Launch;
     use serde_json::json;
 
     #[test]

@@ -20,10 +20,10 @@ use holdfast_api::template_versions::{
 };
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::TemplateInfo;
-use holdfast_core::codec::FORMAT_LEVEL_VERSIONS;
-use holdfast_core::command::Command;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{TemplateVersion, VersionState};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_core::templates::{TemplateVersion, VersionState};
 
 const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
 

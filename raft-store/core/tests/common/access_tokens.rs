@@ -1,13 +1,12 @@
 //! The invariants of the index of access tokens by name.
 
-use holdfast_core::codec::{FORMAT_LEVEL_TOKEN_NAMES, decode};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::AccessTokenRecord;
-use holdfast_core::view::View;
+use holdfast_core::access::AccessTokenRecord;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_TOKEN_NAMES, decode};
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 
 /// The stored number of access tokens; `None` until they are indexed.
 pub fn count(state: &MemState) -> Option<u64> {
-    let row = state.get(Table::Meta, keys::ACCESS_TOKEN_COUNT).unwrap()?;
+    let row = state.get(Table::Meta, row_keys::ACCESS_TOKEN_COUNT).unwrap()?;
     Some(u64::from_be_bytes(row.try_into().unwrap()))
 }
 

@@ -1,11 +1,11 @@
 //! Builders of the commands for alarms, and the invariants of their tables.
 
 use super::key;
-use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS, decode};
-use holdfast_core::command::{AlarmCommand, Command};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::{AlarmRecord, KeyRules};
-use holdfast_core::view::View;
+use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
+use holdfast_core::kept::KeyRules;
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS, decode};
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn wake(name: &str, template: &str, at_ms: u64) -> Command {
@@ -44,13 +44,13 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut namespaces: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for (row, bytes) in rows(Table::Alarms) {
         let alarm: AlarmRecord = decode(&bytes).unwrap();
-        let (namespace, name) = keys::split_pair(&row).unwrap();
-        *namespaces.entry(keys::pair(namespace, "")).or_default() += 1;
+        let (namespace, name) = row_keys::split_pair(&row).unwrap();
+        *namespaces.entry(row_keys::pair(namespace, "")).or_default() += 1;
         let filed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
-        let entry = keys::due_start(&alarm.template, alarm.template_id, filed_at_ms, &row);
+        let entry = row_keys::due_start(&alarm.template, alarm.template_id, filed_at_ms, &row);
         let is_void = view.alarm(namespace, name).unwrap().is_none();
         if is_void || alarm.rung_index.is_none() {
-            let of = keys::template_version(&alarm.template, alarm.template_id);
+            let of = row_keys::template_version(&alarm.template, alarm.template_id);
             let cursor = state.get(Table::AlarmCursors, &of).unwrap();
             assert!(cursor.is_some_and(|cursor| cursor <= entry), "the cursor has passed {alarm:?}");
         }
@@ -84,6 +84,10 @@ pub(super) fn tables_agree(state: &MemState) {
         assert!(rows(Table::Backends).iter().all(|(_, bytes)| bytes[0] <= 5), "version 0.4 reads five");
     }
     if view.format_level().unwrap() < FORMAT_LEVEL_ALARMS {
-        assert_eq!(state.get(Table::Meta, keys::ALARM_COUNTS).unwrap(), None, "a released replica has none");
+        assert_eq!(
+            state.get(Table::Meta, row_keys::ALARM_COUNTS).unwrap(),
+            None,
+            "a released replica has none"
+        );
     }
 }

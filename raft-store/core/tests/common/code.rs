@@ -1,11 +1,12 @@
 //! Builders of the commands for templates' code, and the invariants of its pins.
 
 use super::files;
-use holdfast_core::codec::decode;
-use holdfast_core::command::{CodeAction, Command, FilesAction};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::{BackendRecord, Launch, TemplateVersion};
-use holdfast_core::view::View;
+use holdfast_core::backends::{BackendRecord, Launch};
+use holdfast_core::files::{CodeAction, FilesAction};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
+use holdfast_core::templates::TemplateVersion;
 use holdfast_types::BackendStatus;
 use holdfast_types::files::{Code, Save, SaveId, SaveKind};
 use holdfast_types::run_options::RunOptions;
@@ -41,7 +42,7 @@ pub(super) fn tables_agree(state: &MemState) {
             && backend.state().status() != BackendStatus::Terminated
         {
             assert!(view.code(template, id).unwrap().is_some(), "{backend:?}");
-            *counts.entry(keys::pair(template, &id.to_string())).or_default() += 1;
+            *counts.entry(row_keys::pair(template, &id.to_string())).or_default() += 1;
         }
     }
     let counts = counts.into_iter().map(|(row, count)| (row, count.to_be_bytes().to_vec()));

@@ -1,10 +1,10 @@
 //! Builders of the commands for keys' files, and the invariants of their tables.
 
-use holdfast_core::codec::FORMAT_LEVEL_FILES;
-use holdfast_core::command::{Command, FilesAction, FilesCommand};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::Launch;
-use holdfast_core::view::View;
+use holdfast_core::backends::Launch;
+use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::FORMAT_LEVEL_FILES;
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveFormat};
 use holdfast_types::{DroneCondition, FilesCondition};
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut homes = BTreeSet::new();
     let mut collections = BTreeSet::new();
     for (key, record) in &records {
-        let row = keys::pair(&key.namespace, &key.name);
+        let row = row_keys::pair(&key.namespace, &key.name);
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
         assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
         // An accepted loss can leave a closed record without a head, and a move passes that loss on to the
@@ -68,7 +68,7 @@ pub(super) fn tables_agree(state: &MemState) {
         }
         if let Some(due) = record.collection {
             assert!(Some(due.anchor) <= record.head_id(), "{record:?}");
-            collections.insert(keys::collection(&record.store, due.at_ms, &row));
+            collections.insert(row_keys::collection(&record.store, due.at_ms, &row));
         }
     }
     let index = |table| -> BTreeSet<Vec<u8>> {
@@ -79,7 +79,7 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut log = BTreeSet::new();
     for (key, required) in view.required_saves(None, usize::MAX).unwrap() {
         assert!(required.index <= view.copies().unwrap().last_save_index, "{required:?}");
-        log.insert(keys::timed(required.index, &keys::pair(&key.namespace, &key.name)));
+        log.insert(row_keys::timed(required.index, &row_keys::pair(&key.namespace, &key.name)));
     }
     assert_eq!(index(Table::RequiredSaveLog), log);
     for (url, store) in &stores {

@@ -5,9 +5,11 @@ use super::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register_from, renew, report, spawn,
     stamp, state_of, tables_agree,
 };
-use holdfast_core::command::{Command, FormCluster, Spawn};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, DroneRecord, StartQueue};
+use holdfast_core::backends::{BackendRecord, DroneRecord, Spawn};
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::StartQueue;
+use holdfast_core::log::Command;
 use holdfast_types::{
     BackendState, BackendStatus, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
 };

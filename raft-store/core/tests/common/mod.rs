@@ -9,22 +9,22 @@ pub mod rounds;
 pub mod templates;
 pub mod tls;
 
-use holdfast_core::apply::{Applied, Position, apply_blank, apply_encoded, apply_membership};
-use holdfast_core::codec::{FORMAT_LEVEL_PLACEMENT, decode, encode_at};
-use holdfast_core::command::{
-    Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Idempotency, Proposal, RegisterDrone, Renew,
-    RenewKey, ReportStates, Spawn, Stamp, StateReport,
+use holdfast_core::backends::{
+    ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneRecord, HEARD_REFILE_MS, Launch, PendingAction,
+    Presence, Spawn, SubdomainRecord,
 };
-use holdfast_core::kv::{MemState, Table, Writes, keys};
-use holdfast_core::limits::{DEMOTIONS_MAX, HEARD_REFILE_MS, KEY_EVENTS_KEPT_DEFAULT};
-use holdfast_core::listing::{Differences, Listing};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{
-    ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
-    Launch, LeasePage, PendingAction, Presence, ProgressRecord, Renewable, SubdomainRecord,
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::drones::{
+    Differences, FromDrone, HeartbeatItem, Listing, RegisterDrone, Renew, ReportStates, StateReport,
 };
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
+use holdfast_core::entry::{Idempotency, IdempotencyRecord, Outcome};
+use holdfast_core::keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord, LeasePage, RenewKey, Renewable};
+use holdfast_core::log::{Applied, Command, Proposal, apply_blank, apply_encoded, apply_membership};
+use holdfast_core::proxies::ConnectedProxy;
+use holdfast_core::starts::Acquire;
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_PLACEMENT, decode, encode_at};
+use holdfast_core::tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
 use holdfast_types::ListedBackend;
 use holdfast_types::{
     BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
@@ -319,7 +319,7 @@ pub fn tables_agree(state: &MemState) {
     // Each page has one entry in its index, which is never late.
     let mut filed_pages: BTreeMap<&[u8], u64> = BTreeMap::new();
     for (at_ms, row_key) in
-        table(Table::PageExpiry).into_keys().map(|entry| keys::split_timed(entry).unwrap())
+        table(Table::PageExpiry).into_keys().map(|entry| row_keys::split_timed(entry).unwrap())
     {
         assert_eq!(filed_pages.insert(row_key, at_ms), None);
     }
@@ -340,7 +340,7 @@ pub fn tables_agree(state: &MemState) {
     let mut filed = BTreeSet::new();
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
-        let (namespace, name_of_key) = keys::split_pair(name).unwrap();
+        let (namespace, name_of_key) = row_keys::split_pair(name).unwrap();
         if let Some((renewer, id)) = key.paged(namespace, name_of_key) {
             let lease = leases.remove(&(renewer.page(id), id.to_owned())).unwrap();
             let rounds = View(state).rounds(renewer).unwrap();
@@ -351,7 +351,7 @@ pub fn tables_agree(state: &MemState) {
                         && key.backend_id().is_none_or(|id| backends[id].drone.presence != Presence::Leaving)
             );
         } else {
-            let entry = keys::timed(key.indexed_at_ms, name);
+            let entry = row_keys::timed(key.indexed_at_ms, name);
             assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
             assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
             filed.insert(entry);
@@ -359,7 +359,7 @@ pub fn tables_agree(state: &MemState) {
         let KeyHolder::Backend { id, drone_id } = &key.holder else { continue };
         let backend = &backends[id];
         assert_eq!((backend.token, backend.drone.id), (key.token, *drone_id));
-        assert_eq!(keys::pair(&backend.key.namespace, &backend.key.name), name);
+        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), name);
         assert!(
             backend.state().status() < BackendStatus::Terminated
                 || backend.drone.data_id.is_none() && backend.drone.presence == Presence::Leaving,
@@ -392,11 +392,12 @@ pub fn tables_agree(state: &MemState) {
             if held_by_it {
                 continue;
             }
-            terminated.insert(keys::timed(backend.history.last().unwrap().0, id.as_bytes()));
+            terminated.insert(row_keys::timed(backend.history.last().unwrap().0, id.as_bytes()));
         } else {
             assert!(held_by_it, "the live backend {id} has no key");
             *live.entry(backend.drone.id).or_default() += 1;
-            of_drones.insert(keys::drone_backend(backend.drone.id, id), backend.token.to_be_bytes().to_vec());
+            of_drones
+                .insert(row_keys::drone_backend(backend.drone.id, id), backend.token.to_be_bytes().to_vec());
         }
     }
     let filed: BTreeMap<Vec<u8>, Vec<u8>> =
@@ -405,18 +406,18 @@ pub fn tables_agree(state: &MemState) {
     // From level 2 on the index of namespaces has every backend, once the backfill is over.
     let of_namespaces = table(Table::NamespaceBackends);
     let indexed = |(id, backend): &(&String, &BackendRecord)| {
-        of_namespaces.contains_key(&keys::pair(&backend.key.namespace, id)[..])
+        of_namespaces.contains_key(&row_keys::pair(&backend.key.namespace, id)[..])
     };
     let indexed: Vec<_> = backends.iter().filter(indexed).map(|(_, backend)| backend).collect();
     assert_eq!(indexed.len(), of_namespaces.len());
-    if !table(Table::Meta).contains_key(keys::BACKFILL) {
+    if !table(Table::Meta).contains_key(row_keys::BACKFILL) {
         assert_eq!(indexed.len(), if View(state).format_level().unwrap() < 2 { 0 } else { backends.len() });
     }
     // A subdomain counts its backends, and has a time to be forgotten only without any.
     let mut hosts: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for backend in indexed {
         if let Some(subdomain) = &backend.access.subdomain {
-            *hosts.entry(keys::host(subdomain, &backend.cluster)).or_default() += 1;
+            *hosts.entry(row_keys::host(subdomain, &backend.cluster)).or_default() += 1;
         }
     }
     for (host, bytes) in table(Table::SuppliedIds).into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
@@ -424,21 +425,23 @@ pub fn tables_agree(state: &MemState) {
         assert_eq!(record.backends, hosts.remove(host).unwrap_or(0));
         assert_eq!(record.backends == 0, record.forget_at_ms.is_some());
         match record.forget_at_ms {
-            Some(at_ms) => assert!(table(Table::SuppliedEnds).contains_key(&keys::timed(at_ms, host)[..])),
+            Some(at_ms) => {
+                assert!(table(Table::SuppliedEnds).contains_key(&row_keys::timed(at_ms, host)[..]))
+            }
             None => assert!(supplied.insert(host)),
         }
     }
     assert_eq!(hosts, BTreeMap::new());
     // A supplied id is forgotten after its backend ended, and only then.
     let forgotten: BTreeSet<&[u8]> =
-        table(Table::SuppliedEnds).into_keys().map(|entry| keys::split_timed(entry).unwrap().1).collect();
+        table(Table::SuppliedEnds).into_keys().map(|entry| row_keys::split_timed(entry).unwrap().1).collect();
     assert!(forgotten.is_disjoint(&supplied));
     assert_eq!(table(Table::SuppliedIds).len(), forgotten.len() + supplied.len());
     let filed: BTreeSet<Vec<u8>> = table(Table::Terminated).keys().map(|k| k.to_vec()).collect();
     assert_eq!(filed, terminated);
     let mut heard = BTreeSet::new();
     for (id, bytes) in table(Table::Drones) {
-        let id = keys::split_drone(id).unwrap();
+        let id = row_keys::split_drone(id).unwrap();
         let drone: DroneRecord = decode(bytes).unwrap();
         assert_eq!(drone.backend_count, live.get(&id).copied().unwrap_or(0), "drone {id}");
         let declared = backends
@@ -460,7 +463,7 @@ pub fn tables_agree(state: &MemState) {
             drone.heard_at_ms() < filed_at_ms + HEARD_REFILE_MS,
             "a search for live drones would miss {id}"
         );
-        heard.insert(keys::timed(filed_at_ms, &keys::drone(id)));
+        heard.insert(row_keys::timed(filed_at_ms, &row_keys::drone(id)));
     }
     let filed: BTreeSet<Vec<u8>> = table(Table::DronesHeard).keys().map(|k| k.to_vec()).collect();
     assert_eq!(filed, heard);
@@ -470,13 +473,13 @@ pub fn tables_agree(state: &MemState) {
     let index = |t: Table| -> BTreeSet<Vec<u8>> { table(t).keys().map(|k| k.to_vec()).collect() };
     let filed = backends.iter().filter_map(|(id, backend)| {
         assert_eq!(backend.end_filed_at_ms, backend.ends_at_ms(), "{id}");
-        backend.end_filed_at_ms.map(|at_ms| keys::timed(at_ms, id.as_bytes()))
+        backend.end_filed_at_ms.map(|at_ms| row_keys::timed(at_ms, id.as_bytes()))
     });
     assert_eq!(index(Table::BackendEnds), filed.collect());
     // An entry of a drain stands for its drone's deadline; it goes when the pass is over, the deadline does not.
     for entry in index(Table::DrainEnds) {
-        let (at_ms, drone_id) = keys::split_timed(&entry).unwrap();
-        let drone = View(state).drone(keys::split_drone(drone_id).unwrap()).unwrap().unwrap();
+        let (at_ms, drone_id) = row_keys::split_timed(&entry).unwrap();
+        let drone = View(state).drone(row_keys::split_drone(drone_id).unwrap()).unwrap().unwrap();
         assert!(drone.draining && drone.drain_deadline_ms == Some(at_ms), "{drone:?}");
     }
 
@@ -485,7 +488,7 @@ pub fn tables_agree(state: &MemState) {
         let backend = &backends[std::str::from_utf8(id).unwrap()];
         assert!(has_ranks || (backend.failed_starts > 0 && backend.failed_to_start()));
         assert_eq!(backend.state().status(), BackendStatus::Terminated);
-        assert_eq!(keys::pair(&backend.key.namespace, &backend.key.name), key);
+        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), key);
         let held = View(state).key(&backend.key.namespace, &backend.key.name).unwrap();
         assert!(held.is_none_or(|held| has_ranks && held.backend_id().is_none()));
     }
@@ -494,8 +497,8 @@ pub fn tables_agree(state: &MemState) {
     for (row_key, bytes) in table(Table::Actions) {
         let action: ActionRecord = decode(bytes).unwrap();
         let backend = &backends[&action.backend_id];
-        assert_eq!(keys::drone(backend.drone.id), row_key[..4]);
-        let (index, sub) = keys::split_action(row_key).unwrap();
+        assert_eq!(row_keys::drone(backend.drone.id), row_key[..4]);
+        let (index, sub) = row_keys::split_action(row_key).unwrap();
         match action.action {
             PendingAction::Spawn { token, .. } => {
                 assert_eq!((token, index, sub), (backend.token, backend.token, 0));
@@ -509,13 +512,13 @@ pub fn tables_agree(state: &MemState) {
     let kept = View(state).cluster().unwrap().map_or(1, |cluster| cluster.key_events_kept);
     let first = progress.key_events.saturating_sub(u64::from(kept));
     let expected: BTreeSet<Vec<u8>> =
-        (first..progress.key_events).map(|number| keys::key_event(number, kept)).collect();
+        (first..progress.key_events).map(|number| row_keys::key_event(number, kept)).collect();
     assert_eq!(index(Table::KeyEvents), expected);
 
     let mut filed = BTreeSet::new();
     for (key, bytes) in table(Table::Idempotency) {
         let record: IdempotencyRecord = decode(bytes).unwrap();
-        filed.insert(keys::timed(record.expires_at_ms, key));
+        filed.insert(row_keys::timed(record.expires_at_ms, key));
     }
     assert_eq!(index(Table::IdempotencyExpiry), filed);
     assert_eq!(progress.idempotency_records, filed.len() as u64);

@@ -1,10 +1,9 @@
 //! The invariants of the tables of rounds.
 
-use holdfast_core::codec::{FORMAT_LEVEL_ROUNDS, decode};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::limits::ROUNDS_PER_DRONE_MAX;
-use holdfast_core::records::{KeyHolder, LeasePage, Presence, Renewable, Renewer, Rounds};
-use holdfast_core::view::View;
+use holdfast_core::backends::Presence;
+use holdfast_core::keys::{KeyHolder, LeasePage, ROUNDS_PER_DRONE_MAX, Renewable, Renewer, Rounds};
+use holdfast_core::tables::codec::{FORMAT_LEVEL_ROUNDS, decode};
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn tables_agree(state: &MemState) {
@@ -48,7 +47,7 @@ pub fn tables_agree(state: &MemState) {
             assert_eq!(members.remove(&(row.clone(), round.own_ttl_ms)), Some(round.members), "{round:?}");
             assert!(filed_at_ms <= round.expires_at_ms, "{round:?} is filed under {filed_at_ms}");
         }
-        filed.insert(keys::timed(filed_at_ms, &row));
+        filed.insert(row_keys::timed(filed_at_ms, &row));
     }
     assert_eq!(members, BTreeMap::new(), "members without a round");
     assert_eq!(BTreeSet::from_iter(rows(Table::RoundExpiry).into_iter().map(|(entry, _)| entry)), filed);

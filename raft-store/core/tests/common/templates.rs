@@ -1,12 +1,14 @@
 //! Builders of the commands for templates, and the invariants of their tables.
 
 use super::key;
-use holdfast_core::codec::{FORMAT_LEVEL_VERSIONS, decode};
-use holdfast_core::command::{Command, Start, Starter};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::limits::TEMPLATE_VERSIONS_MAX;
-use holdfast_core::records::{KeyRevocation, KeyRules, Launch, Template, TemplateCounts, VersionState};
-use holdfast_core::view::View;
+use holdfast_core::access::KeyRevocation;
+use holdfast_core::backends::Launch;
+use holdfast_core::kept::KeyRules;
+use holdfast_core::log::Command;
+use holdfast_core::starts::{Start, Starter};
+use holdfast_core::tables::codec::{FORMAT_LEVEL_VERSIONS, decode};
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
+use holdfast_core::templates::{TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, VersionState};
 use holdfast_types::network::Egress;
 use holdfast_types::run_options::RunOptions;
 use holdfast_types::{BackendStatus, KeyConfig};
@@ -98,14 +100,14 @@ pub(super) fn tables_agree(state: &MemState) {
         assert!(newest.is_some() || rules.is_by_alarm, "{keep:?} has no template");
         assert_eq!(keep.due.is_some(), state.get(Table::Keys, &row).unwrap().is_none(), "{keep:?}");
         if let Some(due) = keep.due.filter(|_| !rules.is_suspended) {
-            let (namespace, _) = keys::split_pair(&row).unwrap();
+            let (namespace, _) = row_keys::split_pair(&row).unwrap();
             let is_left_out = templates.get(&keep.template).is_some_and(|it| !it.template.serves(namespace));
             assert!(
                 newest.is_none_or(|newest| due.version <= newest + u64::from(is_left_out)),
                 "the leader's scan would never reach {keep:?}"
             );
             let queue = if rules.is_by_alarm { &mut due_alarms } else { &mut due_starts };
-            queue.insert(keys::due_start(&keep.template, due.version, due.at_ms, &row));
+            queue.insert(row_keys::due_start(&keep.template, due.version, due.at_ms, &row));
         }
         if !rules.is_by_alarm {
             kept.push(keep.template);
@@ -121,7 +123,7 @@ pub(super) fn tables_agree(state: &MemState) {
     for (row, bytes) in rows(Table::KeyRevocations) {
         let revocation: KeyRevocation = decode(&bytes).unwrap();
         assert!(revocation.closes_below <= revocation.index, "{revocation:?}");
-        ends.insert(keys::timed(revocation.forget_at_ms, &row));
+        ends.insert(row_keys::timed(revocation.forget_at_ms, &row));
         if let Some(issuer) = revocation.issuer {
             *issuers.entry(issuer.into_bytes()).or_default() += 1;
         }
@@ -142,7 +144,7 @@ pub(super) fn tables_agree(state: &MemState) {
     assert_eq!(view.template_counts().unwrap(), counts);
     if view.format_level().unwrap() < 2 {
         assert_eq!(
-            state.get(Table::Meta, keys::TEMPLATE_COUNTS).unwrap(),
+            state.get(Table::Meta, row_keys::TEMPLATE_COUNTS).unwrap(),
             None,
             "a released replica has none"
         );

@@ -1,9 +1,12 @@
 //! Builders of the commands for certificates, and the invariants of their tables.
 
-use holdfast_core::command::{Command, KeySettingsCommand, OrderStep, TlsCommand};
-use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::{AcmeAccount, AcmeConfig, FailureKind, HostRecord, PendingOrder, Validity};
-use holdfast_core::view::View;
+use holdfast_core::certificates::{
+    AcmeAccount, AcmeConfig, FailureKind, OrderStep, PendingOrder, TlsCommand, Validity,
+};
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::key_settings::KeySettingsCommand;
+use holdfast_core::log::Command;
+use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::{KeyConfig, SecretText};
 
 pub fn command(command: TlsCommand) -> Command {
@@ -78,7 +81,10 @@ pub(super) fn tables_agree(state: &MemState) {
     assert_eq!(view.tls_settings().unwrap().own_names, own_names as u64);
     for (name, record) in names {
         assert!(
-            state.get(Table::TlsDue, &keys::timed(record.filed_at_ms, name.as_bytes())).unwrap().is_some()
+            state
+                .get(Table::TlsDue, &row_keys::timed(record.filed_at_ms, name.as_bytes()))
+                .unwrap()
+                .is_some()
         );
         let pems = view.tls_pems(&record).unwrap();
         assert_eq!(

@@ -4,13 +4,13 @@ use super::drone::Spawned;
 use super::ops::Message;
 use super::sim::{LEASE, Sim};
 use crate::common::{from_drone, list, register_from, report, state_of};
-use holdfast_core::codec::decode;
-use holdfast_core::command::{Command, FromDrone, RegisterDrone, Renew, RenewKey};
-use holdfast_core::kv::Table;
-use holdfast_core::listing::Differences;
-use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, ReportOutcome};
-use holdfast_core::records::{LeasePage, PendingAction, Presence, Renewer};
-use holdfast_core::view::DueAction;
+use holdfast_core::backends::{DueAction, PendingAction, Presence};
+use holdfast_core::drones::{Differences, FromDrone, RegisterDrone, Renew};
+use holdfast_core::entry::{Outcome, Refusal, ReportOutcome};
+use holdfast_core::keys::{LeasePage, RenewKey, RenewOutcome, Renewer};
+use holdfast_core::log::Command;
+use holdfast_core::tables::Table;
+use holdfast_core::tables::codec::decode;
 use holdfast_types::{BackendStatus, TerminationKind};
 
 impl Sim {

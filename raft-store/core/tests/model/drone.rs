@@ -1,7 +1,7 @@
 //! A correct drone. One of our own starts each backend once for each data directory, and ends it at the hard deadline of its
 //! own clock, even when the drone's process is dead. A Plane drone may start a backend again that has ended.
 
-use holdfast_core::command::HeartbeatItem;
+use holdfast_core::drones::HeartbeatItem;
 use holdfast_types::ListedBackend;
 use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind};
 use std::collections::BTreeMap;

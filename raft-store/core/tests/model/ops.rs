@@ -2,9 +2,10 @@
 
 use super::templates::TemplateOp;
 use super::versions::VersionOp;
-use holdfast_core::command::{HeartbeatItem, RenewKey, Sweep};
-use holdfast_core::listing::Differences;
-use holdfast_core::view::DueAction;
+use holdfast_core::backends::DueAction;
+use holdfast_core::drones::{Differences, HeartbeatItem};
+use holdfast_core::keys::RenewKey;
+use holdfast_core::log::Sweep;
 use holdfast_types::BackendStatus;
 use holdfast_types::{LeaseConfig, ListedBackend};
 

@@ -4,10 +4,12 @@ use super::sim::{Sim, key_name};
 use super::{DRONES, KEYS, ttl_ms};
 use crate::common::key;
 use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, start, template, with_egress};
-use holdfast_core::command::{Command, Starter};
-use holdfast_core::limits::BACK_OFF_MS_MAX;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{StartQueue, Template};
+use holdfast_core::backends::BACK_OFF_MS_MAX;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::StartQueue;
+use holdfast_core::log::Command;
+use holdfast_core::starts::Starter;
+use holdfast_core::templates::Template;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

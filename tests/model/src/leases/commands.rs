@@ -1,14 +1,13 @@
 //! The commands that the modelled requests become, and the names that stand in them.
 
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
-use holdfast_core::command::{
-    Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Listed, RegisterDrone, RenewKey, ReportStates,
-    Spawn, StateReport,
-};
-use holdfast_core::kv::MemState;
-use holdfast_core::records::Launch;
-use holdfast_core::renewal::RenewalPlan;
-use holdfast_core::view::View;
+use holdfast_core::backends::{Launch, Spawn};
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, RegisterDrone, ReportStates, StateReport};
+use holdfast_core::keys::RenewKey;
+use holdfast_core::log::{Command, RenewalPlan};
+use holdfast_core::starts::Acquire;
+use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_core::tables::{MemState, View};
 use holdfast_types::{
     BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
 };

@@ -5,7 +5,7 @@
 //! Does the key ever have two running backends? The crate's other model asks this of the log, with disks that are lost and
 //! members that change; there a lease is one step that ends some time. Here time passes, and the log is abstract: a sequence
 //! of entries, of which committed ones stay. What the entries do is not modelled. The real state machine
-//! (`holdfast_core::apply`) applies them, the real agent (`holdfast_agent::Agent`) decides what a drone does with spawns and
+//! (`holdfast_core::log`) applies them, the real agent (`holdfast_agent::Agent`) decides what a drone does with spawns and
 //! renewals, and the real lease check decides which durations are allowed.
 //!
 //! # Why the two models make one

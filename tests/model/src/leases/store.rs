@@ -17,18 +17,16 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::apply::{Position, apply};
-use holdfast_core::codec::{decode, encode};
-use holdfast_core::command::{Command, Proposal, Stamp};
-use holdfast_core::kv::{MemState, StateError, Table, Writes, keys};
-use holdfast_core::listing::Listing;
-use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_core::records::{
-    ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, LeasePage,
-    PendingAction, ProgressRecord, RestoredRecord, Rounds,
+use holdfast_core::backends::{ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, PendingAction};
+use holdfast_core::drones::Listing;
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{KeyHolder, KeyRecord, LeasePage, RenewOutcome, Rounds};
+use holdfast_core::log::{Command, Proposal, apply};
+use holdfast_core::tables::clock::Stamp;
+use holdfast_core::tables::codec::{decode, encode};
+use holdfast_core::tables::{
+    MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
-use holdfast_core::txn::Txn;
-use holdfast_core::view::View;
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
 
 use super::commands::{self, backend_id, drone_id};
@@ -205,7 +203,7 @@ impl Machine {
             acquisitions_from_ms: None,
         };
         let mut rows = MemState::default();
-        rows.commit(Writes::from([((Table::Meta, keys::RESTORED.to_vec()), Some(encode(&record)))]));
+        rows.commit(Writes::from([((Table::Meta, row_keys::RESTORED.to_vec()), Some(encode(&record)))]));
         self.formed(rows)
     }
 
@@ -329,7 +327,7 @@ impl Machine {
         for ((table, key), value) in rows.rows() {
             let mut key = key.clone();
             let value = match table {
-                Table::Meta if key == keys::PROGRESS => {
+                Table::Meta if key == row_keys::PROGRESS => {
                     let record: ProgressRecord = sound(decode(value));
                     encode(&ProgressRecord {
                         cluster_time_ms: NOW_MS,
@@ -339,7 +337,7 @@ impl Machine {
                         ..record
                     })
                 }
-                Table::Meta if key == keys::RESTORED => {
+                Table::Meta if key == row_keys::RESTORED => {
                     let record: RestoredRecord = sound(decode(value));
                     let acquisitions_from_ms =
                         record.acquisitions_from_ms.map(|at_ms| shifted(at_ms).max(NOW_MS));
@@ -409,7 +407,7 @@ impl Machine {
                     })
                 }
                 Table::DroneBackends => {
-                    let token = keys::split_token(value).unwrap_or_default();
+                    let token = row_keys::split_token(value).unwrap_or_default();
                     rank(token).to_be_bytes().to_vec()
                 }
                 Table::Actions => {
@@ -426,7 +424,7 @@ impl Machine {
                         *local_time_ms = 0;
                     }
                     let backend = sound(View(rows).backend(&record.backend_id));
-                    key = keys::action(backend.map_or(0, |backend| backend.drone.id), *token, 0);
+                    key = row_keys::action(backend.map_or(0, |backend| backend.drone.id), *token, 0);
                     encode(&record)
                 }
                 _ => continue,
@@ -449,7 +447,8 @@ impl Machine {
         rewrite(rows, Table::Drones, |key, value| {
             let mut record: DroneRecord = sound(decode(value));
             if let Some(heartbeat) = &mut record.heartbeat {
-                let moved_ms = heartbeat.local_time_ms - passed(keys::split_drone(key).unwrap_or_default());
+                let moved_ms =
+                    heartbeat.local_time_ms - passed(row_keys::split_drone(key).unwrap_or_default());
                 heartbeat.local_time_ms = moved_ms.max(oldest_ms);
             }
             Some(encode(&record))
@@ -597,10 +596,10 @@ fn rewrite(rows: &mut MemState, table: Table, change: impl Fn(&[u8], &[u8]) -> O
 fn forget_heartbeats(rows: &mut MemState) {
     let spawns = rows.rows().filter(|((table, _), _)| *table == Table::Actions);
     let awaited: BTreeSet<i32> =
-        spawns.filter_map(|((_, key), _)| keys::split_drone(key.get(..4)?)).collect();
+        spawns.filter_map(|((_, key), _)| row_keys::split_drone(key.get(..4)?)).collect();
     rewrite(rows, Table::Drones, |key, value| {
         let mut record: DroneRecord = sound(decode(value));
-        if keys::split_drone(key).is_none_or(|drone_id| !awaited.contains(&drone_id)) {
+        if row_keys::split_drone(key).is_none_or(|drone_id| !awaited.contains(&drone_id)) {
             record.heartbeat = None;
         }
         Some(encode(&record))
@@ -628,7 +627,7 @@ fn free_key_of(rows: &mut MemState, absent: u8) {
     });
     let keys_held = rows.rows().filter(|((table, _), _)| *table == Table::Keys).count() as u64;
     rewrite(rows, Table::Meta, |key, value| {
-        if key != keys::PROGRESS {
+        if key != row_keys::PROGRESS {
             return Some(value.to_vec());
         }
         let record: ProgressRecord = sound(decode(value));

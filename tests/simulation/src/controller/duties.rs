@@ -6,9 +6,10 @@ use super::{Controller, copies_allow, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
 use crate::world::Formation;
 use bytes::Bytes;
-use holdfast_core::codec::encode_at;
-use holdfast_core::command::{Command, FormCluster, Proposal};
-use holdfast_core::kv::StateError;
+use holdfast_core::cluster::FormCluster;
+use holdfast_core::log::{Command, Proposal};
+use holdfast_core::tables::StateError;
+use holdfast_core::tables::codec::encode_at;
 use holdfast_raft_store::simulated::{
     RoleChanges, change_jointly, due_ends, due_tick, has_answered, leads_with_quorum, next_of,
 };

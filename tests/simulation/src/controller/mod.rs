@@ -23,7 +23,7 @@ use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use crate::world::SharedCopy;
 use bytes::Bytes;
-use holdfast_core::records::Launch;
+use holdfast_core::backends::Launch;
 use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,

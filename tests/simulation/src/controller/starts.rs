@@ -12,9 +12,10 @@ use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
     DroneList, DronePresence, PlacedStart, Placer, START_INTERVAL, StartLoop, due_starts, passed_trials,
 };
-use holdfast_core::command::{AlarmCommand, Command, Starter};
-use holdfast_core::kv::StateError;
-use holdfast_core::view::Prospect;
+use holdfast_core::alarms::AlarmCommand;
+use holdfast_core::log::Command;
+use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::tables::StateError;
 use holdfast_raft_store::ProposeError;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::Arc;

@@ -9,10 +9,10 @@ use super::{Check, Committed, WriteIds};
 use crate::controller::files_key;
 use crate::world::ALARM_KEYS;
 use holdfast_api::files_record::SaveId;
-use holdfast_core::command::{AlarmCommand, Command};
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::AlarmRecord;
-use holdfast_core::view::View;
+use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::Command;
+use holdfast_core::tables::View;
 use std::collections::BTreeMap;
 
 /// An alarm that was acknowledged.

@@ -4,8 +4,8 @@
 
 use super::Committed;
 use super::keys::Keys;
-use holdfast_core::command::Command;
-use holdfast_core::view::View;
+use holdfast_core::log::Command;
+use holdfast_core::tables::View;
 
 /// `keys` has followed the entry.
 pub fn committed(committed: &Committed<'_>, keys: &Keys) -> Result<(), String> {

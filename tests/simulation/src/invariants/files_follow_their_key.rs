@@ -5,8 +5,9 @@
 use super::{Check, Committed};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
-use holdfast_core::command::{Command, FilesAction, ReplicasCommand};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{FilesAction, ReplicasCommand};
+use holdfast_core::log::Command;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The content of a key's directory, or of a save: the numbers of the writes that it has.

@@ -5,10 +5,10 @@
 //! The rules are stated again here from the committed commands, so that a bug in `View::admission` cannot hide itself.
 
 use super::{Check, Committed};
-use holdfast_core::command::{Command, Join, MachineCommand};
-use holdfast_core::kv::MemState;
-use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::view::View;
+use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::Command;
+use holdfast_core::machines::{Join, MachineCommand};
+use holdfast_core::tables::{MemState, View};
 use holdfast_types::AccessRole;
 use holdfast_types::machine::MachineRole;
 use std::collections::{BTreeMap, BTreeSet};

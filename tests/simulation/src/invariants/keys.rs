@@ -5,9 +5,10 @@
 
 use super::{Committed, KeyTimeline};
 use holdfast_api::{BackendStatus, LeaseConfig};
-use holdfast_core::command::{Command, FromDrone, RenewKey, RenewRound, RenewStep};
-use holdfast_core::outcome::{Outcome, RenewOutcome, Wakeup};
-use holdfast_core::records::Renewer as RoundOwner;
+use holdfast_core::drones::FromDrone;
+use holdfast_core::entry::{Outcome, Wakeup};
+use holdfast_core::keys::{RenewKey, RenewOutcome, RenewRound, RenewStep, Renewer as RoundOwner};
+use holdfast_core::log::Command;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -40,10 +40,10 @@ pub use keys::{RoundCounts, program_name};
 pub use starts_are_placed::Choice;
 pub use versions_are_tried::BROKEN_SOURCE;
 
-use holdfast_core::command::{Command, Proposal, Starter};
-use holdfast_core::kv::MemState;
-use holdfast_core::outcome::{Outcome, Wakeup};
-use holdfast_core::view::View;
+use holdfast_core::entry::{Outcome, Wakeup};
+use holdfast_core::log::{Command, Proposal};
+use holdfast_core::starts::Starter;
+use holdfast_core::tables::{MemState, View};
 use holdfast_raft_store::simulated::{LogEntry, LogId};
 use keys::KeyEvent;
 use std::cell::RefCell;

@@ -2,8 +2,9 @@
 //! what its successor has started.
 
 use super::Committed;
-use holdfast_core::command::{Command, FromDrone};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::drones::FromDrone;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
 use std::collections::BTreeMap;
 
 #[derive(Default)]

@@ -5,8 +5,9 @@
 use super::alarms_are_done::AlarmsAreDone;
 use super::keys::Keys;
 use super::{Check, Committed};
-use holdfast_core::command::{Command, Start, Starter};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
+use holdfast_core::starts::{Start, Starter};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the operator of the present cluster has decided.

@@ -6,11 +6,10 @@ use super::{Check, Committed};
 use crate::controller::ALARM_FILES_KEY;
 use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::codec::decode;
-use holdfast_core::command::Command;
-use holdfast_core::kv::{MemState, Table};
-use holdfast_core::records::{BackendRecord, DroneRecord};
-use holdfast_core::view::{View, is_eligible};
+use holdfast_core::backends::{BackendRecord, DroneRecord, is_eligible};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemState, Table, View};
 use std::collections::BTreeMap;
 
 /// More drones than any run has.

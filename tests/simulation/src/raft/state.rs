@@ -7,12 +7,10 @@ use crate::invariants::{Committed, observe};
 use crate::runtime::{SimRuntime, SimWatch, SimWatchSender, mix, now_ns};
 use crate::world::later;
 use futures::{Stream, StreamExt};
-use holdfast_core::codec::decode;
-use holdfast_core::command::Proposal;
-use holdfast_core::kv::{MemState, Table};
-use holdfast_core::outcome::Wakeup;
-use holdfast_core::txn::{Head, Txn};
-use holdfast_core::view::View;
+use holdfast_core::entry::Wakeup;
+use holdfast_core::log::Proposal;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{Head, MemState, Table, Txn, View};
 use holdfast_raft_store::simulated::{
     AppliedMembers, LogEntry, LogId, Response, SnapshotMeta, Stamper, StoredMembership, apply_entry,
 };

@@ -8,9 +8,10 @@ use crate::controller::ALARM_FILES_KEY;
 use crate::invariants::observe;
 use crate::runtime::now_ns;
 use holdfast_api::KeyConfig;
-use holdfast_core::command::{AlarmCommand, Command};
-use holdfast_core::records::Launch;
-use holdfast_core::records::Template;
+use holdfast_core::alarms::AlarmCommand;
+use holdfast_core::backends::Launch;
+use holdfast_core::log::Command;
+use holdfast_core::templates::Template;
 
 /// The last is used only in runs with files.
 pub const ALARM_KEYS: [&str; 3] = ["alarm-0", "alarm-1", ALARM_FILES_KEY];

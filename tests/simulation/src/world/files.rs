@@ -7,7 +7,7 @@ use crate::invariants::{WriteIds, observe};
 use crate::runtime::{SimRuntime, spawn_in};
 use holdfast_api::files_record::{FilesChange, Save, SaveId};
 use holdfast_api::files_socket::FilesReply;
-use holdfast_core::command::FilesAction;
+use holdfast_core::files::FilesAction;
 use openraft::async_runtime::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::time::Duration;

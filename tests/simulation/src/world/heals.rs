@@ -8,10 +8,9 @@ use super::{MS, SECOND, World};
 use crate::controller::{TERMINATED_KEEP_MS, index_of};
 use crate::invariants::observe;
 use holdfast_api::BackendStatus;
-use holdfast_core::codec::decode;
-use holdfast_core::kv::{MemState, Table};
-use holdfast_core::limits::BACK_OFF_MS_MAX;
-use holdfast_core::records::BackendRecord;
+use holdfast_core::backends::{BACK_OFF_MS_MAX, BackendRecord};
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemState, Table};
 
 /// How long healing may take. A key whose drone can prove nothing ends by its expiry; what holds it then may be asked to end
 /// and expire once more.

@@ -7,7 +7,7 @@ use super::templates::template_keys;
 use super::{MS, SECOND, World};
 use crate::controller::Controller;
 use crate::invariants::observe;
-use holdfast_core::kv::StateError;
+use holdfast_core::tables::StateError;
 
 const POLL_NS: u64 = 200 * MS;
 /// A slower leader does not count as a majority. `progress` bounds how long it may lead.

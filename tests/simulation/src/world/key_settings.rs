@@ -10,9 +10,12 @@ use super::{SECOND, World};
 use crate::controller::{files_command, files_key, propose};
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
-use holdfast_core::command::{CheckpointAction, Command, FilesAction, KeySettingsCommand};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{HostRecord, Template};
+use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CheckpointAction, FilesAction};
+use holdfast_core::hosts::HostRecord;
+use holdfast_core::key_settings::KeySettingsCommand;
+use holdfast_core::log::Command;
+use holdfast_core::templates::Template;
 use std::time::Duration;
 
 const TEMPLATE: &str = "hosted";

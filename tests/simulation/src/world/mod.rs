@@ -51,7 +51,7 @@ use crate::invariants::{self, Violation, observe};
 use crate::options::Options;
 use crate::report::Counts;
 use crate::runtime;
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use holdfast_raft_store::simulated::Incoming;
 use net::Net;
 use plan::Plan;

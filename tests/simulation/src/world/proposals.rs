@@ -5,8 +5,9 @@ use super::{MS, World};
 use crate::controller::propose;
 use crate::raft::Owner;
 use crate::runtime::spawn_in;
-use holdfast_core::command::{Command, FromDrone, HeartbeatItem};
-use holdfast_core::outcome::Outcome;
+use holdfast_core::drones::{FromDrone, HeartbeatItem};
+use holdfast_core::entry::Outcome;
+use holdfast_core::log::Command;
 use holdfast_raft_store::{Answer, ProposeError};
 use std::time::Duration;
 

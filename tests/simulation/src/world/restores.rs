@@ -7,11 +7,10 @@ use super::hosts::address;
 use super::{MS, World};
 use crate::invariants::observe;
 use crate::raft::Image;
-use holdfast_core::codec::encode_at;
-use holdfast_core::kv::{MemState, Table, keys};
-use holdfast_core::records::{
-    AccessTokenRecord, ClusterRecord, MachineRecord, MemberIdsRecord, RestoredRecord,
-};
+use holdfast_core::access::AccessTokenRecord;
+use holdfast_core::machines::MachineRecord;
+use holdfast_core::tables::codec::encode_at;
+use holdfast_core::tables::{ClusterRecord, MemState, MemberIdsRecord, RestoredRecord, Table, row_keys};
 use holdfast_raft_store::simulated::{LeaderId, LogId, Member, Naming, SnapshotMeta, StoredMembership, Vote};
 use holdfast_types::planted::{Bug, planted};
 use openraft::Membership;
@@ -146,9 +145,9 @@ impl World {
         let mut ids = MemberIdsRecord::default();
         ids.set_members([MEMBER]);
         let meta = [
-            (keys::FORMAT.to_vec(), format_level.to_be_bytes().to_vec()),
-            (keys::MEMBER_IDS.to_vec(), encode_at(&ids, format_level)),
-            (keys::RESTORED.to_vec(), encode_at(&restored, format_level)),
+            (row_keys::FORMAT.to_vec(), format_level.to_be_bytes().to_vec()),
+            (row_keys::MEMBER_IDS.to_vec(), encode_at(&ids, format_level)),
+            (row_keys::RESTORED.to_vec(), encode_at(&restored, format_level)),
         ];
         let mut kept = Vec::from(meta.map(|(key, value)| (Table::Meta, key, value)));
         for (digest, machine) in &backup.machines {

@@ -9,10 +9,9 @@ use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, 
 use holdfast_controller::simulated::{
     Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
 };
-use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_core::command::{FromDrone, HeartbeatItem, Listed, ReportStates};
-use holdfast_core::listing::Listing;
-use holdfast_core::outcome::{Outcome, Wakeup};
+use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
+use holdfast_core::entry::{Outcome, Wakeup};
+use holdfast_core::tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_raft_store::ProposeError;
 use std::collections::{BTreeSet, VecDeque};
 

@@ -3,9 +3,9 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::command::{Command, RenewKey, RenewStep};
-use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_core::records::{Renewer, Rounds};
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{RenewKey, RenewOutcome, RenewStep, Renewer, Rounds};
+use holdfast_core::log::Command;
 
 use super::plan::AnyPlan;
 use super::store::{Key, Store};

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::codec::decode;
-use holdfast_core::command::{Command, Lock, LockToken};
-use holdfast_core::kv::{MemState, Table, keys};
-use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{LeasePage, Presence, Renewable, Renewer, Rounds};
-use holdfast_core::view::View;
+use holdfast_core::backends::Presence;
+use holdfast_core::entry::Outcome;
+use holdfast_core::keys::{LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
+use holdfast_core::log::Command;
+use holdfast_core::tables::codec::decode;
+use holdfast_core::tables::{MemState, Table, View, row_keys};
 use holdfast_types::{KeyConfig, LeaseConfig};
 
 use super::{Limits, TICK_MS};
@@ -174,7 +174,8 @@ impl Store {
                     }
                 }
                 Table::KeyExpiry | Table::PageExpiry | Table::RoundExpiry => {
-                    filed.extend(keys::split_timed(key).map(|(at_ms, row)| (*table, row, left_ms(at_ms))));
+                    filed
+                        .extend(row_keys::split_timed(key).map(|(at_ms, row)| (*table, row, left_ms(at_ms))));
                 }
                 _ => {}
             }
@@ -187,7 +188,7 @@ impl Store {
 
 /// Backends whose leases all belong in one page, or each in another.
 fn backends(shares_page: bool) -> impl Iterator<Item = BackendNumber> {
-    let page = |backend: BackendNumber| keys::page_number(&backend_id(backend));
+    let page = |backend: BackendNumber| row_keys::page_number(&backend_id(backend));
     let mut used = BTreeSet::new();
     (0..=BackendNumber::MAX).filter(move |backend| {
         if shares_page { page(*backend) == page(0) } else { used.insert(page(*backend)) }

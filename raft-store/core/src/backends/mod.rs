@@ -1,0 +1,40 @@
+//! Backends, the drones that run them, and the orders that wait for a drone.
+//!
+//! The features above this one start backends and learn of their ends.
+
+mod action_record;
+mod actions;
+mod commands;
+mod condition;
+mod drone_reads;
+mod drone_record;
+mod due_actions;
+mod eligible;
+mod history;
+mod launch;
+mod limits;
+mod namespaces;
+mod placement_record;
+mod reads;
+mod records;
+mod writes;
+
+pub use action_record::{ActionRecord, PendingAction, SpawnTarget};
+pub use commands::Spawn;
+pub use condition::condition_for_level;
+pub use drone_record::{DroneRecord, DroneSession, HeartbeatRecord, LostDroneRecord};
+pub use due_actions::DueAction;
+pub use eligible::{Demand, is_eligible};
+pub use launch::Launch;
+pub use limits::*;
+pub use placement_record::{Demotion, SchedulingState, StartRecord, Workload};
+pub use reads::BackendRows;
+pub use records::{
+    ActivityRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Presence,
+    Revocation, SubdomainRecord,
+};
+
+pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
+pub(crate) use drone_reads::drone_of;
+pub(crate) use reads::holder_of;
+pub(crate) use records::back_off_ms;

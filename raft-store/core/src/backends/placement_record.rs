@@ -1,0 +1,124 @@
+//! What placement remembers: of a backend, how its key's earlier ones ended; of a drone, what works there.
+
+use super::limits::{DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
+use bincode::{Decode, Encode};
+use holdfast_types::backoff::Backoff;
+use holdfast_types::files::FilesConfig;
+use holdfast_types::{DroneCondition, StartCause};
+use std::fmt;
+
+/// What a backend runs. Within a namespace, starts of one workload are expected to work on the same drones.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Workload {
+    Template(String),
+    /// An image, or the first word of a command.
+    Program(String),
+}
+
+impl fmt::Display for Workload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Template(name) => write!(f, "template {name:?}"),
+            Self::Program(name) => write!(f, "program {name:?}"),
+        }
+    }
+}
+
+/// What was known when a backend was scheduled.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct StartRecord {
+    pub workload: Workload,
+    /// Its declared memory limit; 0 without one.
+    pub memory_bytes: u64,
+    /// The key's backend before this one. Its record may have been deleted since.
+    pub previous: Option<String>,
+    /// The drones on which the key's last backends failed in a row, the latest last.
+    pub failed_on: Vec<i32>,
+    /// The drone on which the last one was terminated on request before it was ready. It may have hung there.
+    pub cut_short_on: Option<i32>,
+    /// Those of `failed_on` on which this workload, in this version, never became ready. They are demoted if it does now.
+    pub suspects: Vec<i32>,
+    /// How many consecutive backends before this one never became ready, not counting those cut short.
+    pub never_ready: u32,
+    /// How many in a row before this one, of the same version, [were short-lived](crate::backends::BackendRecord::was_short_lived).
+    pub crashes: u32,
+    /// The backend tries a version on a key that was not failing, so a failure counts against the version.
+    pub is_evidence: bool,
+    /// Set if it has `files`.
+    pub files: Option<FilesConfig>,
+    pub cause: StartCause,
+}
+
+/// What decides how much a drone is preferred.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SchedulingState {
+    pub condition: DroneCondition,
+    /// The sum of the memory limits of its backends that have not terminated.
+    pub declared_bytes: u64,
+    /// Oldest first; at most [`DEMOTIONS_MAX`].
+    pub demotions: Vec<Demotion>,
+}
+
+/// A start failed on a drone and then worked on another. Until one works there, the drone gets only an occasional one of that
+/// workload, which is called a probe.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Demotion {
+    pub namespace: String,
+    pub workload: Workload,
+    pub since_ms: u64,
+    pub probes: u32,
+    /// From this time on it may get the next probe.
+    pub probe_at_ms: u64,
+}
+
+impl Demotion {
+    pub fn is_for(&self, namespace: &str, workload: &Workload) -> bool {
+        self.namespace == namespace && self.workload == *workload
+    }
+
+    fn pause_ms(probes: u32) -> u64 {
+        Backoff::from_ms(PROBE_MS_MIN, PROBE_MS_MAX).pause(probes).as_millis() as u64
+    }
+}
+
+impl SchedulingState {
+    pub fn demotion(&self, namespace: &str, workload: &Workload) -> Option<&Demotion> {
+        self.demotions.iter().find(|demotion| demotion.is_for(namespace, workload))
+    }
+
+    /// Whether a backend with this limit fits beside the others, and beside `reserved_bytes`.
+    pub fn has_memory_for(&self, bytes: u64, reserved_bytes: u64) -> bool {
+        let needed = self.declared_bytes.saturating_add(reserved_bytes).saturating_add(bytes);
+        bytes == 0 || self.condition.memory_bytes.is_none_or(|capacity| needed <= capacity)
+    }
+
+    pub(crate) fn demote(&mut self, namespace: &str, workload: &Workload, now_ms: u64) {
+        if self.demotion(namespace, workload).is_some() {
+            return;
+        }
+        self.demotions.push(Demotion {
+            namespace: namespace.to_owned(),
+            workload: workload.clone(),
+            since_ms: now_ms,
+            probes: 0,
+            probe_at_ms: now_ms.saturating_add(Demotion::pause_ms(0)),
+        });
+        if self.demotions.len() > DEMOTIONS_MAX {
+            // A tenant with many programs displaces only its own.
+            let all = &self.demotions;
+            let share = |at: &usize| all.iter().filter(|other| other.namespace == all[*at].namespace).count();
+            let oldest_of_most = (0..all.len()).rev().max_by_key(share).unwrap_or(0);
+            self.demotions.remove(oldest_of_most);
+        }
+    }
+
+    /// Counts a new backend.
+    pub(crate) fn add(&mut self, namespace: &str, start: &StartRecord, now_ms: u64) {
+        self.declared_bytes = self.declared_bytes.saturating_add(start.memory_bytes);
+        let demotion = self.demotions.iter_mut().find(|demotion| demotion.is_for(namespace, &start.workload));
+        if let Some(demotion) = demotion.filter(|demotion| demotion.probe_at_ms <= now_ms) {
+            demotion.probes = demotion.probes.saturating_add(1);
+            demotion.probe_at_ms = now_ms.saturating_add(Demotion::pause_ms(demotion.probes));
+        }
+    }
+}

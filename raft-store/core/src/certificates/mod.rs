@@ -1,0 +1,16 @@
+//! The certificates that our proxies serve, and their orders.
+
+mod apply;
+mod commands;
+mod limits;
+mod names;
+mod orders;
+mod reads;
+mod records;
+
+pub use commands::{OrderStep, TlsCommand};
+pub use limits::*;
+pub use records::{
+    AcmeAccount, AcmeConfig, FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress,
+    PendingOrder, TlsDue, TlsName, TlsPems, TlsSettings, Validity, covering_wildcard,
+};

@@ -1,0 +1,4 @@
+//! The commands that store, try, roll back and delete templates.
+
+mod templates;
+mod trials;

@@ -1,0 +1,17 @@
+//! What all features share: the entry that is being applied, its outcome, and whom it wakes.
+
+mod applier;
+mod extensible;
+mod idempotency;
+mod limits;
+mod outcome;
+mod wakeup;
+
+pub use idempotency::{Idempotency, IdempotencyRecord};
+pub use limits::*;
+pub use outcome::{Holder, Outcome, Refusal, ReportOutcome};
+pub use wakeup::Wakeup;
+
+pub(crate) use applier::{Applier, SPAWN_SUB, count_down, ensure};
+pub(crate) use extensible::{Extensible, decode_optional, encode_with_mask, extensible, is_set, mask_of};
+pub(crate) use idempotency::record_name;

@@ -1,0 +1,17 @@
+//! Reads of host names.
+
+use super::records::HostRecord;
+use crate::tables::codec::decode;
+use crate::tables::{ReadState, StateError, Table, View, row_keys, text};
+
+impl<R: ReadState> View<R> {
+    pub fn host(&self, host: &str) -> Result<Option<HostRecord>, StateError> {
+        self.read(Table::Hosts, host.as_bytes())
+    }
+
+    /// Up to `limit` host names that follow `after`.
+    pub fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
+        let rows = self.0.scan(Table::Hosts, &row_keys::after(after.into()), None, limit)?;
+        rows.into_iter().map(|(host, record)| Ok((text(host)?, decode(&record)?))).collect()
+    }
+}

@@ -1,0 +1,119 @@
+//! Applying a log entry.
+//!
+//! ```text
+//!   apply ─▶ formed? ─▶ cluster time ─▶ idempotency ─▶ command ─▶ progress, checksum
+//!                                           │             │
+//!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
+//!                                                            drones · lost drones · proxies · locks · time limits ·
+//!                                                            templates · files · copies · key rules · alarms · sweep · checksums · format level
+//! ```
+//!
+//! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
+//! ([`StateError`]) means that this program or the disk has failed: two records contradict each other, or a token would
+//! not grow, or the log raises the format level beyond what this program knows. The replica then stops.
+
+use super::command::{Command, Proposal};
+use crate::entry::{Applier, Outcome, Refusal, Wakeup};
+use crate::files::set_voters;
+use crate::keys::Tally;
+use crate::tables::clock::Stamp;
+use crate::tables::codec::{FORMAT_LEVEL_COPIES, encode_at};
+use crate::tables::{Head, Position, ReadState, StateError, Table, Txn, View, row_keys, seal};
+
+/// What follows from one entry, besides its writes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Applied {
+    pub outcome: Outcome,
+    /// The outcome is that of an earlier entry with the same idempotency key or claim.
+    pub replayed: bool,
+    pub wakeups: Vec<Wakeup>,
+    /// Cluster time after the entry.
+    pub cluster_time_ms: u64,
+    pub tally: Tally,
+}
+
+/// Applies the bytes of a proposal on top of `txn`. After an error the transaction must not be committed.
+pub fn apply_encoded<R: ReadState + ?Sized>(
+    txn: &mut Txn<'_, R>,
+    at: Position,
+    stamp: Stamp,
+    proposal: &[u8],
+) -> Result<Applied, StateError> {
+    txn.begin_entry();
+    let head = txn.take_head()?;
+    let known = Proposal::decode_at(proposal, head.format_level)?;
+    apply_if_known(txn, at, stamp, head, known.as_ref())
+}
+
+/// As [`apply_encoded`], for a proposal in the layout of the level in force.
+pub fn apply<R: ReadState + ?Sized>(
+    txn: &mut Txn<'_, R>,
+    at: Position,
+    stamp: Stamp,
+    proposal: &Proposal,
+) -> Result<Applied, StateError> {
+    txn.begin_entry();
+    let head = txn.take_head()?;
+    apply_if_known(txn, at, stamp, head, Some(proposal))
+}
+
+fn apply_if_known<R: ReadState + ?Sized>(
+    txn: &mut Txn<'_, R>,
+    at: Position,
+    stamp: Stamp,
+    mut head: Head,
+    proposal: Option<&Proposal>,
+) -> Result<Applied, StateError> {
+    let allowed = proposal.filter(|proposal| proposal.command.level() <= head.format_level);
+    // Forming the cluster anchors cluster time, so nothing before it may move it.
+    let forms = allowed.is_some_and(|proposal| matches!(proposal.command, Command::FormCluster(_)));
+    let is_formed = head.cluster.is_some() || forms;
+    if is_formed {
+        head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
+    }
+    let mut applier = Applier::new(txn, at, stamp.own_term_only, head);
+    let cluster_time_ms = applier.now_ms;
+    let outcome = match allowed {
+        _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
+        None => Outcome::Refused(Refusal::LevelTooLow),
+        Some(Proposal { command, idempotency: Some(idempotency) }) => {
+            applier.run_once(idempotency, command)?
+        }
+        Some(Proposal { command, idempotency: None }) => applier.run(command)?,
+    };
+    let replayed = applier.replayed;
+    let (head, wakeups, tally) = applier.finish();
+    seal(txn, at, head);
+    Ok(Applied { outcome, replayed, wakeups, cluster_time_ms, tally })
+}
+
+/// Applies a blank entry, which changes only the running checksum.
+pub fn apply_blank<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position) -> Result<(), StateError> {
+    txn.begin_entry();
+    let head = txn.take_head()?;
+    seal(txn, at, head);
+    Ok(())
+}
+
+/// Applies a membership entry. The ids of the members that it names can never be given out again. `voters`
+/// has two sets in a joint membership.
+pub fn apply_membership<R: ReadState + ?Sized>(
+    txn: &mut Txn<'_, R>,
+    at: Position,
+    ids: impl IntoIterator<Item = u64>,
+    voters: Vec<Vec<u64>>,
+) -> Result<(), StateError> {
+    txn.begin_entry();
+    let before = View(&*txn).member_ids()?;
+    let head = txn.take_head()?;
+    let mut used = before.clone();
+    used.set_members(ids);
+    if used != before {
+        txn.put(Table::Meta, row_keys::MEMBER_IDS.to_vec(), encode_at(&used, head.format_level));
+    }
+    if head.format_level >= FORMAT_LEVEL_COPIES {
+        set_voters(txn, at.index, voters, used.members())?;
+    }
+    seal(txn, at, head);
+    Ok(())
+}

@@ -1,0 +1,14 @@
+//! The entries of the log: the commands of all features, and which rule applies each.
+
+mod apply;
+mod command;
+mod dispatch;
+mod format;
+mod idempotency;
+mod released;
+mod renewal;
+mod sweep;
+
+pub use apply::{Applied, apply, apply_blank, apply_encoded, apply_membership};
+pub use command::{Command, Proposal, Sweep};
+pub use renewal::RenewalPlan;

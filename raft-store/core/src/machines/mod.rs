@@ -1,0 +1,12 @@
+//! Join tokens, and the machines that have joined with them.
+
+mod commands;
+mod limits;
+mod reads;
+mod records;
+mod rules;
+
+pub use commands::{Join, MachineCommand};
+pub use limits::*;
+pub use reads::Admission;
+pub use records::{JoinTokenRecord, MachineRecord};

@@ -1,0 +1,177 @@
+//! The keys of the rows in each table, made and taken apart.
+
+use super::limits::PAGES_PER_DRONE;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub const FORMAT: &[u8] = b"format";
+/// Index of the entry that raised the format level last, as a `u64`.
+pub const FORMAT_SINCE: &[u8] = b"format_since";
+pub const CLUSTER: &[u8] = b"cluster";
+pub const PROGRESS: &[u8] = b"progress";
+pub const RESTORED: &[u8] = b"restored";
+pub const MEMBER_IDS: &[u8] = b"member_ids";
+pub const COPIES: &[u8] = b"copies";
+pub const BACKUPS: &[u8] = b"backups";
+pub const ADDRESSES: &[u8] = b"addresses";
+pub const TLS: &[u8] = b"tls";
+pub const CHECKSUMS: &[u8] = b"checksums";
+pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
+pub const ALARM_COUNTS: &[u8] = b"alarm_counts";
+pub const WALL_CLOCK: &[u8] = b"wall_clock";
+pub const SUCCESSORS: &[u8] = b"successors";
+/// The number of access tokens, as a `u64`. Absent until `access_token_names` is filled.
+pub const ACCESS_TOKEN_COUNT: &[u8] = b"access_token_count";
+/// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
+pub const BACKFILL: &[u8] = b"backfill";
+
+/// A backend's host name as browsers compare it for cookies: in lower case and without a port. No backend id has a dot.
+pub fn host(subdomain: &str, cluster: &str) -> Vec<u8> {
+    let with_port = cluster.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+    let name = with_port.map_or(cluster, |(name, _)| name);
+    format!("{subdomain}.{name}").to_ascii_lowercase().into_bytes()
+}
+
+/// `{a}\0{b}`, for `keys` (namespace, name), `drone_names` and `lost_drones` (cluster, name).
+pub fn pair(a: &str, b: &str) -> Vec<u8> {
+    let mut key = Vec::with_capacity(a.len() + b.len() + 1);
+    key.extend_from_slice(a.as_bytes());
+    key.push(0);
+    key.extend_from_slice(b.as_bytes());
+    key
+}
+
+pub fn split_pair(key: &[u8]) -> Option<(&str, &str)> {
+    let text = std::str::from_utf8(key).ok()?;
+    text.split_once('\0')
+}
+
+/// A row of `template_versions` or `alarm_cursors`.
+pub fn template_version(template: &str, version: u64) -> Vec<u8> {
+    [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
+}
+
+/// An entry of `files_collections`. `key` is a [`pair`].
+pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
+    [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
+}
+
+/// An entry of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
+pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
+    [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
+}
+
+/// The template, and the key's namespace and name.
+pub fn split_due_start(entry: &[u8]) -> Option<(&str, (&str, &str))> {
+    let (template, rest) = entry.split_at(entry.iter().position(|byte| *byte == 0)?);
+    Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
+}
+
+/// The row of `key_revocations` for one user of a key or for all, and for one issuer or for all.
+pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
+    let mut key = pair(namespace, name);
+    if let Some(issuer) = issuer {
+        key.extend_from_slice(&[0, 0]);
+        key.extend_from_slice(issuer.as_bytes());
+    }
+    if let Some(user) = user {
+        key.push(0);
+        key.extend_from_slice(user.as_bytes());
+    }
+    key
+}
+
+/// `{time_ms}{rest}`: an entry of a time index.
+pub fn timed(time_ms: u64, rest: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(8 + rest.len());
+    key.extend_from_slice(&time_ms.to_be_bytes());
+    key.extend_from_slice(rest);
+    key
+}
+
+/// The first key of a time index after all entries of `time_ms`.
+pub fn after_time(time_ms: u64) -> Vec<u8> {
+    timed(time_ms.saturating_add(1), &[])
+}
+
+/// The first key after `key`.
+pub fn after(mut key: Vec<u8>) -> Vec<u8> {
+    key.push(0);
+    key
+}
+
+/// The value of an index row that holds a fencing token.
+pub fn split_token(value: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(value.try_into().ok()?))
+}
+
+pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
+    let (time, rest) = key.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*time), rest))
+}
+
+/// Ids are positive, so the order is that of the numbers.
+pub fn drone(drone_id: i32) -> Vec<u8> {
+    drone_id.cast_unsigned().to_be_bytes().to_vec()
+}
+
+pub fn split_drone(key: &[u8]) -> Option<i32> {
+    Some(u32::from_be_bytes(key.try_into().ok()?).cast_signed())
+}
+
+/// The row of an event, if `kept` of them are kept.
+pub fn key_event(number: u64, kept: u32) -> Vec<u8> {
+    // The remainder is below a `u32`.
+    u32::try_from(number % u64::from(kept.max(1))).unwrap_or(0).to_be_bytes().to_vec()
+}
+
+pub fn member(id: u64) -> Vec<u8> {
+    id.to_be_bytes().to_vec()
+}
+
+pub fn split_member(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.try_into().ok()?))
+}
+
+pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
+    [&drone_id.to_be_bytes(), backend_id.as_bytes()].concat()
+}
+
+/// The backend's id.
+pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
+    let (_, id) = key.split_first_chunk::<4>()?;
+    std::str::from_utf8(id).ok()
+}
+
+/// Which of its renewer's pages a lease belongs to.
+pub fn page_number(id: &str) -> u8 {
+    xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
+}
+
+/// The first key after all that begin with a drone's id.
+pub fn after_drone(drone_id: i32) -> Vec<u8> {
+    drone_id.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
+}
+
+/// Length of a key of `actions`.
+pub const ACTION_BYTES: usize = 16;
+
+pub fn action(drone_id: i32, index: u64, sub: u32) -> Vec<u8> {
+    [&drone_id.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
+}
+
+/// The id of an action on the wire.
+pub fn action_id(index: u64, sub: u32) -> String {
+    format!("ak-{index}-{sub}")
+}
+
+pub fn split_action_id(id: &str) -> Option<(u64, u32)> {
+    let (index, sub) = id.strip_prefix("ak-")?.split_once('-')?;
+    Some((index.parse().ok()?, sub.parse().ok()?))
+}
+
+/// Log index and sub-number. No entry before that index writes the row.
+pub fn split_action(key: &[u8]) -> Option<(u64, u32)> {
+    let (_, rest) = key.split_first_chunk::<4>()?;
+    let (index, sub) = rest.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*index), u32::from_be_bytes(sub.try_into().ok()?)))
+}
