@@ -2,6 +2,7 @@
 
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::Round;
 use reqwest::StatusCode;
 use serde_json::{Value, json};

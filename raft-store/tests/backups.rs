@@ -1,19 +1,27 @@
 //! Backups of running replicas, and new clusters made from them.
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
+use holdfast_core::access::AccessReads;
+use holdfast_core::alarms::AlarmReads;
 use holdfast_core::alarms::{AlarmCommand, AlarmCounts};
 use holdfast_core::backends::SubdomainRecord;
+use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::{TlsCommand, Validity};
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::FileReads;
 use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::kept::KeptReads;
 use holdfast_core::kept::StartQueue;
 use holdfast_core::keys::{RenewKey, RenewOutcome};
 use holdfast_core::log::Command;
+use holdfast_core::machines::MachineReads;
 use holdfast_core::machines::{Join, MachineCommand};
 use holdfast_core::starts::{Start, Starter};
 use holdfast_core::tables::{CHECKSUM_EVERY, ReadState, Table};
 use holdfast_core::templates::{Template, TemplateCounts, Trial};
+use holdfast_core::templates::{TemplateReads, VersionReads};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::machine::{MachineRole, ProgramToken};

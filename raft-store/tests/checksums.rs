@@ -5,6 +5,7 @@ use crate::common;
 use crate::common::replicas::{self, DEADLINE};
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{RenewKey, RenewOutcome};
 use holdfast_core::log::{Command, Proposal};
 use holdfast_core::tables::codec::encode;

@@ -4,6 +4,7 @@ use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, hold, propose};
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Holder, Outcome};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{RenewKey, RenewOutcome};
 use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig};

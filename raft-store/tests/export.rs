@@ -1,6 +1,7 @@
 //! Exports of stopped replicas.
 
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, drone, end, hold, register};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::log::Proposal;
 use holdfast_core::tables::Table;
 use holdfast_raft_store::backup_file::{Reader, Row};

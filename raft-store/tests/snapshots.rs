@@ -4,6 +4,7 @@ use crate::backups::{options, save};
 use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, end, hold, propose, take};
 use futures::StreamExt;
+use holdfast_core::backends::BackendReads;
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::keys::{RenewKey, RenewOutcome};

@@ -10,6 +10,8 @@ use crate::own::ReplicaDirectory;
 use crate::raft::{folder_of, key_of};
 use crate::wire::SizeClass::Bulk;
 use holdfast_core::files::RequiredSave;
+use holdfast_core::files::{CopyReads, FileReads};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::tables::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_files::{Folder, ObjectName};
 use holdfast_types::KeyConfig;

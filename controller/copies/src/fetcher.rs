@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
+use holdfast_core::files::CopyReads;
 use holdfast_files::{FilesError, Folder, Objects, Store};
 use holdfast_types::files::ReplicaId;
 use parking_lot::Mutex;

@@ -7,6 +7,7 @@ use crate::error::{ReplicaError, Result};
 use crate::raft::RaftNode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use holdfast_core::files::CopyReads;
 use holdfast_core::files::RequiredSave;
 use holdfast_types::KeyConfig;
 use std::time::Duration;

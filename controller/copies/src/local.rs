@@ -19,6 +19,7 @@ use crate::wire::{BUFFER_BYTES, Frame, Integrity, Reply, Request};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use holdfast_core::files::CopyReads;
 use holdfast_files::{Folder, ObjectName};
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -12,6 +12,7 @@ use crate::wire::SizeClass::Small;
 use crate::wire::{Reply, Request};
 use bytes::Bytes;
 use futures::future::join_all;
+use holdfast_core::files::CopyReads;
 use holdfast_core::files::ReplicasCommand;
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_COPIES;

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::{FileReads, UndoReads};
 use holdfast_core::log::Command;
 use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_files::Folder;

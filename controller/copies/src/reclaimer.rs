@@ -11,6 +11,7 @@ use crate::error::{ReplicaError, Result};
 use crate::identify::identify;
 use crate::raft::key_of;
 use crate::wire::SizeClass::Small;
+use holdfast_core::files::CopyReads;
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{SaveId, SaveKind};

@@ -10,6 +10,7 @@ use crate::raft::{folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::Integrity;
 use crate::wire::SizeClass::Bulk;
+use holdfast_core::files::CopyReads;
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
 use std::collections::HashSet;

@@ -6,6 +6,7 @@ use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use holdfast_core::files::CopyReads;
 use holdfast_core::files::ReplicasRecord;
 use holdfast_core::tables::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_types::files::{ReplicaId, Voters};

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_api::files_copies::{KeyRollback, TakeOverPlan};
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CopyReads, FileReads};
 use holdfast_core::files::{FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::log::Command;
 use holdfast_core::tables::row_keys;

@@ -6,6 +6,7 @@ use crate::proposals::Proposer;
 use holdfast_api::network::is_public;
 use holdfast_core::log::Command;
 use holdfast_core::proxies::PROXY_ADDRESSES_MARGIN_MS;
+use holdfast_core::proxies::ProxyReads;
 use holdfast_core::tables::StateError;
 use holdfast_core::tables::codec::FORMAT_LEVEL_ISOLATION;
 use holdfast_link::interfaces;

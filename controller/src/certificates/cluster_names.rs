@@ -4,6 +4,7 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::key_settings::is_host_name;
 use holdfast_api::key_url::host_name;
+use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::TlsCommand;
 use holdfast_core::log::Command;
 use std::collections::BTreeSet;

@@ -10,6 +10,7 @@ use holdfast_api::code::{CODE_NAMESPACE, code_key};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_core::backends::DroneRecord;
 use holdfast_core::files::CodeAction;
+use holdfast_core::files::{CodeReads, FileReads};
 use holdfast_core::tables::{StateError, row_keys};
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;

@@ -3,8 +3,10 @@
 use super::Plan;
 use crate::app::App;
 use crate::error::Failure;
+use holdfast_core::backends::BackendReads;
 use holdfast_core::backends::BackendRecord;
 use holdfast_core::entry::Idempotency;
+use holdfast_core::keys::KeyReads;
 use std::time::Duration;
 
 /// Restarting the idle timer only this often per idle limit bounds the log entries for a popular key.

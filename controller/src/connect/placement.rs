@@ -8,6 +8,7 @@ use crate::secrets::{connection_token, ids};
 use crate::starts::{PlacedStart, Placer};
 use holdfast_core::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
 use holdfast_core::log::Command;
+use holdfast_core::starts::NeedReads;
 use holdfast_core::starts::{Acquire, Start};
 use holdfast_core::tables::StateError;
 use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;

@@ -14,6 +14,7 @@ use holdfast_api::exec::{ExecFailure, ExecQuery, ExecReply};
 use holdfast_api::files::Save;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
+use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::DroneRecord;
 use holdfast_raft_store::Store;
 use serde::de::DeserializeOwned;

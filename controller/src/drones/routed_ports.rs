@@ -5,6 +5,7 @@
 
 use holdfast_api::drone::RoutedPorts;
 use holdfast_core::backends::BackendRecord;
+use holdfast_core::backends::{BackendReads, DroneReads};
 use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -7,8 +7,10 @@ use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::FileReads;
 use holdfast_core::files::{CheckpointAction, FilesAction, FilesCommand};
 use holdfast_core::tables::{ReadState, View};
+use holdfast_core::templates::TemplateReads;
 
 fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)

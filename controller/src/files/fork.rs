@@ -12,6 +12,7 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_api::time::WallTime;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::files::CheckpointAction;
+use holdfast_core::files::FileReads;
 use holdfast_files::{KEEP_MS_DEFAULT, NewSave};
 
 pub struct Fork {

@@ -10,6 +10,7 @@ use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::backends::DroneRecord;
+use holdfast_core::files::FileReads;
 use rand::seq::SliceRandom;
 use std::cmp::Reverse;
 use std::time::Duration;

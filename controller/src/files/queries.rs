@@ -14,9 +14,12 @@ use holdfast_api::files_socket::{
 };
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::files::FileReads;
 use holdfast_core::files::{FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::keys::KeyHolder;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::log::Command;
 use holdfast_core::tables::StateError;
 use holdfast_core::tables::codec::FORMAT_LEVEL_FILES;

@@ -16,6 +16,7 @@ use holdfast_api::files_socket::{FilesFailure, FilesJob, RESCUE_IN_PROGRESS};
 use holdfast_copies::TakeOverError;
 use holdfast_core::backends::DroneRecord;
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::FileReads;
 use holdfast_core::files::{FilesAction, FilesCommand};
 use holdfast_files::Owner;
 use holdfast_raft_store::ReadPoint;

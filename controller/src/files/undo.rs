@@ -10,6 +10,7 @@ use futures::future::join_all;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_core::backends::DroneRecord;
 use holdfast_core::files::DueUndo;
+use holdfast_core::files::{FileReads, UndoReads};
 use holdfast_core::tables::StateError;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;

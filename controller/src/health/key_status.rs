@@ -6,8 +6,13 @@ use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_core::alarms::AlarmReads;
+use holdfast_core::backends::{BackendReads, DroneReads};
 use holdfast_core::backends::{BackendRecord, Presence};
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::KeptReads;
+use holdfast_core::keys::KeyReads;
+use holdfast_core::starts::StartReads;
 use holdfast_core::starts::{Prospect, Starter};
 use holdfast_core::tables::{ReadState, StateError, View};
 

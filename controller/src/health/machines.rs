@@ -5,6 +5,8 @@ use crate::fleet::machine_reports::MachineReports;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, PEER_PORT};
+use holdfast_core::backends::DroneReads;
+use holdfast_core::machines::MachineReads;
 use holdfast_core::machines::MachineRecord;
 use holdfast_core::tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use holdfast_core::tables::{ReadState, StateError, View};

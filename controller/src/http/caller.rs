@@ -6,6 +6,8 @@ use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use holdfast_core::access::AccessReads;
+use holdfast_core::backends::BackendReads;
 use holdfast_core::templates::Template;
 use std::sync::Arc;
 

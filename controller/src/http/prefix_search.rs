@@ -5,6 +5,8 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
+use holdfast_core::files::FileReads;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::NamedKey;
 use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 

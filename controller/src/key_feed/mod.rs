@@ -19,6 +19,8 @@ use crate::wakeups::{Topic, Wakeups};
 use events::{key_event, renewal_event};
 use fanout::{Fanout, FanoutReader, TAKEN_MAX, Taken};
 use holdfast_api::watch::KeyPosition;
+use holdfast_core::backends::BackendReads;
+use holdfast_core::keys::KeyEventReads;
 use holdfast_core::keys::Renewal;
 use holdfast_core::tables::StateError;
 use holdfast_raft_store::{RenewalsWanted, Store};

@@ -9,7 +9,9 @@ use holdfast_api::certificates_socket::{
     AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
 };
 use holdfast_api::proxy::MessageToProxy;
+use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::{TlsPems, TlsSettings};
+use holdfast_core::proxies::ProxyReads;
 use holdfast_core::tables::{ReadState, StateError, View};
 use std::convert::Infallible;
 use std::time::Instant;

@@ -20,11 +20,14 @@ use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMI
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::entry::Refusal;
+use holdfast_core::hosts::HostReads;
 use holdfast_core::hosts::HostRecord;
 use holdfast_core::key_settings::KeySettingsCommand;
 use holdfast_core::log::Command;
 use holdfast_core::templates::Template;
+use holdfast_core::templates::TemplateReads;
 use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;

@@ -13,6 +13,7 @@ use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::alarms::AlarmReads;
 use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::log::Command;

@@ -10,6 +10,7 @@ use crate::websocket::End;
 use futures::FutureExt;
 use holdfast_api::drone::{BackendsPage, MessageToDrone, RoutedPorts};
 use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::drones::{FromDrone, Listing};
 use holdfast_core::entry::Outcome;
 use holdfast_core::tables::StateError;

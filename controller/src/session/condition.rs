@@ -10,6 +10,7 @@ use holdfast_api::files::check_store;
 use holdfast_api::names::check_text;
 use holdfast_api::network::MACHINE_ADDRESSES_MAX;
 use holdfast_api::{DroneCondition, FieldError};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::condition_for_level;
 use holdfast_core::entry::Outcome;
 use holdfast_core::log::Command;

@@ -9,6 +9,7 @@ use crate::proposals::batcher::{Urgency, within};
 use crate::websocket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
+use holdfast_core::backends::{BackendReads, DroneReads};
 use holdfast_core::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
 use holdfast_core::entry::Outcome;
 use holdfast_core::tables::{ReadState, StateError, View};

@@ -20,6 +20,7 @@ use holdfast_api::drone::{ControllerHandshake, DroneHandshake};
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
 use holdfast_api::reach::ProgramKind;
+use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::{DroneRecord, condition_for_level};
 use holdfast_core::drones::RegisterDrone;
 use holdfast_core::entry::{Outcome, Refusal};

@@ -12,6 +12,7 @@ use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
 use holdfast_api::{BackendState, BackendStatus, StartCause};
+use holdfast_core::backends::BackendReads;
 use holdfast_core::backends::BackendRecord;
 use holdfast_core::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
 use holdfast_core::entry::{Outcome, ReportOutcome};

@@ -5,6 +5,7 @@ use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
 use holdfast_api::time::{ClusterTime, WallTime};
+use holdfast_core::alarms::AlarmReads;
 use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
 use holdfast_core::log::Command;
 use holdfast_core::tables::{ReadState, StateError, View};

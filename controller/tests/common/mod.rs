@@ -7,6 +7,7 @@ use holdfast_api::LeaseConfig;
 use holdfast_controller::config::{Access, Settings};
 use holdfast_controller::serve::serve_on;
 use holdfast_controller::tls::Tls;
+use holdfast_core::backends::{ActionReads, DroneReads};
 use holdfast_raft_store::{InitRequest, Opened, Store, StoreConfig, Waiting};
 use holdfast_tests::harness::PortBlock;
 use holdfast_tests::sim_drone::{Frames, SimError};

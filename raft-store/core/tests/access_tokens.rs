@@ -4,6 +4,7 @@ use crate::common::access_tokens::count;
 use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree};
 use holdfast_core::access::ACCESS_TOKENS_MAX;
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::log::SweepReads;
 use holdfast_core::log::{Command, apply};
 use holdfast_core::machines::{Join, MachineCommand};
 use holdfast_core::tables::{MemState, Position, ReadState, Row, StateError, Table, Txn};

@@ -9,6 +9,8 @@ use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::files_commands::next;
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
+use holdfast_core::alarms::AlarmReads;
+use holdfast_core::backends::BackendReads;
 use holdfast_core::log::Command;
 use std::fmt::Write as _;
 

@@ -12,6 +12,7 @@ use holdfast_core::files::{
     ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX, BackupChange, FilesAction, FilesCommand, FilesStoreRecord,
     ReplicasCommand, ReplicasRecord, RequiredSave,
 };
+use holdfast_core::files::{BackupReads, CopyReads, FileReads};
 use holdfast_core::log::Command;
 use holdfast_core::tables::Table;
 use holdfast_core::templates::Template;

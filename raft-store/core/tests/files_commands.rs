@@ -12,6 +12,8 @@
 use crate::common::{Replica, code, files, key};
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
+use holdfast_core::backends::DroneReads;
+use holdfast_core::files::FileReads;
 use holdfast_core::files::{CodeAction, FilesAction, FilesStoreRecord};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::encode_at;

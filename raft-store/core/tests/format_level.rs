@@ -8,6 +8,7 @@ use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
     stamp, with_leases, with_ttl,
 };
+use holdfast_core::backends::BackendReads;
 use holdfast_core::drones::RegisterDrone;
 use holdfast_core::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_core::log::{Command, Proposal, apply_encoded};

@@ -4,7 +4,9 @@
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, report, spawn, stamp, state_of,
 };
+use holdfast_core::backends::{ActionReads, DroneReads};
 use holdfast_core::entry::Outcome;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{KeyHolder, KeyRecord, RenewOutcome};
 use holdfast_core::log::{Command, apply};
 use holdfast_core::tables::codec::encode;

@@ -5,6 +5,7 @@ use crate::common::{
 };
 use holdfast_core::entry::Wakeup;
 use holdfast_core::keys::{KeyChange, KeyEventRecord, KeyHolder, Lock, LockToken, Renewal, RenewedKey};
+use holdfast_core::keys::{KeyEventReads, KeyReads};
 use holdfast_core::log::{Command, Proposal, Sweep, apply};
 use holdfast_core::tables::{Position, Txn};
 use holdfast_types::BackendStatus;

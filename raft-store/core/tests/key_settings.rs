@@ -4,11 +4,16 @@ use crate::common::alarms::wake;
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, template};
 use crate::common::{files, key};
+use holdfast_core::access::RevocationReads;
+use holdfast_core::alarms::AlarmReads;
 use holdfast_core::backends::Launch;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::FilesAction;
+use holdfast_core::hosts::HostReads;
 use holdfast_core::hosts::HostRecord;
+use holdfast_core::kept::KeptReads;
 use holdfast_core::kept::KeyRules;
+use holdfast_core::key_settings::SettingsReads;
 use holdfast_core::key_settings::{
     KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX, KeySettings, KeySettingsCommand,
 };

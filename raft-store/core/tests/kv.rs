@@ -37,7 +37,7 @@ fn write(state: &mut MemState, ops: &[Op]) {
     state.commit(writes);
 }
 
-fn replay<R: ReadState>(txn: &mut Txn<'_, R>, ops: &[Op]) {
+fn replay(txn: &mut Txn, ops: &[Op]) {
     for op in ops {
         match op {
             Op::Put(table, key, value) => txn.put(*table, key.clone(), vec![*value]),

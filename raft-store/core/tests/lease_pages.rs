@@ -6,8 +6,10 @@ use crate::common::{
 };
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::Outcome;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{LEASES_PER_PAGE_MAX, RenewKey, RenewOutcome, SWEEP_KEYS_MAX};
 use holdfast_core::log::Command;
+use holdfast_core::log::SweepReads;
 use holdfast_core::tables::{
     MemState, PAGES_PER_DRONE, ReadState, Row, StateError, Table, View, Writes, row_keys,
 };

@@ -78,7 +78,7 @@ impl Effect {
 }
 
 impl RecordedEntry {
-    fn apply(&self, txn: &mut Txn<'_, MemState>) -> Result<Effect, StateError> {
+    fn apply(&self, txn: &mut Txn) -> Result<Effect, StateError> {
         let at = Position { term: self.term, index: self.index };
         let mut effect = Effect::default();
         match &self.payload {

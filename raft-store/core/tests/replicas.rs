@@ -5,7 +5,9 @@ use crate::common::{
     LEASE, STATUSES, acquire, form, from_drone, heartbeat, idempotent, key, plain, register, report, spawn,
     state_of, tables_agree,
 };
+use holdfast_core::backends::DroneReads;
 use holdfast_core::drones::{ActivityReport, FromDrone, Renew};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{RenewKey, SweepKey};
 use holdfast_core::log::{Applied, Command, Proposal, Sweep, apply, apply_blank};
 use holdfast_core::tables::clock::Stamp;
@@ -122,12 +124,7 @@ fn logs() -> impl Strategy<Value = Vec<Entry>> {
     })
 }
 
-fn apply_one(
-    txn: &mut Txn<'_, MemState>,
-    index: u64,
-    cluster_time_ms: u64,
-    entry: &Entry,
-) -> Option<Applied> {
+fn apply_one(txn: &mut Txn, index: u64, cluster_time_ms: u64, entry: &Entry) -> Option<Applied> {
     let at = Position { term: 1 + entry.term, index };
     match &entry.proposal {
         None => {

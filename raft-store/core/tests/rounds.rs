@@ -4,12 +4,15 @@ use crate::common::{
     LEASE, Replica, acquire, form, from_drone, heartbeat, key, list, listed, listed_backend, plain, register,
     register_from, report, spawn, stamp, state_of, tables_agree, with_leases, with_ttl,
 };
+use holdfast_core::backends::BackendReads;
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal, Wakeup};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{
     ROUNDS_PER_DRONE_MAX, RenewKey, RenewOutcome, RenewRound, RenewedKey, SWEEP_EXPIRED_ROUNDS_MAX, Tally,
 };
+use holdfast_core::log::SweepReads;
 use holdfast_core::log::{Command, RenewalPlan, apply};
 use holdfast_core::tables::{Position, ReadState, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;

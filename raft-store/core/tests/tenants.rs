@@ -8,10 +8,13 @@ use crate::common::templates::{
 };
 use crate::common::{idempotent, key, stamp};
 use holdfast_core::access::KEY_REVOCATION_KEEP_MS;
+use holdfast_core::access::RevocationReads;
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::kept::KeptReads;
 use holdfast_core::kept::StartQueue;
 use holdfast_core::log::{Command, Sweep};
 use holdfast_core::starts::Starter;
+use holdfast_core::templates::VersionReads;
 use holdfast_types::KeyConfig;
 
 /// Also returns the version of the template `t`, which serves all namespaces.

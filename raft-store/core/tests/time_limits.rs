@@ -3,6 +3,7 @@
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, spawn, stamp, tables_agree,
 };
+use holdfast_core::backends::BackendReads;
 use holdfast_core::drones::{DRAIN_ENDS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
 use holdfast_core::log::Command;
 use holdfast_core::tables::Table;

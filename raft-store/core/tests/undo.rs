@@ -8,6 +8,7 @@ use crate::common::templates::{CONNECT, end_trial, put, start, template, try_tem
 use holdfast_core::backends::{BACK_OFF_MS_MAX, Launch};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::{DueUndo, FilesAction, TRIAL_SAVE_WAIT_MS};
+use holdfast_core::files::{FileReads, UndoReads};
 use holdfast_core::starts::UNDO_WAIT_MS;
 use holdfast_core::tables::{ReadState, Table};
 use holdfast_core::templates::Template;

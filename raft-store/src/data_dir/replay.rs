@@ -17,8 +17,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 /// A state with the usable part of its log applied.
-pub struct Replayed<'a, R: ReadState> {
-    pub txn: Txn<'a, R>,
+pub struct Replayed<'a> {
+    pub txn: Txn<'a>,
     /// The last entry that `txn` reflects.
     pub last: Option<LogId>,
     /// Those of the replayed entries, in their order.
@@ -32,7 +32,7 @@ fn index_after(id: Option<LogId>) -> u64 {
 }
 
 /// Stops before the first entry that cannot be read or applied. `applied` is the last entry in `state`.
-pub fn replay<'a, R: ReadState>(state: &'a R, applied: Option<LogId>, log_dir: &Path) -> Replayed<'a, R> {
+pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Path) -> Replayed<'a> {
     let mut end = u64::MAX;
     let mut left_out = None;
     loop {

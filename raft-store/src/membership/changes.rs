@@ -10,6 +10,7 @@ use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
 use crate::transport::hello::lacks_level;
 use crate::transport::wire::{Mode, Opening};
+use holdfast_core::files::CopyReads;
 use holdfast_core::tables::{MEMBER_ID_RANGES_MAX, MemberIdsRecord, View};
 use holdfast_types::address::check_host_port;
 use openraft::async_runtime::watch::WatchReceiver;

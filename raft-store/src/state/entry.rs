@@ -4,15 +4,12 @@ use crate::raft::types::{Applied, LogEntry, Response};
 use crate::system::files::io_error;
 use holdfast_core::entry::Wakeup;
 use holdfast_core::log::{apply_blank, apply_encoded, apply_membership};
-use holdfast_core::tables::{Position, ReadState, Txn};
+use holdfast_core::tables::{Position, Txn};
 use openraft::entry::EntryPayload;
 use std::io;
 
 /// Applies an entry on top of `txn`. Returns the response to its proposer, and whom to wake.
-pub fn apply_entry<R: ReadState + ?Sized>(
-    txn: &mut Txn<'_, R>,
-    entry: &LogEntry,
-) -> io::Result<(Response, Vec<Wakeup>)> {
+pub fn apply_entry(txn: &mut Txn, entry: &LogEntry) -> io::Result<(Response, Vec<Wakeup>)> {
     let at = Position { term: entry.log_id.leader_id.term, index: entry.log_id.index };
     match &entry.payload {
         EntryPayload::Normal(proposed) => {

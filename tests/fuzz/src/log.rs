@@ -3,7 +3,9 @@
 use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
+use holdfast_core::backends::{ActionReads, BackendReads};
 use holdfast_core::drones::FromDrone;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::log::{Command, Proposal, apply};
 use holdfast_core::tables::clock::Stamp;
 use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};

@@ -7,6 +7,7 @@ use crate::world::{World, keys};
 use bytes::Bytes;
 use holdfast_copies::{RaftNode, folder_of};
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::CopyReads;
 use holdfast_core::files::{CheckpointAction, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::keys::LockToken;
 use holdfast_core::log::Command;

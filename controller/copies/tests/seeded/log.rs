@@ -3,6 +3,7 @@
 
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::entry::Outcome;
+use holdfast_core::files::{CopyReads, FileReads};
 use holdfast_core::log::{Command, Proposal, apply, apply_membership};
 use holdfast_core::tables::clock::Stamp;
 use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
@@ -100,11 +101,7 @@ impl Log {
         self.append(next, |txn, at| apply_membership(txn, at, members, voters).unwrap());
     }
 
-    fn append<T>(
-        &mut self,
-        mut next: Snapshot,
-        entry: impl FnOnce(&mut Txn<'_, MemState>, Position) -> T,
-    ) -> T {
+    fn append<T>(&mut self, mut next: Snapshot, entry: impl FnOnce(&mut Txn, Position) -> T) -> T {
         next.index += 1;
         let mut txn = Txn::new(&next.state);
         let outcome = entry(&mut txn, Position { term: 1, index: next.index });

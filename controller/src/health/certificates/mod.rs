@@ -11,6 +11,8 @@ use crate::health::unreadable;
 use crate::reporting::certificates::CertificateVerdict;
 use holdfast_api::key_url::host_name;
 use holdfast_api::time::WallTime;
+use holdfast_core::certificates::CertificateReads;
+use holdfast_core::hosts::HostReads;
 use holdfast_core::tables::{ReadState, StateError, View};
 use rules::CertificateFacts;
 use std::time::Duration;

@@ -8,8 +8,13 @@ use holdfast_api::key_url::Question;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
 use holdfast_core::backends::BackendRecord;
+use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::hosts::HostReads;
+use holdfast_core::kept::KeptReads;
 use holdfast_core::proxies::ConnectedProxy;
+use holdfast_core::starts::StartReads;
 use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_core::templates::TemplateReads;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A failure counts once no request has succeeded for this long, in milliseconds.

@@ -19,6 +19,7 @@ use holdfast_api::names::check_name;
 use holdfast_api::schemas::AccessTokenName;
 use holdfast_api::templates::TEMPLATES_PER_TOKEN_MAX;
 use holdfast_api::{AccessRole, ApiErrorKind};
+use holdfast_core::access::AccessReads;
 use holdfast_core::access::AccessTokenRecord;
 use holdfast_core::entry::Outcome;
 use holdfast_core::log::Command;

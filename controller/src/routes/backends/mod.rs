@@ -27,6 +27,7 @@ use holdfast_api::names::{check_name, check_name_or_empty, check_text};
 use holdfast_api::schemas::{Namespace, TemplateName, matching, of_type, text};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
+use holdfast_core::backends::{BackendReads, DroneReads};
 use holdfast_core::backends::{BackendRecord, BackendRows, DroneRecord};
 use holdfast_core::entry::Outcome;
 use holdfast_core::log::Command;

@@ -16,6 +16,7 @@ use holdfast_api::files_backups::{BackupEvent, BackupList, BackupReport};
 use holdfast_api::http::DrainResult;
 use holdfast_api::time::WallTime;
 use holdfast_core::files::BackupChange;
+use holdfast_core::files::BackupReads;
 
 pub fn routes() -> Vec<Route> {
     vec![

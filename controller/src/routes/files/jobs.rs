@@ -29,6 +29,7 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::backends::DroneRecord;
+use holdfast_core::files::FileReads;
 use holdfast_core::tables::codec::{
     FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES, FORMAT_LEVEL_UPLOADED_RESTORES,
 };

@@ -15,6 +15,7 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::lock::StopKey;
 use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
 use holdfast_core::entry::{Outcome, Refusal};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::LockToken;
 use holdfast_core::log::Command;
 use std::time::Duration;

@@ -18,6 +18,7 @@ use crate::routes::access::change;
 use crate::routes::cluster::members::{ORDER_DEADLINE, explained};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::machines::{API_PORT, JoinTokenInfo};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::log::Command;
 use holdfast_core::machines::{JoinTokenRecord, MachineCommand, MachineRecord};
 use holdfast_core::tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;

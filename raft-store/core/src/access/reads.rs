@@ -3,39 +3,38 @@
 use super::limits::ACCESS_TOKENS_MAX;
 use super::records::AccessTokenRecord;
 use crate::tables::{ReadState, StateError, Table, View, row_keys, text};
+use easy_ext::ext;
 
-impl<R: ReadState> View<R> {
+#[ext(AccessReads)]
+pub impl<R: ReadState> View<R> {
     /// Whether the removal of a machine revoked the access token with this digest, but not its key URLs.
-    pub(crate) fn is_retired_issuer(&self, digest: &str) -> Result<bool, StateError> {
+    fn is_retired_issuer(&self, digest: &str) -> Result<bool, StateError> {
         Ok(self.0.get(Table::RetiredIssuers, digest.as_bytes())?.is_some())
     }
 
     /// The rows of such tokens of all machines that had this name.
-    pub(crate) fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
+    fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
         let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
         Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())
     }
 
     /// The access token whose secret has this hash. The caller must check `expires_at_ms` by cluster time.
-    pub fn access_token(&self, digest: &str) -> Result<Option<AccessTokenRecord>, StateError> {
+    fn access_token(&self, digest: &str) -> Result<Option<AccessTokenRecord>, StateError> {
         self.read(Table::AccessTokens, digest.as_bytes())
     }
 
     /// All access tokens, with the hashes of their secrets.
-    pub fn access_tokens(&self) -> Result<Vec<(String, AccessTokenRecord)>, StateError> {
+    fn access_tokens(&self) -> Result<Vec<(String, AccessTokenRecord)>, StateError> {
         self.named_rows(Table::AccessTokens, ACCESS_TOKENS_MAX)
     }
 
     /// The number of access tokens, once they are indexed by name.
-    pub(super) fn indexed_access_tokens(&self) -> Result<Option<u64>, StateError> {
+    fn indexed_access_tokens(&self) -> Result<Option<u64>, StateError> {
         self.number(Table::Meta, row_keys::ACCESS_TOKEN_COUNT, "the number of access tokens")
     }
 
     /// The access token of that name, with the hash of its secret.
-    pub(super) fn access_token_named(
-        &self,
-        name: &str,
-    ) -> Result<Option<(String, AccessTokenRecord)>, StateError> {
+    fn access_token_named(&self, name: &str) -> Result<Option<(String, AccessTokenRecord)>, StateError> {
         if self.indexed_access_tokens()?.is_none() {
             return Ok(self.access_tokens()?.into_iter().find(|(_, token)| token.name == name));
         }

@@ -1,125 +1,124 @@
 //! Access tokens, which say who may use a controller's API.
 
 use super::limits::ACCESS_TOKENS_MAX;
+use super::reads::AccessReads;
 use super::records::AccessTokenRecord;
-use crate::entry::{Applier, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, count_down};
+use crate::entry::{Applier, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, count_down, take_due, wake};
 use crate::tables::codec::FORMAT_LEVEL_TOKEN_NAMES;
-use crate::tables::{ReadState, StateError, Table, row_keys};
+use crate::tables::{StateError, Table, row_keys};
 use holdfast_types::{AccessGrant, AccessRole};
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(crate) fn create_access_token(
-        &mut self,
-        digest: &str,
-        name: &str,
-        grant: &AccessGrant,
-        expires_in_ms: Option<u64>,
-        templates: Option<Vec<String>>,
-    ) -> Result<Outcome, StateError> {
-        if self.view().access_token_named(name)?.is_some() || self.view().access_token(digest)?.is_some() {
-            return Ok(Outcome::Refused(Refusal::AccessTokenExists(name.to_owned())));
-        }
-        let count = match self.view().indexed_access_tokens()? {
-            Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
-            None => self.view().access_tokens()?.len(),
-        };
-        if count >= ACCESS_TOKENS_MAX {
-            return Ok(Outcome::Refused(Refusal::Full("the number of access tokens".to_owned())));
-        }
-        let record = AccessTokenRecord {
-            name: name.to_owned(),
-            grant: grant.clone(),
-            created_at_ms: self.now_ms,
-            expires_at_ms: expires_in_ms.map(|ms| self.now_ms.saturating_add(ms)),
-            templates,
-        };
-        self.put_access_token(digest, &record)?;
-        Ok(Outcome::Done)
+pub(crate) fn create_access_token(
+    cx: &mut Applier,
+    digest: &str,
+    name: &str,
+    grant: &AccessGrant,
+    expires_in_ms: Option<u64>,
+    templates: Option<Vec<String>>,
+) -> Result<Outcome, StateError> {
+    if cx.view().access_token_named(name)?.is_some() || cx.view().access_token(digest)?.is_some() {
+        return Ok(Outcome::Refused(Refusal::AccessTokenExists(name.to_owned())));
     }
+    let count = match cx.view().indexed_access_tokens()? {
+        Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
+        None => cx.view().access_tokens()?.len(),
+    };
+    if count >= ACCESS_TOKENS_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of access tokens".to_owned())));
+    }
+    let record = AccessTokenRecord {
+        name: name.to_owned(),
+        grant: grant.clone(),
+        created_at_ms: cx.now_ms,
+        expires_at_ms: expires_in_ms.map(|ms| cx.now_ms.saturating_add(ms)),
+        templates,
+    };
+    put_access_token(cx, digest, &record)?;
+    Ok(Outcome::Done)
+}
 
-    /// Adds a token whose name and digest are unused. The first one after the level was raised, or after a restore, indexes all.
-    pub(crate) fn put_access_token(
-        &mut self,
-        digest: &str,
-        token: &AccessTokenRecord,
-    ) -> Result<(), StateError> {
-        if let Some(at_ms) = token.expires_at_ms {
-            self.txn.put(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()), Vec::new());
-        }
-        self.txn.put(Table::AccessTokens, digest.as_bytes().to_vec(), self.encode(token));
-        if self.format_level < FORMAT_LEVEL_TOKEN_NAMES {
-            return Ok(());
-        }
-        let (mut count, added) = match self.view().indexed_access_tokens()? {
-            Some(count) => (count, vec![(digest.to_owned(), token.clone())]),
-            None => (0, self.view().access_tokens()?),
-        };
-        for (digest, token) in added {
-            self.txn.put(Table::AccessTokenNames, token.name.into_bytes(), digest.into_bytes());
-            count += 1;
-        }
-        self.put_access_token_count(count);
-        Ok(())
+/// Adds a token whose name and digest are unused. The first one after the level was raised, or after a restore, indexes all.
+pub(crate) fn put_access_token(
+    cx: &mut Applier,
+    digest: &str,
+    token: &AccessTokenRecord,
+) -> Result<(), StateError> {
+    if let Some(at_ms) = token.expires_at_ms {
+        cx.txn.put(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()), Vec::new());
     }
+    cx.txn.put(Table::AccessTokens, digest.as_bytes().to_vec(), cx.encode(token));
+    if cx.format_level < FORMAT_LEVEL_TOKEN_NAMES {
+        return Ok(());
+    }
+    let (mut count, added) = match cx.view().indexed_access_tokens()? {
+        Some(count) => (count, vec![(digest.to_owned(), token.clone())]),
+        None => (0, cx.view().access_tokens()?),
+    };
+    for (digest, token) in added {
+        cx.txn.put(Table::AccessTokenNames, token.name.into_bytes(), digest.into_bytes());
+        count += 1;
+    }
+    put_access_token_count(cx, count);
+    Ok(())
+}
 
-    fn delete_access_token(&mut self, digest: &str, token: &AccessTokenRecord) -> Result<(), StateError> {
-        if let Some(at_ms) = token.expires_at_ms {
-            self.txn.delete(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()));
-        }
-        self.txn.delete(Table::AccessTokens, digest.as_bytes().to_vec());
-        if let Some(mut count) = self.view().indexed_access_tokens()? {
-            self.txn.delete(Table::AccessTokenNames, token.name.as_bytes().to_vec());
-            count_down(&mut count, "access tokens")?;
-            self.put_access_token_count(count);
-        }
-        self.wake(Wakeup::AccessTokens);
-        Ok(())
+fn delete_access_token(cx: &mut Applier, digest: &str, token: &AccessTokenRecord) -> Result<(), StateError> {
+    if let Some(at_ms) = token.expires_at_ms {
+        cx.txn.delete(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()));
     }
+    cx.txn.delete(Table::AccessTokens, digest.as_bytes().to_vec());
+    if let Some(mut count) = cx.view().indexed_access_tokens()? {
+        cx.txn.delete(Table::AccessTokenNames, token.name.as_bytes().to_vec());
+        count_down(&mut count, "access tokens")?;
+        put_access_token_count(cx, count);
+    }
+    wake(cx, Wakeup::AccessTokens);
+    Ok(())
+}
 
-    fn put_access_token_count(&mut self, count: u64) {
-        self.txn.put(Table::Meta, row_keys::ACCESS_TOKEN_COUNT.to_vec(), count.to_be_bytes().to_vec());
-    }
+fn put_access_token_count(cx: &mut Applier, count: u64) {
+    cx.txn.put(Table::Meta, row_keys::ACCESS_TOKEN_COUNT.to_vec(), count.to_be_bytes().to_vec());
+}
 
-    pub(crate) fn revoke_access_token(&mut self, name: &str) -> Result<Outcome, StateError> {
-        let Some((digest, token)) = self.view().access_token_named(name)? else {
-            return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
-        };
-        // Only an administrator's revocation depends on the other tokens.
-        if !is_admin(&token) {
-            self.delete_access_token(&digest, &token)?;
-        } else if let Err(refusal) = self.revoke_access_tokens(|token| token.name == name)? {
-            return Ok(Outcome::Refused(refusal));
-        }
-        Ok(Outcome::Updated(true))
+pub(crate) fn revoke_access_token(cx: &mut Applier, name: &str) -> Result<Outcome, StateError> {
+    let Some((digest, token)) = cx.view().access_token_named(name)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
+    };
+    // Only an administrator's revocation depends on the other tokens.
+    if !is_admin(&token) {
+        delete_access_token(cx, &digest, &token)?;
+    } else if let Err(refusal) = revoke_access_tokens(cx, |token| token.name == name)? {
+        return Ok(Outcome::Refused(refusal));
     }
+    Ok(Outcome::Updated(true))
+}
 
-    /// Revokes all tokens that match, or none.
-    pub(crate) fn revoke_access_tokens(
-        &mut self,
-        matches: impl Fn(&AccessTokenRecord) -> bool,
-    ) -> Result<Result<(), Refusal>, StateError> {
-        let known = self.view().access_tokens()?.into_iter();
-        let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
-        // One that expires would leave the cluster without an administrator later.
-        if revoked.iter().any(|(_, token)| is_admin(token))
-            && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
-        {
-            return Ok(Err(Refusal::LastAdmin));
-        }
-        for (digest, token) in &revoked {
-            self.delete_access_token(digest, token)?;
-        }
-        Ok(Ok(()))
+/// Revokes all tokens that match, or none.
+pub(crate) fn revoke_access_tokens(
+    cx: &mut Applier,
+    matches: impl Fn(&AccessTokenRecord) -> bool,
+) -> Result<Result<(), Refusal>, StateError> {
+    let known = cx.view().access_tokens()?.into_iter();
+    let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
+    // One that expires would leave the cluster without an administrator later.
+    if revoked.iter().any(|(_, token)| is_admin(token))
+        && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
+    {
+        return Ok(Err(Refusal::LastAdmin));
     }
+    for (digest, token) in &revoked {
+        delete_access_token(cx, digest, token)?;
+    }
+    Ok(Ok(()))
+}
 
-    pub(crate) fn sweep_access_tokens(&mut self) -> Result<(), StateError> {
-        for digest in self.take_due(Table::AccessTokenEnds, self.now_ms, SWEEP_RECORDS_MAX)? {
-            if let Some(token) = self.view().access_token(&digest)? {
-                self.delete_access_token(&digest, &token)?;
-            }
+pub(crate) fn sweep_access_tokens(cx: &mut Applier) -> Result<(), StateError> {
+    for digest in take_due(cx, Table::AccessTokenEnds, cx.now_ms, SWEEP_RECORDS_MAX)? {
+        if let Some(token) = cx.view().access_token(&digest)? {
+            delete_access_token(cx, &digest, &token)?;
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn is_admin(token: &AccessTokenRecord) -> bool {

@@ -11,5 +11,10 @@ mod writes;
 
 pub use commands::AlarmCommand;
 pub use limits::*;
-pub use reads::AlarmResults;
+pub use reads::{AlarmReads, AlarmResults};
 pub use records::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
+
+pub(crate) use apply::{apply_alarm, unkeep_key};
+pub(crate) use rules::{finish_alarm, has_rung, is_awake_for_alarm};
+pub(crate) use unsaved::{cancel_unsaved_alarm, settle_unsaved_alarm};
+pub(crate) use writes::{replace_alarm, void_alarms};

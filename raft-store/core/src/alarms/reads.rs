@@ -1,10 +1,13 @@
 //! Reads of alarms.
 
 use super::records::{AlarmCounts, AlarmRecord, UnsavedAlarm};
-use crate::backends::BackendRecord;
-use crate::files::key_of;
+use crate::backends::{BackendReads, BackendRecord};
+use crate::files::{FileReads, key_of};
+use crate::keys::KeyReads;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, row_keys};
+use crate::templates::TemplateReads;
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 
@@ -21,41 +24,34 @@ pub enum AlarmResults {
     Lost,
 }
 
-impl<R: ReadState> View<R> {
-    pub fn alarm_counts(&self) -> Result<AlarmCounts, StateError> {
+#[ext(AlarmReads)]
+pub impl<R: ReadState> View<R> {
+    fn alarm_counts(&self) -> Result<AlarmCounts, StateError> {
         Ok(self.read(Table::Meta, row_keys::ALARM_COUNTS)?.unwrap_or_default())
     }
 
     /// The alarm of a key. One whose template was deleted does not count.
-    pub fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
+    fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
         let Some(alarm) = self.stored_alarm(namespace, name)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    pub(crate) fn stored_alarm(
-        &self,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Option<AlarmRecord>, StateError> {
+    fn stored_alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
         self.read(Table::Alarms, &row_keys::pair(namespace, name))
     }
 
     /// The alarm of a key that has ended and waits for a save. One whose template was deleted does not count.
-    pub fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
+    fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
         let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    pub(super) fn stored_unsaved_alarm(
-        &self,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Option<UnsavedAlarm>, StateError> {
+    fn stored_unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
         self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
     }
 
     /// Up to `limit` rows of `unsaved_alarms`, after the [`crate::tables::row_keys::pair`] `after`.
-    pub fn unsaved_alarms(
+    fn unsaved_alarms(
         &self,
         after: &[u8],
         limit: usize,
@@ -65,7 +61,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// `apply` decides by this, and the leader finds by it what to propose.
-    pub fn alarm_results(
+    fn alarm_results(
         &self,
         namespace: &str,
         name: &str,
@@ -96,18 +92,18 @@ impl<R: ReadState> View<R> {
         Ok(if is_lost { AlarmResults::Lost } else { AlarmResults::AtHome })
     }
 
-    pub(super) fn has_template(&self, name: &str, template_id: u64) -> Result<bool, StateError> {
+    fn has_template(&self, name: &str, template_id: u64) -> Result<bool, StateError> {
         Ok(self.template(name)?.is_some_and(|template| template.first_version == template_id))
     }
 
     /// The number of a namespace's rows in `alarms`.
-    pub fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
+    fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
         let row = row_keys::pair(namespace, "");
         Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
     }
 
     /// The record of a backend, if it holds its key at `now_ms`, on this drone and with this token.
-    pub fn holding_backend(
+    fn holding_backend(
         &self,
         drone_id: i32,
         backend_id: &str,

@@ -41,4 +41,5 @@ extensible!(Spawn {
     program: FORMAT_LEVEL_PLACEMENT,
     memory_bytes: FORMAT_LEVEL_PLACEMENT,
 });
+
 encode_with_mask!(Spawn);

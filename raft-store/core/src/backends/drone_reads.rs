@@ -1,25 +1,29 @@
 //! Reads of drones.
 
 use super::drone_record::{DroneRecord, LostDroneRecord};
+use super::eligible::Demand;
 use super::limits::HEARD_REFILE_MS;
+use super::reads::BackendReads;
 use super::records::BackendRecord;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use easy_ext::ext;
 
 /// Backends of a drone that one scan reads. Most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
 
-impl<R: ReadState> View<R> {
-    pub fn drone(&self, id: i32) -> Result<Option<DroneRecord>, StateError> {
+#[ext(DroneReads)]
+pub impl<R: ReadState> View<R> {
+    fn drone(&self, id: i32) -> Result<Option<DroneRecord>, StateError> {
         self.read(Table::Drones, &row_keys::drone(id))
     }
 
     /// A drone that another record leads to.
-    pub(crate) fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError> {
+    fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError> {
         self.drone(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown drone {id}")))
     }
 
-    pub fn drone_by_name(&self, cluster: &str, name: &str) -> Result<Option<(i32, DroneRecord)>, StateError> {
+    fn drone_by_name(&self, cluster: &str, name: &str) -> Result<Option<(i32, DroneRecord)>, StateError> {
         let Some(id) = self.0.get(Table::DroneNames, &row_keys::pair(cluster, name))? else {
             return Ok(None);
         };
@@ -28,18 +32,18 @@ impl<R: ReadState> View<R> {
     }
 
     /// `None` unless a drone of that name was ever declared lost.
-    pub fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
+    fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
         self.read(Table::LostDrones, &row_keys::pair(cluster, name))
     }
 
     /// Up to `limit` records of lost drones, with their keys in the table.
-    pub(crate) fn lost_drones(&self, limit: usize) -> Result<Vec<(Vec<u8>, LostDroneRecord)>, StateError> {
+    fn lost_drones(&self, limit: usize) -> Result<Vec<(Vec<u8>, LostDroneRecord)>, StateError> {
         let rows = self.0.scan(Table::LostDrones, &[], None, limit)?;
         rows.into_iter().map(|(key, record)| Ok((key, decode(&record)?))).collect()
     }
 
     /// Drones with ids above `after`.
-    pub fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
+    fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
         let rows = self.0.scan(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit)?;
         rows.into_iter()
             .map(|(key, value)| {
@@ -51,7 +55,7 @@ impl<R: ReadState> View<R> {
 
     /// Calls `look` for every drone that was heard of since `since_ms`, and for some that were not. A drone that sends a
     /// heartbeat meanwhile may come twice.
-    pub fn each_drone_heard(
+    fn each_drone_heard(
         &self,
         since_ms: u64,
         mut look: impl FnMut(i32, DroneRecord),
@@ -68,7 +72,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Up to `limit` backends of a drone that have not terminated, with their tokens, after the id `after`.
-    pub fn drone_backends(
+    fn drone_backends(
         &self,
         drone_id: i32,
         after: Option<&str>,
@@ -89,7 +93,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Calls `visit` for the backends of a drone that have not terminated, until it returns `false`.
-    pub fn each_drone_backend(
+    fn each_drone_backend(
         &self,
         drone_id: i32,
         mut visit: impl FnMut(BackendRecord) -> bool,
@@ -105,6 +109,12 @@ impl<R: ReadState> View<R> {
             let Some((last, _)) = rows.pop() else { return Ok(()) };
             after = Some(last);
         }
+    }
+
+    /// What a key with the cluster's timeline demands; `None` until the cluster is formed.
+    fn demand(&self) -> Result<Option<Demand>, StateError> {
+        let level = self.format_level()?;
+        Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))
     }
 }
 

@@ -1,10 +1,13 @@
 //! What a drone must be told now.
 
 use super::action_record::{ActionRecord, PendingAction, SpawnTarget};
+use super::drone_reads::DroneReads;
 use super::drone_record::DroneRecord;
+use super::reads::BackendReads;
 use super::records::BackendRecord;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use easy_ext::ext;
 use holdfast_types::planted::{Bug, planted};
 
 /// An action that is due, with its id on the wire.
@@ -23,11 +26,12 @@ pub struct DueAction {
     pub lease_from_ms: Option<i64>,
 }
 
-impl<R: ReadState> View<R> {
+#[ext(ActionReads)]
+pub impl<R: ReadState> View<R> {
     /// Actions that are due on this session of a drone, oldest first, after `after` (log index, sub) if given. None is due
     /// before the session's list of backends was applied. A spawn is due only while its backend waits to be started, its
     /// target is the session or its incarnation, and its soft deadline lies ahead.
-    pub fn due_actions(
+    fn due_actions(
         &self,
         drone_id: i32,
         session: &str,

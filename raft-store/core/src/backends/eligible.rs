@@ -2,7 +2,6 @@
 
 use super::drone_record::{DroneRecord, HeartbeatRecord};
 use crate::tables::codec::FORMAT_LEVEL_OWN_LEASES;
-use crate::tables::{ReadState, StateError, View};
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
@@ -61,14 +60,6 @@ impl Demand {
             HEARTBEATS_MISSED_MAX * self.heartbeat_ms()
         };
         self.any_heartbeat_age_ms_max().min(silent_ms)
-    }
-}
-
-impl<R: ReadState> View<R> {
-    /// What a key with the cluster's timeline demands; `None` until the cluster is formed.
-    pub fn demand(&self) -> Result<Option<Demand>, StateError> {
-        let level = self.format_level()?;
-        Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))
     }
 }
 

@@ -22,19 +22,28 @@ mod writes;
 pub use action_record::{ActionRecord, PendingAction, SpawnTarget};
 pub use commands::Spawn;
 pub use condition::condition_for_level;
+pub use drone_reads::DroneReads;
 pub use drone_record::{DroneRecord, DroneSession, HeartbeatRecord, LostDroneRecord};
-pub use due_actions::DueAction;
+pub use due_actions::{ActionReads, DueAction};
 pub use eligible::{Demand, is_eligible};
 pub use launch::Launch;
 pub use limits::*;
 pub use placement_record::{Demotion, SchedulingState, StartRecord, Workload};
-pub use reads::BackendRows;
+pub use reads::{BackendReads, BackendRows};
 pub use records::{
     ActivityRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Presence,
     Revocation, SubdomainRecord,
 };
 
+pub(crate) use actions::{
+    ack_actions, ask_end, delete_actions_of, queue_terminate, revoke_tokens, take_back_idle_end, terminate,
+};
 pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
 pub(crate) use drone_reads::drone_of;
+pub(crate) use namespaces::{backfill, check_subdomain, index_backend, unindex_backend};
 pub(crate) use reads::holder_of;
 pub(crate) use records::back_off_ms;
+pub(crate) use writes::{
+    actions_changed, backend_changed, delete_action, drone_of_session, file_backend_end, file_drone,
+    file_terminated, forget_supplied_ids, mark_leaving, put_action, put_backend, put_drone,
+};

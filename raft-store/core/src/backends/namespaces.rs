@@ -9,7 +9,9 @@
 
 use super::commands::Spawn;
 use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
+use super::reads::BackendReads;
 use super::records::{BackendRecord, SubdomainRecord};
+use super::writes::forget_supplied_ids;
 use crate::entry::{Applier, Refusal, SWEEP_RECORDS_MAX, count_down};
 use crate::tables::codec::FORMAT_LEVEL_TENANTS;
 use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
@@ -18,101 +20,98 @@ fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
-    /// a subdomain between them.
-    pub(crate) fn check_subdomain(
-        &self,
-        namespace: &str,
-        spawn: &Spawn,
-        is_confined: bool,
-    ) -> Result<Option<Refusal>, StateError> {
-        let Some(subdomain) = &spawn.subdomain else { return Ok(None) };
-        let owner = self.view().subdomain(&row_keys::host(subdomain, &spawn.cluster))?;
-        let is_taken =
-            owner.is_some_and(|owner| owner.namespace != namespace && (is_confined || owner.is_confined));
-        Ok(is_taken.then(|| Refusal::SubdomainTaken(subdomain.clone())))
-    }
+/// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
+/// a subdomain between them.
+pub(crate) fn check_subdomain(
+    cx: &Applier,
+    namespace: &str,
+    spawn: &Spawn,
+    is_confined: bool,
+) -> Result<Option<Refusal>, StateError> {
+    let Some(subdomain) = &spawn.subdomain else { return Ok(None) };
+    let owner = cx.view().subdomain(&row_keys::host(subdomain, &spawn.cluster))?;
+    let is_taken =
+        owner.is_some_and(|owner| owner.namespace != namespace && (is_confined || owner.is_confined));
+    Ok(is_taken.then(|| Refusal::SubdomainTaken(subdomain.clone())))
+}
 
-    /// Adds a backend to the index of its namespace, and counts it for its subdomain.
-    pub(crate) fn index_backend(
-        &mut self,
-        id: &str,
-        backend: &BackendRecord,
-        is_confined: bool,
-    ) -> Result<(), StateError> {
-        if self.format_level < FORMAT_LEVEL_TENANTS {
-            return Ok(());
-        }
-        let namespace = &backend.key.namespace;
-        self.txn.put(Table::NamespaceBackends, row_keys::pair(namespace, id), Vec::new());
-        let Some(host) = host_of(backend) else { return Ok(()) };
-        let mut record = match self.view().subdomain(&host)? {
-            Some(record) => record,
-            None => {
-                if self.progress.supplied_ids >= SUPPLIED_IDS_MAX {
-                    self.forget_supplied_ids(u64::MAX, 1)?;
-                }
-                self.progress.supplied_ids += 1;
-                SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
+/// Adds a backend to the index of its namespace, and counts it for its subdomain.
+pub(crate) fn index_backend(
+    cx: &mut Applier,
+    id: &str,
+    backend: &BackendRecord,
+    is_confined: bool,
+) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_TENANTS {
+        return Ok(());
+    }
+    let namespace = &backend.key.namespace;
+    cx.txn.put(Table::NamespaceBackends, row_keys::pair(namespace, id), Vec::new());
+    let Some(host) = host_of(backend) else { return Ok(()) };
+    let mut record = match cx.view().subdomain(&host)? {
+        Some(record) => record,
+        None => {
+            if cx.progress.supplied_ids >= SUPPLIED_IDS_MAX {
+                forget_supplied_ids(cx, u64::MAX, 1)?;
             }
-        };
-        // The backfill goes by id, not by age, and new backends may overtake it.
-        if backend.token < record.first_token {
-            record.is_confined &= record.namespace == *namespace;
-            (record.namespace, record.first_token) = (namespace.clone(), backend.token);
+            cx.progress.supplied_ids += 1;
+            SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
         }
-        if let Some(at_ms) = record.forget_at_ms.take() {
-            self.txn.delete(Table::SuppliedEnds, row_keys::timed(at_ms, &host));
-        }
-        record.is_confined |= is_confined;
-        record.backends += 1;
-        self.txn.put(Table::SuppliedIds, host, self.encode(&record));
-        Ok(())
+    };
+    // The backfill goes by id, not by age, and new backends may overtake it.
+    if backend.token < record.first_token {
+        record.is_confined &= record.namespace == *namespace;
+        (record.namespace, record.first_token) = (namespace.clone(), backend.token);
     }
+    if let Some(at_ms) = record.forget_at_ms.take() {
+        cx.txn.delete(Table::SuppliedEnds, row_keys::timed(at_ms, &host));
+    }
+    record.is_confined |= is_confined;
+    record.backends += 1;
+    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    Ok(())
+}
 
-    /// Undoes [`Self::index_backend`] for a backend whose record is being deleted.
-    pub(crate) fn unindex_backend(&mut self, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
-        if self.format_level < FORMAT_LEVEL_TENANTS {
-            return Ok(());
-        }
-        // If the backfill has not reached it, its subdomain must be reserved all the same.
-        if backend.access.subdomain.is_some() {
-            self.index_unless_indexed(id, backend)?;
-        }
-        self.txn.delete(Table::NamespaceBackends, row_keys::pair(&backend.key.namespace, id));
-        let Some(host) = host_of(backend) else { return Ok(()) };
-        let record = self.view().subdomain(&host)?;
-        let mut record =
-            record.ok_or_else(|| damaged(format!("the subdomain of backend {id} has no record")))?;
-        count_down(&mut record.backends, "backends of a subdomain")?;
-        if record.backends == 0 {
-            let at_ms = self.now_ms.saturating_add(SUPPLIED_ID_KEEP_MS);
-            record.forget_at_ms = Some(at_ms);
-            self.txn.put(Table::SuppliedEnds, row_keys::timed(at_ms, &host), Vec::new());
-        }
-        self.txn.put(Table::SuppliedIds, host, self.encode(&record));
-        Ok(())
+/// Undoes [`index_backend`] for a backend whose record is being deleted.
+pub(crate) fn unindex_backend(cx: &mut Applier, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_TENANTS {
+        return Ok(());
     }
+    // If the backfill has not reached it, its subdomain must be reserved all the same.
+    if backend.access.subdomain.is_some() {
+        index_unless_indexed(cx, id, backend)?;
+    }
+    cx.txn.delete(Table::NamespaceBackends, row_keys::pair(&backend.key.namespace, id));
+    let Some(host) = host_of(backend) else { return Ok(()) };
+    let record = cx.view().subdomain(&host)?;
+    let mut record = record.ok_or_else(|| damaged(format!("the subdomain of backend {id} has no record")))?;
+    count_down(&mut record.backends, "backends of a subdomain")?;
+    if record.backends == 0 {
+        let at_ms = cx.now_ms.saturating_add(SUPPLIED_ID_KEEP_MS);
+        record.forget_at_ms = Some(at_ms);
+        cx.txn.put(Table::SuppliedEnds, row_keys::timed(at_ms, &host), Vec::new());
+    }
+    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    Ok(())
+}
 
-    fn index_unless_indexed(&mut self, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
-        match self.txn.get(Table::NamespaceBackends, &row_keys::pair(&backend.key.namespace, id))? {
-            Some(_) => Ok(()),
-            None => self.index_backend(id, backend, false),
-        }
+fn index_unless_indexed(cx: &mut Applier, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+    match cx.txn.get(Table::NamespaceBackends, &row_keys::pair(&backend.key.namespace, id))? {
+        Some(_) => Ok(()),
+        None => index_backend(cx, id, backend, false),
     }
+}
 
-    /// Indexes the next backends after this id, and records where to continue. A restored state may be indexed in part or whole.
-    pub(crate) fn backfill(&mut self, after: Option<&str>) -> Result<(), StateError> {
-        let (backends, next) = self.view().backends("", after, SWEEP_RECORDS_MAX)?;
-        for (id, backend) in &backends {
-            self.index_unless_indexed(id, backend)?;
-        }
-        match next {
-            Some(id) => self.txn.put(Table::Meta, row_keys::BACKFILL.to_vec(), id.into_bytes()),
-            None if after.is_some() => self.txn.delete(Table::Meta, row_keys::BACKFILL.to_vec()),
-            None => {}
-        }
-        Ok(())
+/// Indexes the next backends after this id, and records where to continue. A restored state may be indexed in part or whole.
+pub(crate) fn backfill(cx: &mut Applier, after: Option<&str>) -> Result<(), StateError> {
+    let (backends, next) = cx.view().backends("", after, SWEEP_RECORDS_MAX)?;
+    for (id, backend) in &backends {
+        index_unless_indexed(cx, id, backend)?;
     }
+    match next {
+        Some(id) => cx.txn.put(Table::Meta, row_keys::BACKFILL.to_vec(), id.into_bytes()),
+        None if after.is_some() => cx.txn.delete(Table::Meta, row_keys::BACKFILL.to_vec()),
+        None => {}
+    }
+    Ok(())
 }

@@ -2,17 +2,19 @@
 
 use super::records::{BackendRecord, SubdomainRecord};
 use crate::entry::{Holder, Outcome, Refusal};
-use crate::keys::{KeyHolder, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
+use crate::keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
 use crate::tables::codec::{FORMAT_LEVEL_TENANTS, decode};
 use crate::tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
+use easy_ext::ext;
 use holdfast_types::{BackendStatus, KeyConfig};
 
 /// Backends with their ids, and the id after which the next page begins, if there is one.
 pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 
-impl<R: ReadState> View<R> {
+#[ext(BackendReads)]
+pub impl<R: ReadState> View<R> {
     /// Namespace, name and token of each key of a renewal, except keys that have since left its round.
-    pub fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
+    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
         };
@@ -38,17 +40,17 @@ impl<R: ReadState> View<R> {
         }
     }
 
-    pub fn backend(&self, id: &str) -> Result<Option<BackendRecord>, StateError> {
+    fn backend(&self, id: &str) -> Result<Option<BackendRecord>, StateError> {
         self.read(Table::Backends, id.as_bytes())
     }
 
     /// A backend that another record leads to.
-    pub(crate) fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError> {
+    fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError> {
         self.backend(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown backend {id}")))
     }
 
     /// The last backend of a free key, if it has failed to start.
-    pub(crate) fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
+    fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
         let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
         // From format level 3 on the table has the last backend of every free key.
@@ -56,14 +58,14 @@ impl<R: ReadState> View<R> {
     }
 
     /// Why no backend of a free key can be started at `now_ms`, if the last ones have failed to start.
-    pub fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
+    fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(failed) = self.failed_start(key)? else { return Ok(None) };
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
         Ok(failed.backs_off(&text(id.unwrap_or_default())?, now_ms))
     }
 
     /// Whether a backend holds its key and was not started yet.
-    pub(crate) fn is_to_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
+    fn is_to_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
         let key = self.key(&backend.key.namespace, &backend.key.name)?;
         let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
@@ -71,7 +73,7 @@ impl<R: ReadState> View<R> {
 
     /// Up to `limit` backends that have terminated at or after `since_ms`, with that time, in its order. One whose key is
     /// still held because it may run after all is left out.
-    pub fn terminated(&self, since_ms: u64, limit: usize) -> Result<Vec<(u64, String)>, StateError> {
+    fn terminated(&self, since_ms: u64, limit: usize) -> Result<Vec<(u64, String)>, StateError> {
         let rows = self.0.scan(Table::Terminated, &row_keys::timed(since_ms, &[]), None, limit)?;
         rows.into_iter()
             .map(|(entry, _)| {
@@ -84,13 +86,13 @@ impl<R: ReadState> View<R> {
 
     /// What a connect gets if the key is held: its backend, if there is one and the tag is the same. `None` if the key is free
     /// or has expired at `now_ms`.
-    pub fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
+    fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
         let held = self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms);
         held.map(|record| self.held_by(key, record)).transpose()
     }
 
     /// What a connect gets of a key with this record, which has not expired.
-    pub(crate) fn held_by(&self, key: &KeyConfig, record: KeyRecord) -> Result<Outcome, StateError> {
+    fn held_by(&self, key: &KeyConfig, record: KeyRecord) -> Result<Outcome, StateError> {
         let id = match record.holder {
             // Before the end of the backend: waiting would not help.
             _ if record.tag != key.tag => {
@@ -111,12 +113,7 @@ impl<R: ReadState> View<R> {
 
     /// Up to `limit` backends whose ids begin with `prefix`, after the id `cursor`. Returns them with the cursor for the next
     /// page, if there is one.
-    pub fn backends(
-        &self,
-        prefix: &str,
-        cursor: Option<&str>,
-        limit: usize,
-    ) -> Result<BackendRows, StateError> {
+    fn backends(&self, prefix: &str, cursor: Option<&str>, limit: usize) -> Result<BackendRows, StateError> {
         let mut start = prefix.as_bytes().to_vec();
         if let Some(cursor) = cursor {
             start = start.max(row_keys::after(cursor.as_bytes().to_vec()));
@@ -134,22 +131,22 @@ impl<R: ReadState> View<R> {
     }
 
     /// Whether [`crate::log::Command::EnforceTimeLimits`] would find something at `now_ms`.
-    pub fn has_time_limits_due(&self, now_ms: u64) -> Result<bool, StateError> {
+    fn has_time_limits_due(&self, now_ms: u64) -> Result<bool, StateError> {
         Ok(self.is_due(Table::BackendEnds, now_ms)? || self.is_due(Table::DrainEnds, now_ms)?)
     }
 
     /// Who has the subdomain at [`crate::tables::row_keys::host`].
-    pub(super) fn subdomain(&self, host: &[u8]) -> Result<Option<SubdomainRecord>, StateError> {
+    fn subdomain(&self, host: &[u8]) -> Result<Option<SubdomainRecord>, StateError> {
         self.read(Table::SuppliedIds, host)
     }
 
     /// The last backend added to `namespace_backends` since the level was raised, while others are missing.
-    pub(crate) fn backfilled_to(&self) -> Result<Option<String>, StateError> {
+    fn backfilled_to(&self) -> Result<Option<String>, StateError> {
         self.0.get(Table::Meta, row_keys::BACKFILL)?.map(text).transpose()
     }
 
     /// Like [`Self::backends`], but reads only one namespace. `None` until all backends are indexed.
-    pub fn backends_of(
+    fn backends_of(
         &self,
         namespace: &str,
         prefix: &str,
@@ -179,7 +176,7 @@ impl<R: ReadState> View<R> {
 
     /// The backend that holds a key, or else its last one while that is on record. Below format level 3, that of a free key is
     /// known only if it failed to start.
-    pub fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
+    fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
         let held = self.key(&key.namespace, &key.name)?;
         let id = match held.as_ref().and_then(KeyRecord::backend_id) {
             Some(id) => Some(id.to_owned()),
@@ -193,7 +190,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Up to `limit` of a key's backends that are on record, newest first.
-    pub fn backends_of_key(
+    fn backends_of_key(
         &self,
         key: &KeyConfig,
         limit: usize,

@@ -1,24 +1,25 @@
 //! Passes each command for certificates to its rule.
 
 use super::commands::TlsCommand;
+use super::names::{configure_acme, install_certificate, review_hosts, set_account, set_own};
+use super::orders::{lease_order, order_step};
+use super::reads::CertificateReads;
 use super::records::AcmeConfig;
 use crate::entry::{Applier, Outcome};
-use crate::tables::{ReadState, StateError};
+use crate::tables::StateError;
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(crate) fn tls(&mut self, command: &TlsCommand) -> Result<Outcome, StateError> {
-        match command {
-            TlsCommand::Configure(acme) => self.configure_acme(acme.clone()),
-            TlsCommand::Rename(names) => {
-                let acme = self.view().tls_settings()?.acme;
-                self.configure_acme(acme.map(|acme| AcmeConfig { names: names.clone(), ..acme }))
-            }
-            TlsCommand::Review => self.review_hosts(),
-            TlsCommand::SetAccount { previous, account } => self.set_account(previous.as_ref(), account),
-            TlsCommand::Install { names, pem, validity } => self.install(names, pem, *validity),
-            TlsCommand::Uninstall { name } => self.set_own(name, None).map(Outcome::Updated),
-            TlsCommand::Lease { name, controller, id } => self.lease_order(name, *controller, *id),
-            TlsCommand::Step { name, lease, step } => self.order_step(name, *lease, step),
+pub(crate) fn apply_tls(cx: &mut Applier, command: &TlsCommand) -> Result<Outcome, StateError> {
+    match command {
+        TlsCommand::Configure(acme) => configure_acme(cx, acme.clone()),
+        TlsCommand::Rename(names) => {
+            let acme = cx.view().tls_settings()?.acme;
+            configure_acme(cx, acme.map(|acme| AcmeConfig { names: names.clone(), ..acme }))
         }
+        TlsCommand::Review => review_hosts(cx),
+        TlsCommand::SetAccount { previous, account } => set_account(cx, previous.as_ref(), account),
+        TlsCommand::Install { names, pem, validity } => install_certificate(cx, names, pem, *validity),
+        TlsCommand::Uninstall { name } => set_own(cx, name, None).map(Outcome::Updated),
+        TlsCommand::Lease { name, controller, id } => lease_order(cx, name, *controller, *id),
+        TlsCommand::Step { name, lease, step } => order_step(cx, name, *lease, step),
     }
 }

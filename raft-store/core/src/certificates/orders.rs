@@ -5,7 +5,8 @@ use super::limits::{
     CERTIFICATES_PER_WEEK_MAX, FAILED_ORDERS_PER_HOUR_MAX, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS,
     PEM_BYTES_MAX, TLS_WAIT_MS_MAX,
 };
-use super::names::too_large;
+use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
+use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
 use crate::entry::{Applier, Outcome};
 use crate::tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
@@ -91,136 +92,132 @@ impl OrderProgress {
     }
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn lease_order(
-        &mut self,
-        name: &str,
-        controller: u64,
-        id: u64,
-    ) -> Result<Outcome, StateError> {
-        let now_ms = self.tls_now_ms()?;
-        let mut record = self.load_tls_name(name)?;
-        let holds = |record: &TlsName| record.progress.lease.is_some_and(|lease| lease.id == id);
-        if !holds(&record) && self.order_time_ms(name, &record)?.is_some_and(|at_ms| at_ms <= now_ms) {
-            let needs_new_order = record.issued.is_none() && record.progress.order.is_none();
-            if needs_new_order && let Some(limit) = self.reached_limit(&record, now_ms)? {
-                record.progress.wait_for(limit, controller);
-            } else {
-                record.progress.lease = Some(OrderLease { id, controller, has_begun: false });
-                record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
-            }
-        }
-        let is_granted = holds(&record);
-        self.put_tls_name(name, record)?;
-        Ok(Outcome::Updated(is_granted))
-    }
-
-    /// A lease that has expired still counts until another is granted, so a slow holder loses no work.
-    pub(super) fn order_step(
-        &mut self,
-        name: &str,
-        id: u64,
-        step: &OrderStep,
-    ) -> Result<Outcome, StateError> {
-        if step_bytes(step) > PEM_BYTES_MAX {
-            return Ok(too_large());
-        }
-        let now_ms = self.tls_now_ms()?;
-        let mut record = self.load_tls_name(name)?;
-        let Some(lease) = record.progress.lease.filter(|lease| lease.id == id) else {
-            return Ok(Outcome::Updated(false));
-        };
-        record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
-        let mut is_accepted = true;
-        match *step {
-            OrderStep::Extend => {}
-            OrderStep::Begin => {
-                is_accepted = lease.has_begun || self.begin_order(name, &mut record, lease)?
-            }
-            OrderStep::Store(ref order) => record.progress.order = Some(order.clone()),
-            OrderStep::Issued { ref chain, validity, renew_at_ms, next_check_ms } => {
-                let Some(order) = record.progress.order.take() else { return Ok(Outcome::Updated(false)) };
-                let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
-                self.change_pems(name, &mut record, |pems| pems.issued = Some(pem))?;
-                let directory = record.progress.directory.clone();
-                // A CA whose certificates last a day has to issue more than five a week.
-                let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
-                record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
-                record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
-                record.progress.attempts.pop();
-                record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
-            }
-            OrderStep::Checked { renew_at_ms, next_check_ms } => {
-                let Some(issued) = &mut record.issued else { return Ok(Outcome::Updated(false)) };
-                issued.renew_at_ms = renew_at_ms;
-                record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
-            }
-            OrderStep::Failed { kind, ref reason, not_before_ms } => {
-                // No validation starts before its order is stored, so the CA has counted no failure.
-                if kind != FailureKind::Refused && lease.has_begun && record.progress.order.is_none() {
-                    record.progress.attempts.pop();
-                    self.count_orders(&record, -1)?;
-                }
-                let failure = OrderFailure { kind, reason: message(reason), controller: lease.controller };
-                record.progress.fail(failure, not_before_ms, now_ms);
-            }
-        }
-        self.put_tls_name(name, record)?;
-        Ok(Outcome::Updated(is_accepted))
-    }
-
-    /// Counts a new order, or ends the lease. Returns whether the order may be made.
-    fn begin_order(
-        &mut self,
-        name: &str,
-        record: &mut TlsName,
-        lease: OrderLease,
-    ) -> Result<bool, StateError> {
-        let now_ms = self.tls_now_ms()?;
-        if self.order_time_ms(name, record)?.is_none() {
-            record.progress.lease = None;
-            return Ok(false);
-        }
-        record.progress.order = None;
-        if let Some(limit) = self.reached_limit(record, now_ms)? {
-            record.progress.wait_for(limit, lease.controller);
-            return Ok(false);
-        }
-        record.progress.lease = Some(OrderLease { has_begun: true, ..lease });
-        self.count_orders(record, 1)?;
-        record.progress.attempts.push(now_ms.saturating_add(HOUR_MS));
-        Ok(true)
-    }
-
-    fn count_orders(&mut self, record: &TlsName, change: i64) -> Result<(), StateError> {
-        let now_ms = self.tls_now_ms()?;
-        if let Some(row) = count_row(record, now_ms) {
-            let count = self.view().tls_orders(&row)?.saturating_add_signed(change);
-            self.txn.put(Table::TlsOrders, row, count.to_be_bytes().into());
-        }
-        let past = row_keys::after_time(now_ms);
-        for (row, _) in self.txn.scan(Table::TlsOrders, &[], Some(&past), OLD_COUNTS_PER_ORDER)? {
-            self.txn.delete(Table::TlsOrders, row);
-        }
-        Ok(())
-    }
-
-    fn reached_limit(&self, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
-        let OrderProgress { directory, attempts, .. } = &record.progress;
-        let issuances = record.issuances.iter().filter(|(by, _)| by == directory).map(|(_, until)| *until);
-        let (until_ms, reason) = if issuances.clone().count() >= CERTIFICATES_PER_WEEK_MAX {
-            (issuances.min(), format!("{CERTIFICATES_PER_WEEK_MAX} certificates a week for one name"))
-        } else if attempts.len() >= FAILED_ORDERS_PER_HOUR_MAX {
-            (attempts.iter().copied().min(), format!("{FAILED_ORDERS_PER_HOUR_MAX} failed orders an hour"))
-        } else if let Some(row) = count_row(record, now_ms)
-            && self.view().tls_orders(&row)? >= NAMESPACE_ORDERS_PER_HOUR_MAX
-        {
-            let reason = format!("{NAMESPACE_ORDERS_PER_HOUR_MAX} orders an hour for one namespace");
-            (Some(end_of_hour_ms(now_ms)), reason)
+pub(super) fn lease_order(
+    cx: &mut Applier,
+    name: &str,
+    controller: u64,
+    id: u64,
+) -> Result<Outcome, StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    let mut record = load_tls_name(cx, name)?;
+    let holds = |record: &TlsName| record.progress.lease.is_some_and(|lease| lease.id == id);
+    if !holds(&record) && order_time_ms(cx, name, &record)?.is_some_and(|at_ms| at_ms <= now_ms) {
+        let needs_new_order = record.issued.is_none() && record.progress.order.is_none();
+        if needs_new_order && let Some(limit) = reached_limit(cx, &record, now_ms)? {
+            record.progress.wait_for(limit, controller);
         } else {
-            return Ok(None);
-        };
-        let reason = format!("the limit of {reason} is reached");
-        Ok(until_ms.map(|until_ms| ReachedLimit { until_ms, reason }))
+            record.progress.lease = Some(OrderLease { id, controller, has_begun: false });
+            record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
+        }
     }
+    let is_granted = holds(&record);
+    put_tls_name(cx, name, record)?;
+    Ok(Outcome::Updated(is_granted))
+}
+
+/// A lease that has expired still counts until another is granted, so a slow holder loses no work.
+pub(super) fn order_step(
+    cx: &mut Applier,
+    name: &str,
+    id: u64,
+    step: &OrderStep,
+) -> Result<Outcome, StateError> {
+    if step_bytes(step) > PEM_BYTES_MAX {
+        return Ok(too_large());
+    }
+    let now_ms = tls_now_ms(cx)?;
+    let mut record = load_tls_name(cx, name)?;
+    let Some(lease) = record.progress.lease.filter(|lease| lease.id == id) else {
+        return Ok(Outcome::Updated(false));
+    };
+    record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
+    let mut is_accepted = true;
+    match *step {
+        OrderStep::Extend => {}
+        OrderStep::Begin => is_accepted = lease.has_begun || begin_order(cx, name, &mut record, lease)?,
+        OrderStep::Store(ref order) => record.progress.order = Some(order.clone()),
+        OrderStep::Issued { ref chain, validity, renew_at_ms, next_check_ms } => {
+            let Some(order) = record.progress.order.take() else { return Ok(Outcome::Updated(false)) };
+            let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
+            change_pems(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
+            let directory = record.progress.directory.clone();
+            // A CA whose certificates last a day has to issue more than five a week.
+            let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
+            record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
+            record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
+            record.progress.attempts.pop();
+            record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
+        }
+        OrderStep::Checked { renew_at_ms, next_check_ms } => {
+            let Some(issued) = &mut record.issued else { return Ok(Outcome::Updated(false)) };
+            issued.renew_at_ms = renew_at_ms;
+            record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
+        }
+        OrderStep::Failed { kind, ref reason, not_before_ms } => {
+            // No validation starts before its order is stored, so the CA has counted no failure.
+            if kind != FailureKind::Refused && lease.has_begun && record.progress.order.is_none() {
+                record.progress.attempts.pop();
+                count_orders(cx, &record, -1)?;
+            }
+            let failure = OrderFailure { kind, reason: message(reason), controller: lease.controller };
+            record.progress.fail(failure, not_before_ms, now_ms);
+        }
+    }
+    put_tls_name(cx, name, record)?;
+    Ok(Outcome::Updated(is_accepted))
+}
+
+/// Counts a new order, or ends the lease. Returns whether the order may be made.
+fn begin_order(
+    cx: &mut Applier,
+    name: &str,
+    record: &mut TlsName,
+    lease: OrderLease,
+) -> Result<bool, StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    if order_time_ms(cx, name, record)?.is_none() {
+        record.progress.lease = None;
+        return Ok(false);
+    }
+    record.progress.order = None;
+    if let Some(limit) = reached_limit(cx, record, now_ms)? {
+        record.progress.wait_for(limit, lease.controller);
+        return Ok(false);
+    }
+    record.progress.lease = Some(OrderLease { has_begun: true, ..lease });
+    count_orders(cx, record, 1)?;
+    record.progress.attempts.push(now_ms.saturating_add(HOUR_MS));
+    Ok(true)
+}
+
+fn count_orders(cx: &mut Applier, record: &TlsName, change: i64) -> Result<(), StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    if let Some(row) = count_row(record, now_ms) {
+        let count = cx.view().tls_orders(&row)?.saturating_add_signed(change);
+        cx.txn.put(Table::TlsOrders, row, count.to_be_bytes().into());
+    }
+    let past = row_keys::after_time(now_ms);
+    for (row, _) in cx.txn.scan(Table::TlsOrders, &[], Some(&past), OLD_COUNTS_PER_ORDER)? {
+        cx.txn.delete(Table::TlsOrders, row);
+    }
+    Ok(())
+}
+
+fn reached_limit(cx: &Applier, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
+    let OrderProgress { directory, attempts, .. } = &record.progress;
+    let issuances = record.issuances.iter().filter(|(by, _)| by == directory).map(|(_, until)| *until);
+    let (until_ms, reason) = if issuances.clone().count() >= CERTIFICATES_PER_WEEK_MAX {
+        (issuances.min(), format!("{CERTIFICATES_PER_WEEK_MAX} certificates a week for one name"))
+    } else if attempts.len() >= FAILED_ORDERS_PER_HOUR_MAX {
+        (attempts.iter().copied().min(), format!("{FAILED_ORDERS_PER_HOUR_MAX} failed orders an hour"))
+    } else if let Some(row) = count_row(record, now_ms)
+        && cx.view().tls_orders(&row)? >= NAMESPACE_ORDERS_PER_HOUR_MAX
+    {
+        let reason = format!("{NAMESPACE_ORDERS_PER_HOUR_MAX} orders an hour for one namespace");
+        (Some(end_of_hour_ms(now_ms)), reason)
+    } else {
+        return Ok(None);
+    };
+    let reason = format!("the limit of {reason} is reached");
+    Ok(until_ms.map(|until_ms| ReachedLimit { until_ms, reason }))
 }

@@ -31,6 +31,7 @@ extensible!(FormCluster {
     cluster_id, token_secret, lease, terminated_keep_ms, key_events_kept, format_level, admin_digest;
     max_ttl_ms: FORMAT_LEVEL_FIRST,
 });
+
 encode_with_mask!(FormCluster);
 
 /// Changes the [`crate::tables::SuccessorsRecord`].

@@ -34,7 +34,7 @@ pub enum FromDrone {
         session: String,
     },
     Listed(Listed),
-    /// As [`Self::Renew`], and the keys that are renewed join the drone's rounds of their ttls.
+    /// As [`Renew`], and the keys that are renewed join the drone's rounds of their ttls.
     RenewAndJoin(Renew),
     RenewRound {
         drone_id: i32,
@@ -166,6 +166,7 @@ extensible!(RegisterDrone {
     digest: FORMAT_LEVEL_OWN_LEASES,
     condition: FORMAT_LEVEL_PLACEMENT,
 });
+
 encode_with_mask!(RegisterDrone);
 
 /// Renews keys whose backends run on one drone.

@@ -16,7 +16,7 @@
 
 use super::commands::Listed;
 use super::limits::LISTED_PER_ENTRY_MAX;
-use crate::backends::{DroneRecord, Presence};
+use crate::backends::{BackendReads, DroneReads, DroneRecord, Presence};
 use crate::tables::{ReadState, StateError, View};
 use holdfast_types::{BackendStatus, ListedBackend};
 use std::collections::BTreeMap;

@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 /// Number of the `Spawn` action within its entry. `Terminate` actions are numbered from 1.
 pub(crate) const SPAWN_SUB: u32 = 0;
 
-/// Applies one entry. Each file of this folder adds the methods for its commands.
-pub(crate) struct Applier<'s, 'b, R: ReadState + ?Sized> {
-    pub(crate) txn: &'s mut Txn<'b, R>,
+/// One entry while it is applied. Every rule takes it as `cx`.
+pub(crate) struct Applier<'s, 'b> {
+    pub(crate) txn: &'s mut Txn<'b>,
     pub(crate) at: Position,
     /// Cluster time of this entry, in milliseconds.
     pub(crate) now_ms: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Applier<'s, 'b, R: ReadState + ?Sized> {
     pub(crate) format_level: u32,
     /// Written back when the entry ends.
     pub(crate) progress: ProgressRecord,
-    /// Read by every entry that publishes a checksum; [`Self::put_checksums`] writes it.
+    /// Read by every entry that publishes a checksum; [`put_checksums`] writes it.
     pub(crate) checksums: ChecksumsRecord,
     /// While it is set, no key is acquired or renewed ([`crate::tables::SuccessorsRecord`]).
     pub(crate) superseded_by: Option<String>,
@@ -34,14 +34,14 @@ pub(crate) struct Applier<'s, 'b, R: ReadState + ?Sized> {
     pub(crate) tally: Tally,
     /// See [`crate::log::Applied::replayed`].
     pub(crate) replayed: bool,
-    wakeups: BTreeSet<Wakeup>,
+    pub(crate) wakeups: BTreeSet<Wakeup>,
     pub(crate) next_terminate_sub: u32,
     pub(crate) next_key_event: u32,
 }
 
-impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
+impl<'s, 'b> Applier<'s, 'b> {
     pub(crate) fn new(
-        txn: &'s mut Txn<'b, R>,
+        txn: &'s mut Txn<'b>,
         at: Position,
         own_term_only: bool,
         Head { format_level, cluster, progress, checksums, superseded_by }: Head,
@@ -70,7 +70,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
         (head, self.wakeups.into_iter().collect(), tally)
     }
 
-    pub(crate) fn view(&self) -> View<&Txn<'b, R>> {
+    pub(crate) fn view(&self) -> View<&Txn<'b>> {
         View(&*self.txn)
     }
 
@@ -78,26 +78,30 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
     pub(crate) fn encode(&self, record: &impl Format) -> Vec<u8> {
         encode_at(record, self.format_level)
     }
+}
 
-    pub(crate) fn wake(&mut self, wakeup: Wakeup) {
-        self.wakeups.insert(wakeup);
-    }
+pub(crate) fn wake(cx: &mut Applier, wakeup: Wakeup) {
+    cx.wakeups.insert(wakeup);
+}
 
+impl<'s, 'b> Applier<'s, 'b> {
     /// The cluster's record; only `FormCluster` runs without one.
     pub(crate) fn cluster(&self) -> Result<&ClusterRecord, StateError> {
         self.cluster.as_ref().ok_or_else(|| damaged("a command ran before the cluster was formed"))
     }
+}
 
-    pub(crate) fn put_cluster(&mut self, record: ClusterRecord) {
-        self.txn.put(Table::Meta, row_keys::CLUSTER.to_vec(), self.encode(&record));
-        self.cluster = Some(record);
-    }
+pub(crate) fn put_cluster(cx: &mut Applier, record: ClusterRecord) {
+    cx.txn.put(Table::Meta, row_keys::CLUSTER.to_vec(), cx.encode(&record));
+    cx.cluster = Some(record);
+}
 
-    pub(crate) fn put_checksums(&mut self, record: ChecksumsRecord) {
-        self.txn.put(Table::Meta, row_keys::CHECKSUMS.to_vec(), self.encode(&record));
-        self.checksums = record;
-    }
+pub(crate) fn put_checksums(cx: &mut Applier, record: ChecksumsRecord) {
+    cx.txn.put(Table::Meta, row_keys::CHECKSUMS.to_vec(), cx.encode(&record));
+    cx.checksums = record;
+}
 
+impl<'s, 'b> Applier<'s, 'b> {
     /// Moves the entry of `row` in an index by time. `None` stands for no entry.
     pub(crate) fn refile(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
         if from_ms == to_ms {
@@ -110,22 +114,22 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
             self.txn.put(table, row_keys::timed(at_ms, row), Vec::new());
         }
     }
+}
 
-    /// Deletes the first `limit` entries of a time index up to `until_ms`, and returns their names.
-    pub(crate) fn take_due(
-        &mut self,
-        table: Table,
-        until_ms: u64,
-        limit: usize,
-    ) -> Result<Vec<String>, StateError> {
-        let rows = self.txn.scan(table, &[], Some(&row_keys::after_time(until_ms)), limit)?;
-        let mut due = Vec::with_capacity(rows.len());
-        for (entry, _) in rows {
-            due.push(name_of(table, &entry)?);
-            self.txn.delete(table, entry);
-        }
-        Ok(due)
+/// Deletes the first `limit` entries of a time index up to `until_ms`, and returns their names.
+pub(crate) fn take_due(
+    cx: &mut Applier,
+    table: Table,
+    until_ms: u64,
+    limit: usize,
+) -> Result<Vec<String>, StateError> {
+    let rows = cx.txn.scan(table, &[], Some(&row_keys::after_time(until_ms)), limit)?;
+    let mut due = Vec::with_capacity(rows.len());
+    for (entry, _) in rows {
+        due.push(name_of(table, &entry)?);
+        cx.txn.delete(table, entry);
     }
+    Ok(due)
 }
 
 /// Stops the replica if an invariant is broken.

@@ -7,11 +7,13 @@ mod limits;
 mod outcome;
 mod wakeup;
 
-pub use idempotency::{Idempotency, IdempotencyRecord};
+pub use idempotency::{Idempotency, IdempotencyReads, IdempotencyRecord};
 pub use limits::*;
 pub use outcome::{Holder, Outcome, Refusal, ReportOutcome};
 pub use wakeup::Wakeup;
 
-pub(crate) use applier::{Applier, SPAWN_SUB, count_down, ensure};
+pub(crate) use applier::{
+    Applier, SPAWN_SUB, count_down, ensure, put_checksums, put_cluster, take_due, wake,
+};
 pub(crate) use extensible::{Extensible, decode_optional, encode_with_mask, extensible, is_set, mask_of};
-pub(crate) use idempotency::record_name;
+pub(crate) use idempotency::{forget_response, record_name, remember_response, sweep_idempotency};

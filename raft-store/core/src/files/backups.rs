@@ -5,6 +5,7 @@ use crate::entry::{Applier, Outcome};
 use crate::tables::codec::OneVersion;
 use crate::tables::{ReadState, StateError, Table, View, row_keys};
 use bincode::{Decode, Encode};
+use easy_ext::ext;
 use holdfast_types::backend::message;
 use std::collections::BTreeMap;
 
@@ -69,25 +70,24 @@ impl BackupsRecord {
     }
 }
 
-impl<R: ReadState> View<R> {
-    pub fn backups(&self) -> Result<BackupsRecord, StateError> {
+#[ext(BackupReads)]
+pub impl<R: ReadState> View<R> {
+    fn backups(&self) -> Result<BackupsRecord, StateError> {
         Ok(self.read(Table::Meta, row_keys::BACKUPS)?.unwrap_or_default())
     }
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(crate) fn backup(
-        &mut self,
-        target: &str,
-        wall_ms: u64,
-        change: &BackupChange,
-    ) -> Result<Outcome, StateError> {
-        let before = self.view().backups()?;
-        let mut record = before.clone();
-        record.change(target, wall_ms, change);
-        if record != before {
-            self.txn.put(Table::Meta, row_keys::BACKUPS.to_vec(), self.encode(&record));
-        }
-        Ok(Outcome::Updated(record != before))
+pub(crate) fn record_backup(
+    cx: &mut Applier,
+    target: &str,
+    wall_ms: u64,
+    change: &BackupChange,
+) -> Result<Outcome, StateError> {
+    let before = cx.view().backups()?;
+    let mut record = before.clone();
+    record.change(target, wall_ms, change);
+    if record != before {
+        cx.txn.put(Table::Meta, row_keys::BACKUPS.to_vec(), cx.encode(&record));
     }
+    Ok(Outcome::Updated(record != before))
 }

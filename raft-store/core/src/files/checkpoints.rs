@@ -6,12 +6,18 @@
 //!
 //! A pause that is not renewed ends with cluster time alone, and the key then starts from its final save.
 
+use super::changes::{OnChange, change_files};
 use super::commands::CheckpointAction;
-use super::history::is_unnamed;
+use super::copies::{is_built_in, require_save};
+use super::copy_reads::CopyReads;
+use super::history::{is_reserved, is_unnamed, time_of_day_ms};
 use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
+use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
-use crate::entry::{Applier, Outcome, Refusal, Wakeup};
-use crate::tables::{ReadState, StateError};
+use super::writes::put_files;
+use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::keys::keeps_keys_free;
+use crate::tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, FilesChange, FilesRecord, Pause, ReplicaId, Save,
@@ -72,99 +78,96 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
     Err(problem.to_owned())
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn checkpoint(
-        &mut self,
-        url: &str,
-        store: FilesStoreRecord,
-        key: &KeyConfig,
-        action: &CheckpointAction,
-        replicas: &[ReplicaId],
-    ) -> Result<Outcome, StateError> {
-        let stored = self.view().files(key)?;
-        let before = match (action, stored) {
-            (CheckpointAction::Fork { parent, save, .. }, stored) => {
-                if stored.is_some_and(|record| !record.is_deleted() && record.head != Some(*save)) {
-                    return refused("the target already has files");
-                }
-                let replace = FilesChange::Replace { parent: *parent, save: *save };
-                match self.change_files(url, store.clone(), key, None, &replace, replicas)? {
-                    Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => {
-                        *record
-                    }
-                    other => return Ok(other),
-                }
+pub(super) fn apply_checkpoint(
+    cx: &mut Applier,
+    url: &str,
+    store: FilesStoreRecord,
+    key: &KeyConfig,
+    action: &CheckpointAction,
+    replicas: &[ReplicaId],
+    on_change: OnChange,
+) -> Result<Outcome, StateError> {
+    let stored = cx.view().files(key)?;
+    let before = match (action, stored) {
+        (CheckpointAction::Fork { parent, save, .. }, stored) => {
+            if stored.is_some_and(|record| !record.is_deleted() && record.head != Some(*save)) {
+                return refused("the target already has files");
             }
-            (_, Some(record)) if record.store == url => record,
-            _ => return refused("the key has no files in that store"),
-        };
-        let mut record = before.clone();
-        let paused_by = record.checkpoints.paused_by(self.now_ms);
-        let until_ms = self.now_ms.saturating_add(RESTORE_PAUSE_MS);
-        match action {
-            CheckpointAction::Name(name) => {
-                if let Err(why) = name_head(&mut record, name, store.epoch) {
-                    return refused(why);
-                }
-            }
-            // A restore may be about to use that save's objects, so they must not be collected meanwhile.
-            CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
-                if paused_by.is_some() || self.is_reserved(key)? =>
-            {
-                return being_replaced();
-            }
-            CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, self.time_of_day_ms()?),
-            CheckpointAction::Forget(name) => {
-                if record.checkpoints.saves.remove(name).is_some() {
-                    self.schedule_collection(&mut record);
-                }
-            }
-            CheckpointAction::Pause => {
-                if let Some(refusal) = self.keeps_keys_free()? {
-                    return Ok(Outcome::Refused(refusal));
-                }
-                record.checkpoints.pause = Some(Pause { token: self.at.index, until_ms });
-            }
-            CheckpointAction::RenewPause(token) if paused_by == Some(*token) => {
-                record.checkpoints.pause = Some(Pause { token: *token, until_ms });
-            }
-            CheckpointAction::RenewPause(_) => return Ok(Outcome::Refused(Refusal::NotHolder)),
-            CheckpointAction::EndPause(token) => {
-                if record.checkpoints.pause.take_if(|pause| pause.token == *token).is_some() {
-                    self.wake(Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
-                }
-            }
-            CheckpointAction::Fork { template, .. } => {
-                record.format = record.format.max(SaveFormat::V2);
-                record.checkpoints.template.clone_from(template);
+            let replace = FilesChange::Replace { parent: *parent, save: *save };
+            match change_files(cx, (url, store.clone()), key, None, &replace, replicas, on_change)? {
+                Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => *record,
+                other => return Ok(other),
             }
         }
-        if record.checkpoints.saves != before.checkpoints.saves {
-            self.announce_checkpoints(key, url)?;
+        (_, Some(record)) if record.store == url => record,
+        _ => return refused("the key has no files in that store"),
+    };
+    let mut record = before.clone();
+    let paused_by = record.checkpoints.paused_by(cx.now_ms);
+    let until_ms = cx.now_ms.saturating_add(RESTORE_PAUSE_MS);
+    match action {
+        CheckpointAction::Name(name) => {
+            if let Err(why) = name_head(&mut record, name, store.epoch) {
+                return refused(why);
+            }
         }
-        if record != before {
-            self.put_files(key, Some(&before), &record);
-        }
-        Ok(Outcome::Files(Verdict::Done, Box::new(record)))
-    }
-
-    /// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
-    pub(super) fn schedule_collection(&self, record: &mut FilesRecord) {
-        if !self.is_built_in(&record.store)
-            && let Some(anchor) = record.head_id()
+        // A restore may be about to use that save's objects, so they must not be collected meanwhile.
+        CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
+            if paused_by.is_some() || is_reserved(cx, key)? =>
         {
-            let at_ms = self.now_ms.saturating_add(COLLECTION_DELAY_MS);
-            record.collection.get_or_insert(Collection { at_ms, anchor });
+            return being_replaced();
+        }
+        CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, time_of_day_ms(cx)?),
+        CheckpointAction::Forget(name) => {
+            if record.checkpoints.saves.remove(name).is_some() {
+                schedule_collection(cx, &mut record);
+            }
+        }
+        CheckpointAction::Pause => {
+            if let Some(refusal) = keeps_keys_free(cx)? {
+                return Ok(Outcome::Refused(refusal));
+            }
+            record.checkpoints.pause = Some(Pause { token: cx.at.index, until_ms });
+        }
+        CheckpointAction::RenewPause(token) if paused_by == Some(*token) => {
+            record.checkpoints.pause = Some(Pause { token: *token, until_ms });
+        }
+        CheckpointAction::RenewPause(_) => return Ok(Outcome::Refused(Refusal::NotHolder)),
+        CheckpointAction::EndPause(token) => {
+            if record.checkpoints.pause.take_if(|pause| pause.token == *token).is_some() {
+                wake(cx, Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
+            }
+        }
+        CheckpointAction::Fork { template, .. } => {
+            record.format = record.format.max(SaveFormat::V2);
+            record.checkpoints.template.clone_from(template);
         }
     }
+    if record.checkpoints.saves != before.checkpoints.saves {
+        announce_checkpoints(cx, key, url)?;
+    }
+    if record != before {
+        put_files(cx, key, Some(&before), &record);
+    }
+    Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+}
 
-    /// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
-    pub(super) fn announce_checkpoints(&mut self, key: &KeyConfig, url: &str) -> Result<(), StateError> {
-        if self.is_built_in(url)
-            && let Some(required) = self.view().required_save(key)?
-        {
-            self.require(key, required)?;
-        }
-        Ok(())
+/// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
+pub(super) fn schedule_collection(cx: &Applier, record: &mut FilesRecord) {
+    if !is_built_in(cx, &record.store)
+        && let Some(anchor) = record.head_id()
+    {
+        let at_ms = cx.now_ms.saturating_add(COLLECTION_DELAY_MS);
+        record.collection.get_or_insert(Collection { at_ms, anchor });
     }
+}
+
+/// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
+pub(super) fn announce_checkpoints(cx: &mut Applier, key: &KeyConfig, url: &str) -> Result<(), StateError> {
+    if is_built_in(cx, url)
+        && let Some(required) = cx.view().required_save(key)?
+    {
+        require_save(cx, key, required)?;
+    }
+    Ok(())
 }

@@ -1,40 +1,44 @@
 //! Which saves of a template's code are pinned, and which of them are still needed.
 
 use super::limits::CODE_UPLOADS_KEPT;
+use super::reads::FileReads;
 use crate::backends::Launch;
 use crate::tables::{ReadState, StateError, Table, View, row_keys};
+use crate::templates::VersionReads;
+use easy_ext::ext;
 use holdfast_types::files::{Code, FilesRecord, Generation, Save, SaveId, code_key};
 use std::collections::{BTreeMap, BTreeSet};
 
-impl<R: ReadState> View<R> {
+#[ext(CodeReads)]
+pub impl<R: ReadState> View<R> {
     /// The code with this id if it is pinned, which it must be for a new version to name it.
-    pub fn code(&self, template: &str, id: SaveId) -> Result<Option<Code>, StateError> {
+    fn code(&self, template: &str, id: SaveId) -> Result<Option<Code>, StateError> {
         let record = self.files(&code_key(template))?.unwrap_or_default();
         let save = record.checkpoints.saves.get(&id.to_string());
         Ok(save.map(|save| Code { template: template.to_owned(), save: *save }))
     }
 
     /// The URL of the store that has the code of a launch, if it has code.
-    pub fn code_store(&self, launch: &Launch) -> Result<Option<String>, StateError> {
+    fn code_store(&self, launch: &Launch) -> Result<Option<String>, StateError> {
         let Some(code) = launch.code() else { return Ok(None) };
         Ok(Some(self.files(&code.key())?.unwrap_or_default().store))
     }
 
     /// The number of backends with this code that have not terminated.
-    pub fn code_backends(&self, template: &str, id: SaveId) -> Result<u64, StateError> {
+    fn code_backends(&self, template: &str, id: SaveId) -> Result<u64, StateError> {
         let row = row_keys::pair(template, &id.to_string());
         Ok(self.number(Table::CodeBackends, &row, "a number of backends")?.unwrap_or(0))
     }
 
     /// The generation of the only upload or deletion that can still be committed to this record.
-    pub fn code_writer(&self, record: &FilesRecord, now_ms: u64) -> Result<Option<Generation>, StateError> {
+    fn code_writer(&self, record: &FilesRecord, now_ms: u64) -> Result<Option<Generation>, StateError> {
         let writer = self.owned_files_store(&record.store)?.zip(record.checkpoints.paused_by(now_ms));
         let generation = writer.map(|(store, token)| Generation { epoch: store.epoch, token });
         Ok(generation.filter(|generation| *generation > record.generation))
     }
 
     /// The pins of a template's record that must stay.
-    pub(super) fn needed_code(
+    fn needed_code(
         &self,
         template: &str,
         record: &FilesRecord,
@@ -62,7 +66,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Whether [`crate::files::CodeAction::Release`] would change the record of a template's code.
-    pub fn has_unneeded_code(
+    fn has_unneeded_code(
         &self,
         template: &str,
         record: &FilesRecord,

@@ -1,19 +1,21 @@
 //! What the controllers' replicas of the built-in store are to have.
 
-use super::reads::key_of;
+use super::reads::{FileReads, key_of};
 use super::records::{ReplicasRecord, RequiredSave};
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::CLUSTER_STORE;
 
-impl<R: ReadState> View<R> {
-    pub fn copies(&self) -> Result<ReplicasRecord, StateError> {
+#[ext(CopyReads)]
+pub impl<R: ReadState> View<R> {
+    fn copies(&self) -> Result<ReplicasRecord, StateError> {
         Ok(self.read(Table::Meta, row_keys::COPIES)?.unwrap_or_default())
     }
 
     /// Whether all keys have moved out of the built-in store, so that a controller needs no replica any more.
-    pub fn has_left_built_in_store(&self) -> Result<bool, StateError> {
+    fn has_left_built_in_store(&self) -> Result<bool, StateError> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);
         };
@@ -26,12 +28,12 @@ impl<R: ReadState> View<R> {
         Ok(self.files_stores()?.iter().any(|(_, it)| it.cluster_id == own.cluster_id && it.epoch > own.epoch))
     }
 
-    pub fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {
+    fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {
         self.read(Table::RequiredSaves, &row_keys::pair(&key.namespace, &key.name))
     }
 
     /// Up to `limit` keys after this one, in the order of namespaces and names.
-    pub fn required_saves(
+    fn required_saves(
         &self,
         after: Option<&KeyConfig>,
         limit: usize,
@@ -44,7 +46,7 @@ impl<R: ReadState> View<R> {
 
     /// Up to `limit` keys whose required save has last changed after this log index, each with the index of
     /// that change, the earliest first. A key that changes again moves to the end.
-    pub fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
+    fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
         let rows = self.0.scan(
             Table::RequiredSaveLog,
             &row_keys::timed(index.saturating_add(1), &[]),

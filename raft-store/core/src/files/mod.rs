@@ -21,13 +21,19 @@ mod stores;
 mod undo;
 mod writes;
 
-pub use backups::{BackupChange, BackupTarget, BackupsRecord};
+pub use backups::{BackupChange, BackupReads, BackupTarget, BackupsRecord};
+pub use code_reads::CodeReads;
 pub use commands::{CheckpointAction, CodeAction, FilesAction, FilesCommand, ReplicasCommand};
+pub use copy_reads::CopyReads;
 pub use limits::*;
+pub use reads::FileReads;
 pub use records::{FilesStoreRecord, RESERVED_BY, ReplicasRecord, RequiredSave, Undo};
-pub use undo::DueUndo;
+pub use undo::{DueUndo, UndoReads};
 
+pub(crate) use apply::{apply_files, apply_replicas};
+pub(crate) use backups::record_backup;
+pub(crate) use code::{check_code, count_code_backend, end_code_upload};
 pub(crate) use copies::set_voters;
 pub(crate) use reads::key_of;
-pub(crate) use stores::Departure;
-pub(crate) use undo::{changed_at_ms, has_ended};
+pub(crate) use stores::{Departure, stop_awaiting};
+pub(crate) use undo::{changed_at_ms, has_ended, put_undo, undo_for};

@@ -2,9 +2,10 @@
 
 use super::limits::FILES_STORES_MAX;
 use super::records::FilesStoreRecord;
-use crate::backends::{BackendRecord, DroneRecord};
+use crate::backends::{BackendRecord, DroneReads, DroneRecord};
 use crate::tables::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES, decode};
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
 
@@ -14,13 +15,14 @@ pub(crate) fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
     Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
 }
 
-impl<R: ReadState> View<R> {
-    pub fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
+#[ext(FileReads)]
+pub impl<R: ReadState> View<R> {
+    fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
         self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
     }
 
     /// Up to `limit` records with `start <= row < end`, where a row is a [`crate::tables::row_keys::pair`].
-    pub fn files_from(
+    fn files_from(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
@@ -31,7 +33,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Up to `limit` keys that are open or damaged, with the data ids of their homes: of one home, or of all.
-    pub fn unsaved_files(
+    fn unsaved_files(
         &self,
         data_id: Option<&str>,
         limit: usize,
@@ -47,45 +49,35 @@ impl<R: ReadState> View<R> {
     }
 
     /// Up to `limit` keys of a store whose collection is due, the earliest first.
-    pub fn due_collections(
-        &self,
-        store: &str,
-        now_ms: u64,
-        limit: usize,
-    ) -> Result<Vec<KeyConfig>, StateError> {
+    fn due_collections(&self, store: &str, now_ms: u64, limit: usize) -> Result<Vec<KeyConfig>, StateError> {
         let start = row_keys::collection(store, 0, &[]);
         let end = row_keys::collection(store, now_ms.saturating_add(1), &[]);
         let rows = self.0.scan(Table::FilesCollections, &start, Some(&end), limit)?;
         rows.iter().map(|(row, _)| key_of(row.get(start.len()..).unwrap_or_default())).collect()
     }
 
-    pub fn files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+    fn files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
         self.read(Table::FilesStores, url.as_bytes())
     }
 
     /// Every store that this cluster, or the one of its backup, has owned.
-    pub fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
+    fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
         self.named_rows(Table::FilesStores, FILES_STORES_MAX)
     }
 
     /// The record of a store, unless it came with a backup and has not been taken over.
-    pub fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+    fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
         let cluster_id = self.cluster()?.map(|cluster| cluster.cluster_id);
         Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))
     }
 
     /// The drone of a home, if it still runs on that data directory.
-    pub fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
+    fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
         let drone = self.drone_by_name(&home.cluster, &home.drone)?;
         Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
     }
 
-    pub fn home_state(
-        &self,
-        record: &FilesRecord,
-        ttl_ms: u64,
-        now_ms: u64,
-    ) -> Result<HomeState, StateError> {
+    fn home_state(&self, record: &FilesRecord, ttl_ms: u64, now_ms: u64) -> Result<HomeState, StateError> {
         let Some(home) = &record.home else { return Ok(HomeState::Gone) };
         let lost = self.lost_drone(&home.cluster, &home.drone)?.filter(|lost| lost.at_ms >= home.since_ms);
         // A drone that was declared lost may have been restarted since, with its files or without.
@@ -96,7 +88,7 @@ impl<R: ReadState> View<R> {
         let is_present = |drone: &DroneRecord| {
             // One that was restarted without the store can neither start the key nor close the record.
             let at_ms =
-                if self.can_save(drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
+                if can_save(self, drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
             Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)
         };
         Ok(match self.home_drone(home)? {
@@ -108,21 +100,8 @@ impl<R: ReadState> View<R> {
         })
     }
 
-    /// Whether a drone uses the record's store, or an earlier store of this cluster, as it does after a move
-    /// until it is switched over.
-    fn can_save(&self, drone: &DroneRecord, record: &FilesRecord) -> Result<bool, StateError> {
-        let Some(url) = drone.scheduling().condition.files_store() else { return Ok(false) };
-        Ok(url == record.store
-            || (self.format_level()? >= FORMAT_LEVEL_UNSAVED_MOVES
-                && self.owned_files_store(url)?.is_some_and(|store| store.epoch < record.generation.epoch)))
-    }
-
     /// Whether a backend may have failed for want of its files, and not by a fault of its program.
-    pub(crate) fn lacked_files(
-        &self,
-        backend: &BackendRecord,
-        drone: &DroneRecord,
-    ) -> Result<bool, StateError> {
+    fn lacked_files(&self, backend: &BackendRecord, drone: &DroneRecord) -> Result<bool, StateError> {
         if backend.was_ready() || backend.start.as_ref().is_none_or(|start| start.files.is_none()) {
             return Ok(false);
         }
@@ -139,7 +118,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Whether a key may be waiting for this drone, so that an operator may still have to declare it lost.
-    pub(crate) fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+    fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         let Some(data_id) = &drone.data_id else { return Ok(false) };
         let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
             && self.files_stores()?.iter().any(|(_, store)| store.awaited.contains(data_id));
@@ -148,7 +127,20 @@ impl<R: ReadState> View<R> {
     }
 
     /// Whether an operator has declared the drone lost, and it has not been restarted since.
-    pub fn is_declared_lost(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+    fn is_declared_lost(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         Ok(self.lost_drone(&drone.cluster, &drone.name)?.is_some_and(|lost| lost.names(&drone.incarnation)))
     }
+}
+
+/// Whether a drone uses the record's store, or an earlier store of this cluster, as it does after a move
+/// until it is switched over.
+fn can_save(
+    view: &View<impl ReadState>,
+    drone: &DroneRecord,
+    record: &FilesRecord,
+) -> Result<bool, StateError> {
+    let Some(url) = drone.scheduling().condition.files_store() else { return Ok(false) };
+    Ok(url == record.store
+        || (view.format_level()? >= FORMAT_LEVEL_UNSAVED_MOVES
+            && view.owned_files_store(url)?.is_some_and(|store| store.epoch < record.generation.epoch)))
 }

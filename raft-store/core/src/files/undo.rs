@@ -13,12 +13,15 @@
 //! restore it.
 
 use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_MAX};
+use super::reads::FileReads;
 use super::records::Undo;
-use crate::backends::BackendRecord;
+use crate::backends::{BackendReads, BackendRecord};
 use crate::entry::Applier;
+use crate::keys::KeyReads;
 use crate::tables::codec::{FORMAT_LEVEL_UNDO, decode};
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use crate::templates::Template;
+use easy_ext::ext;
 use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveProblemKind};
 use holdfast_types::run_options::ReadyCheck;
 use holdfast_types::{BackendStatus, KeyConfig};
@@ -34,10 +37,11 @@ pub struct DueUndo {
     pub save: SaveId,
 }
 
-impl<R: ReadState> View<R> {
+#[ext(UndoReads)]
+pub impl<R: ReadState> View<R> {
     /// The token under which a drone is to restore the files of a free key: that of a pause once they are
     /// saved, or that of an undo.
-    pub fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
+    fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
             Some(token) => Ok(Some(token)),
@@ -56,18 +60,18 @@ impl<R: ReadState> View<R> {
         self.0.scan(Table::Undos, &[], None, UNDOS_MAX)?.iter().map(decoded).collect()
     }
 
-    pub(crate) fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
+    fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
         self.read(Table::Undos, &row_keys::pair(&key.namespace, &key.name))
     }
 
     /// The save to which a trial may still take the key back.
-    pub fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
+    fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
     /// The backend of an undo and its key's files. `None` if the undo is void, which it then remains.
-    pub(crate) fn undo_subject(
+    fn undo_subject(
         &self,
         key: &KeyConfig,
         undo: &Undo,
@@ -85,7 +89,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// The restore that a free key needs, once the trial's changes are in the history or cannot get there.
-    pub fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
+    fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
         let is_held = self.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > now_ms);
@@ -102,12 +106,12 @@ impl<R: ReadState> View<R> {
         }))
     }
 
-    pub fn due_undos(&self, now_ms: u64) -> Result<Vec<DueUndo>, StateError> {
+    fn due_undos(&self, now_ms: u64) -> Result<Vec<DueUndo>, StateError> {
         self.undos()?.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose()).collect()
     }
 
     /// Whether the final save of `last` is worth waiting for.
-    pub(crate) fn is_being_saved(
+    fn is_being_saved(
         &self,
         record: &FilesRecord,
         last: &BackendRecord,
@@ -121,45 +125,43 @@ impl<R: ReadState> View<R> {
     }
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// How to undo the writes of the trial backend that this entry starts. `None` if it has no files, if they
-    /// have no complete save, or if it will count as ready from its start.
-    pub(crate) fn undo_for(
-        &self,
-        key: &KeyConfig,
-        backend_id: &str,
-        Template { launch, .. }: &Template,
-    ) -> Result<Option<Undo>, StateError> {
-        if self.format_level < FORMAT_LEVEL_UNDO
-            || launch.options().files.is_none()
-            || launch.options().ready == Some(ReadyCheck::None)
-        {
-            return Ok(None);
-        }
-        let Some(record) = self.view().files(key)? else { return Ok(None) };
-        let Some(store) = self.view().owned_files_store(&record.store)? else { return Ok(None) };
-        // The store may have a newer save than a record from a backup knows.
-        let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
-        let generation = Generation { epoch: store.epoch, token: self.at.index };
-        let save = if is_complete { record.head_id() } else { None };
-        Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
+/// How to undo the writes of the trial backend that this entry starts. `None` if it has no files, if they
+/// have no complete save, or if it will count as ready from its start.
+pub(crate) fn undo_for(
+    cx: &Applier,
+    key: &KeyConfig,
+    backend_id: &str,
+    Template { launch, .. }: &Template,
+) -> Result<Option<Undo>, StateError> {
+    if cx.format_level < FORMAT_LEVEL_UNDO
+        || launch.options().files.is_none()
+        || launch.options().ready == Some(ReadyCheck::None)
+    {
+        return Ok(None);
     }
+    let Some(record) = cx.view().files(key)? else { return Ok(None) };
+    let Some(store) = cx.view().owned_files_store(&record.store)? else { return Ok(None) };
+    // The store may have a newer save than a record from a backup knows.
+    let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
+    let generation = Generation { epoch: store.epoch, token: cx.at.index };
+    let save = if is_complete { record.head_id() } else { None };
+    Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
+}
 
-    /// Also deletes the rows that have become void.
-    pub(crate) fn put_undo(&mut self, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
-        let mut others = 0;
-        for (other, earlier) in self.view().undos()? {
-            if self.view().undo_subject(&other, &earlier)?.is_some() {
-                others += 1;
-            } else {
-                self.txn.delete(Table::Undos, row_keys::pair(&other.namespace, &other.name));
-            }
+/// Also deletes the rows that have become void.
+pub(crate) fn put_undo(cx: &mut Applier, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
+    let mut others = 0;
+    for (other, earlier) in cx.view().undos()? {
+        if cx.view().undo_subject(&other, &earlier)?.is_some() {
+            others += 1;
+        } else {
+            cx.txn.delete(Table::Undos, row_keys::pair(&other.namespace, &other.name));
         }
-        if others < UNDOS_MAX {
-            self.txn.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), self.encode(undo));
-        }
-        Ok(())
     }
+    if others < UNDOS_MAX {
+        cx.txn.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), cx.encode(undo));
+    }
+    Ok(())
 }
 
 pub(crate) fn changed_at_ms(backend: &BackendRecord) -> u64 {

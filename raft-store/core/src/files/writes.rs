@@ -2,7 +2,7 @@
 
 use super::records::FilesStoreRecord;
 use crate::entry::Applier;
-use crate::tables::{ReadState, Table, row_keys};
+use crate::tables::{Table, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::FilesRecord;
 
@@ -20,19 +20,22 @@ pub(super) fn bytes(record: &FilesRecord) -> u64 {
     record.head.map_or(0, |head| head.bytes)
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn put_store(&mut self, url: &str, store: &FilesStoreRecord) {
-        self.txn.put(Table::FilesStores, url.into(), self.encode(store));
-    }
+pub(super) fn put_store(cx: &mut Applier, url: &str, store: &FilesStoreRecord) {
+    cx.txn.put(Table::FilesStores, url.into(), cx.encode(store));
+}
 
-    pub(super) fn put_files(&mut self, key: &KeyConfig, stored: Option<&FilesRecord>, record: &FilesRecord) {
-        let row = row_keys::pair(&key.namespace, &key.name);
-        for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
-            self.txn.delete(table, entry);
-        }
-        for (table, entry) in index_entries(record, &row) {
-            self.txn.put(table, entry, Vec::new());
-        }
-        self.txn.put(Table::Files, row, self.encode(record));
+pub(super) fn put_files(
+    cx: &mut Applier,
+    key: &KeyConfig,
+    stored: Option<&FilesRecord>,
+    record: &FilesRecord,
+) {
+    let row = row_keys::pair(&key.namespace, &key.name);
+    for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
+        cx.txn.delete(table, entry);
     }
+    for (table, entry) in index_entries(record, &row) {
+        cx.txn.put(table, entry, Vec::new());
+    }
+    cx.txn.put(Table::Files, row, cx.encode(record));
 }

@@ -3,4 +3,5 @@
 mod reads;
 mod records;
 
+pub use reads::HostReads;
 pub use records::HostRecord;

@@ -3,14 +3,16 @@
 use super::records::HostRecord;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, row_keys, text};
+use easy_ext::ext;
 
-impl<R: ReadState> View<R> {
-    pub fn host(&self, host: &str) -> Result<Option<HostRecord>, StateError> {
+#[ext(HostReads)]
+pub impl<R: ReadState> View<R> {
+    fn host(&self, host: &str) -> Result<Option<HostRecord>, StateError> {
         self.read(Table::Hosts, host.as_bytes())
     }
 
     /// Up to `limit` host names that follow `after`.
-    pub fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
+    fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
         let rows = self.0.scan(Table::Hosts, &row_keys::after(after.into()), None, limit)?;
         rows.into_iter().map(|(host, record)| Ok((text(host)?, decode(&record)?))).collect()
     }

@@ -6,4 +6,10 @@ mod records;
 mod rules;
 
 pub use limits::*;
+pub use reads::KeptReads;
 pub use records::{Due, Keep, KeyRules, StartQueue};
+
+pub(crate) use rules::{
+    await_next_version, change_rules, drop_keep, end_back_off, is_kept, keep_key, kept_key_started,
+    schedule_restart, suspend,
+};

@@ -3,15 +3,18 @@
 use super::records::{KeyRules, StartQueue};
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use crate::templates::TemplateReads;
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 
-impl<R: ReadState> View<R> {
-    pub fn key_rules(&self, namespace: &str, name: &str) -> Result<KeyRules, StateError> {
+#[ext(KeptReads)]
+pub impl<R: ReadState> View<R> {
+    fn key_rules(&self, namespace: &str, name: &str) -> Result<KeyRules, StateError> {
         Ok(self.read(Table::KeyRules, &row_keys::pair(namespace, name))?.unwrap_or_default())
     }
 
     /// Up to `limit` keys that are kept or suspended, after the [`crate::tables::row_keys::pair`] `after`.
-    pub fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
+    fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
         let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
         rows.into_iter()
             .map(|(key, rules)| {
@@ -25,7 +28,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// The templates that have keys in a queue.
-    pub fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
+    fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
         let (mut found, mut start) = (Vec::new(), Vec::new());
         while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {
             let (template, _) = split_due_start(&entry)?;
@@ -35,21 +38,15 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// Where the entries of a queue end that do not wait for the template's next version.
-    fn queue_end(&self, template: &str) -> Result<Vec<u8>, StateError> {
-        let next = self.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
-        Ok(row_keys::due_start(template, next, 0, &[]))
-    }
-
     /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`. Those that wait for its
     /// next version do not count.
-    pub fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
-        let end = self.queue_end(template)?;
+    fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
+        let end = queue_end(self, template)?;
         Ok(self.0.scan(Table::DueStarts, &row_keys::pair(template, ""), Some(&end), limit)?.len())
     }
 
     /// Up to `limit` kept keys that are due to start at `now_ms` from a template, given its current version.
-    pub fn due_keys(
+    fn due_keys(
         &self,
         queue: StartQueue,
         template: &str,
@@ -58,7 +55,7 @@ impl<R: ReadState> View<R> {
         limit: usize,
     ) -> Result<Vec<KeyConfig>, StateError> {
         let end = row_keys::due_start(template, version, now_ms.saturating_add(1), &[])
-            .min(self.queue_end(template)?);
+            .min(queue_end(self, template)?);
         let mut found = Vec::new();
         for (entry, _) in self.0.scan(queue.table(), &row_keys::pair(template, ""), Some(&end), limit)? {
             let (_, (namespace, name)) = split_due_start(&entry)?;
@@ -76,4 +73,10 @@ impl<R: ReadState> View<R> {
 
 fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
     row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
+}
+
+/// Where the entries of a queue end that do not wait for the template's next version.
+fn queue_end(view: &View<impl ReadState>, template: &str) -> Result<Vec<u8>, StateError> {
+    let next = view.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
+    Ok(row_keys::due_start(template, next, 0, &[]))
 }

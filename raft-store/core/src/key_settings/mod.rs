@@ -8,4 +8,7 @@ mod rules;
 
 pub use commands::KeySettingsCommand;
 pub use limits::*;
+pub use reads::SettingsReads;
 pub use records::KeySettings;
+
+pub(crate) use rules::apply_key_settings;

@@ -2,6 +2,7 @@
 
 use super::records::KeySettings;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use std::collections::BTreeSet;
 
@@ -9,18 +10,19 @@ use std::collections::BTreeSet;
 const TABLES_OF_KEYS: [Table; 6] =
     [Table::Keys, Table::Files, Table::Alarms, Table::UnsavedAlarms, Table::KeyRules, Table::KeySettings];
 
-impl<R: ReadState> View<R> {
-    pub fn key_settings(&self, namespace: &str, name: &str) -> Result<KeySettings, StateError> {
+#[ext(SettingsReads)]
+pub impl<R: ReadState> View<R> {
+    fn key_settings(&self, namespace: &str, name: &str) -> Result<KeySettings, StateError> {
         Ok(self.read(Table::KeySettings, &row_keys::pair(namespace, name))?.unwrap_or_default())
     }
 
-    pub(super) fn settings_bytes(&self, row: &[u8]) -> Result<u64, StateError> {
+    fn settings_bytes(&self, row: &[u8]) -> Result<u64, StateError> {
         Ok(self.number(Table::SettingsBytes, row, "the size of keys' settings")?.unwrap_or(0))
     }
 
     /// Up to `limit` keys, held or not, whose [`crate::tables::row_keys::pair`] is from `start` to before `end`. Those with
     /// deleted files are among them.
-    pub fn known_keys(
+    fn known_keys(
         &self,
         start: &[u8],
         end: Option<&[u8]>,

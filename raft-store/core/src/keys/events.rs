@@ -5,10 +5,11 @@
 //! and by that whether its rows were still the right ones.
 
 use super::record::KeyHolder;
-use crate::entry::{Applier, Wakeup};
+use crate::entry::{Applier, Wakeup, wake};
 use crate::tables::codec::OneVersion;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use bincode::{Decode, Encode};
+use easy_ext::ext;
 use holdfast_types::files::Save;
 
 impl OneVersion for KeyEventRecord {}
@@ -44,78 +45,73 @@ pub enum KeyChange {
     },
 }
 
-impl<R: ReadState> View<R> {
-    /// Number of the next event, and how many are kept.
-    fn key_events_end(&self) -> Result<(u64, u32), StateError> {
-        let kept = self.cluster()?.map_or(1, |cluster| cluster.key_events_kept);
-        Ok((self.progress()?.key_events, kept))
-    }
-
-    fn key_event(&self, number: u64, kept: u32) -> Result<KeyEventRecord, StateError> {
-        self.read(Table::KeyEvents, &row_keys::key_event(number, kept))?
-            .ok_or_else(|| damaged(format!("event {number} of the keys is missing")))
-    }
-
+#[ext(KeyEventReads)]
+pub impl<R: ReadState> View<R> {
     /// The number of the first event after `after`, which is a log index and the number of an event within that entry. `None`
     /// if events between them may have been replaced by newer ones, or if a restored cluster never had that index.
-    pub fn key_event_after(&self, after: (u64, u32)) -> Result<Option<u64>, StateError> {
+    fn key_event_after(&self, after: (u64, u32)) -> Result<Option<u64>, StateError> {
         // The cluster of the backup may have gone on after it.
         if self.restored()?.is_some_and(|restored| after.0 < restored.index) {
             return Ok(None);
         }
-        let (end, kept) = self.key_events_end()?;
+        let (end, kept) = key_events_end(self)?;
         let oldest = end.saturating_sub(u64::from(kept));
         let (mut first, mut beyond) = (oldest, end);
         while first < beyond {
             let middle = first + (beyond - first) / 2;
-            if self.key_event(middle, kept)?.at <= after {
+            if key_event(self, middle, kept)?.at <= after {
                 first = middle + 1;
             } else {
                 beyond = middle;
             }
         }
         // Only the event before `first` shows that none is missing, unless `first` is the very first.
-        let (end, _) = self.key_events_end()?;
+        let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))
     }
 
     /// Up to `limit` events from number `from` on, oldest first. `None` if newer ones have replaced them.
-    pub fn key_events(&self, from: u64, limit: usize) -> Result<Option<Vec<KeyEventRecord>>, StateError> {
-        let (end, kept) = self.key_events_end()?;
+    fn key_events(&self, from: u64, limit: usize) -> Result<Option<Vec<KeyEventRecord>>, StateError> {
+        let (end, kept) = key_events_end(self)?;
         let end = end.min(from.saturating_add(limit as u64));
-        let events = (from..end).map(|number| self.key_event(number, kept)).collect::<Result<_, _>>()?;
-        let (end, _) = self.key_events_end()?;
+        let events = (from..end).map(|number| key_event(self, number, kept)).collect::<Result<_, _>>()?;
+        let (end, _) = key_events_end(self)?;
         Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
     }
 }
 
-impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
-    /// Records a change of who holds a key, for those who watch.
-    pub(crate) fn key_event(
-        &mut self,
-        namespace: &str,
-        name: &str,
-        token: u64,
-        change: KeyChange,
-    ) -> Result<(), StateError> {
-        let kept = self.cluster()?.key_events_kept;
-        let record = KeyEventRecord {
-            at: (self.at.index, self.next_key_event),
-            time_ms: self.now_ms,
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            token,
-            change,
-        };
-        self.txn.put(
-            Table::KeyEvents,
-            row_keys::key_event(self.progress.key_events, kept),
-            self.encode(&record),
-        );
-        self.next_key_event += 1;
-        self.progress.key_events += 1;
-        self.wake(Wakeup::KeyEvents);
-        Ok(())
-    }
+/// Records a change of who holds a key, for those who watch.
+pub(crate) fn record_event(
+    cx: &mut Applier,
+    namespace: &str,
+    name: &str,
+    token: u64,
+    change: KeyChange,
+) -> Result<(), StateError> {
+    let kept = cx.cluster()?.key_events_kept;
+    let record = KeyEventRecord {
+        at: (cx.at.index, cx.next_key_event),
+        time_ms: cx.now_ms,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        token,
+        change,
+    };
+    cx.txn.put(Table::KeyEvents, row_keys::key_event(cx.progress.key_events, kept), cx.encode(&record));
+    cx.next_key_event += 1;
+    cx.progress.key_events += 1;
+    wake(cx, Wakeup::KeyEvents);
+    Ok(())
+}
+
+/// Number of the next event, and how many are kept.
+fn key_events_end(view: &View<impl ReadState>) -> Result<(u64, u32), StateError> {
+    let kept = view.cluster()?.map_or(1, |cluster| cluster.key_events_kept);
+    Ok((view.progress()?.key_events, kept))
+}
+
+fn key_event(view: &View<impl ReadState>, number: u64, kept: u32) -> Result<KeyEventRecord, StateError> {
+    view.read(Table::KeyEvents, &row_keys::key_event(number, kept))?
+        .ok_or_else(|| damaged(format!("event {number} of the keys is missing")))
 }

@@ -60,7 +60,7 @@ pub enum RenewedKey {
         id: String,
         token: u64,
     },
-    /// Nor for the members of a round. [`crate::tables::View::renewed_keys`] finds them.
+    /// Nor for the members of a round. `View::renewed_keys` finds them.
     OfRound {
         /// See [`crate::keys::Renewer::row`].
         row: Vec<u8>,

@@ -7,6 +7,7 @@ use super::renewer::Renewer;
 use super::round_record::Rounds;
 use crate::tables::codec::decode;
 use crate::tables::{PAGES_PER_DRONE, ReadState, StateError, Table, View, damaged, row_keys};
+use easy_ext::ext;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedKey {
@@ -15,12 +16,13 @@ pub struct NamedKey {
     pub record: KeyRecord,
 }
 
-impl<R: ReadState> View<R> {
+#[ext(KeyReads)]
+pub impl<R: ReadState> View<R> {
     /// `None` if the key is free. It may have expired: compare `expires_at_ms` with the cluster time.
-    pub fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
+    fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         let mut missed = None;
         while let Some(mut key) = self.key_row(namespace, name)? {
-            if self.update_expiry(namespace, name, &mut key)? {
+            if update_expiry(self, namespace, name, &mut key)? {
                 return Ok(Some(key));
             }
             // Entries can be applied between reads, but a lease leaves its page only when its key is freed.
@@ -32,45 +34,35 @@ impl<R: ReadState> View<R> {
     }
 
     /// The record as it is stored: the expiry of a [paged](KeyRecord::paged) key is out of date.
-    pub(crate) fn key_row(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
+    fn key_row(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         self.read(Table::Keys, &row_keys::pair(namespace, name))
     }
 
-    /// Gives a stored record its present expiry. Returns `false` if its page no longer has it.
-    fn update_expiry(&self, namespace: &str, name: &str, key: &mut KeyRecord) -> Result<bool, StateError> {
-        let Some((renewer, id)) = key.paged(namespace, name) else { return Ok(true) };
-        // This order yields an expiry that the key really had, even if it joins or leaves a round meanwhile.
-        let rounds = self.rounds(renewer)?;
-        let page = self.lease_page(&renewer.page(id))?.unwrap_or_default();
-        let lease = page.find(id).ok().map(|at| &page.leases[at]).filter(|lease| lease.token == key.token);
-        Ok(lease.map(|lease| key.expires_at_ms = rounds.expiry_of(lease)).is_some())
-    }
-
     /// The page at [`Renewer::page`].
-    pub(super) fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
+    fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
         self.read(Table::LeasePages, row_key)
     }
 
     /// All pages of a renewer, with their keys.
-    pub(crate) fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
+    fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let start = renewer.row();
         let end = renewer.numbered_page(PAGES_PER_DRONE);
         let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
         rows.into_iter().map(|(row_key, page)| Ok((row_key, decode(&page)?))).collect()
     }
 
-    pub fn rounds<'a>(&self, renewer: impl Into<Renewer<'a>>) -> Result<Rounds, StateError> {
+    fn rounds<'a>(&self, renewer: impl Into<Renewer<'a>>) -> Result<Rounds, StateError> {
         Ok(self.read(Table::Rounds, &renewer.into().row())?.unwrap_or_default())
     }
 
     /// The members of a renewer's round of that ttl.
-    pub fn members(&self, renewer: Renewer, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
+    fn members(&self, renewer: Renewer, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
         let leases = self.lease_pages(renewer)?.into_iter().flat_map(|(_, page)| page.leases);
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
     /// Keys that may have expired at `now_ms`, by the expiry index, which ignores renewals and paged keys.
-    pub fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
+    fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
         let rows = self.0.scan(Table::KeyExpiry, &[], Some(&row_keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
             let (indexed_at_ms, pair) = row_keys::split_timed(&entry)?;
@@ -86,7 +78,7 @@ impl<R: ReadState> View<R> {
     /// Returns them with the cursor for the next page, if there is one. It looks at no more than ten times `limit` rows, so a
     /// page can hold few keys or none although others follow.
     #[allow(clippy::type_complexity)]
-    pub fn keys(
+    fn keys(
         &self,
         namespace: Option<&str>,
         prefix: &str,
@@ -117,7 +109,7 @@ impl<R: ReadState> View<R> {
                 }
                 // A key that was freed since the scan has no expiry to show.
                 let mut record = decode(&value)?;
-                if self.update_expiry(ns, name, &mut record)? {
+                if update_expiry(self, ns, name, &mut record)? {
                     found.push(NamedKey { namespace: ns.to_owned(), name: name.to_owned(), record });
                 }
             } else if namespace.is_some() {
@@ -128,4 +120,19 @@ impl<R: ReadState> View<R> {
         }
         Ok((found, if more_below { last_seen } else { None }))
     }
+}
+
+/// Gives a stored record its present expiry. Returns `false` if its page no longer has it.
+fn update_expiry(
+    view: &View<impl ReadState>,
+    namespace: &str,
+    name: &str,
+    key: &mut KeyRecord,
+) -> Result<bool, StateError> {
+    let Some((renewer, id)) = key.paged(namespace, name) else { return Ok(true) };
+    // This order yields an expiry that the key really had, even if it joins or leaves a round meanwhile.
+    let rounds = view.rounds(renewer)?;
+    let page = view.lease_page(&renewer.page(id))?.unwrap_or_default();
+    let lease = page.find(id).ok().map(|at| &page.leases[at]).filter(|lease| lease.token == key.token);
+    Ok(lease.map(|lease| key.expires_at_ms = rounds.expiry_of(lease)).is_some())
 }

@@ -1,13 +1,18 @@
 //! Renewing keys, and preventing it.
 
 use super::commands::RenewKey;
+use super::index::{extend_key, put_key, tell_renewal};
 use super::outcome::{RenewOutcome, RenewedKey};
 use super::page_record::{LeasePage, PagedLease, Renewable};
+use super::pages::{doubt_renewals, store_new_page, store_page, unfile_key};
+use super::reads::KeyReads;
 use super::record::{KeyHolder, KeyRecord};
 use super::renewer::Renewer;
-use crate::backends::Presence;
+use super::rounds::{join_round, store_rounds};
+use crate::backends::{BackendReads, Presence};
 use crate::entry::{Applier, Outcome, Refusal};
-use crate::tables::{ReadState, StateError, row_keys};
+use crate::kept::suspend;
+use crate::tables::{StateError, row_keys};
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
 
@@ -22,215 +27,205 @@ pub(super) fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
     own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Renews keys by name. Reads and writes each page once at most.
-    pub(crate) fn renew(
-        &mut self,
-        renewer: Renewer,
-        items: &[RenewKey],
-        mode: RenewMode,
-    ) -> Result<Outcome, StateError> {
-        let formed = self.cluster()?.lease;
-        let mut rounds = self.view().rounds(renewer)?;
-        let mut has_joined = false;
-        let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
-        let mut by_page: Vec<_> = items.iter().map(|item| row_keys::page_number(&item.id)).zip(0..).collect();
-        by_page.sort_unstable();
-        for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
-            let row_key = renewer.numbered_page(of_page[0].0);
-            let stored = self.view().lease_page(&row_key)?;
-            let is_new = stored.is_none();
-            let mut page = stored.unwrap_or_default();
-            // A key that leaves its round may have to move the page's entry back.
-            let joins = mode == RenewMode::JoinRounds && (is_new || page.filed_at_ms.is_some());
-            for &(_, at) in of_page {
-                let item = &items[at];
-                outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
-                    Ok(paged @ PagedLease { renewable: Renewable::Yes, .. }) => {
-                        self.renew_paged(renewer, paged, item, &formed, None)
-                    }
-                    Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
-                        self.renew_paged(renewer, paged, item, &formed, Some(ttl_ms))
-                    }
-                    Ok(paged @ &mut PagedLease { renewable: Renewable::InRound(own_ttl_ms), .. }) => {
-                        paged.expires_at_ms = rounds.expiry_of(paged);
-                        self.renew_paged(renewer, paged, item, &formed, own_ttl_ms)
-                    }
-                    _ => self.renew_by_records(renewer, (&mut page, is_new), item, &formed)?,
-                };
-                if joins
-                    && outcomes[at].granted(&formed).is_some()
-                    && let Ok(found) = page.find(&item.id)
-                {
-                    has_joined |= self.join_round(&mut rounds, &mut page.leases[found]);
+/// Renews keys by name. Reads and writes each page once at most.
+pub(crate) fn renew_keys(
+    cx: &mut Applier,
+    renewer: Renewer,
+    items: &[RenewKey],
+    mode: RenewMode,
+) -> Result<Outcome, StateError> {
+    let formed = cx.cluster()?.lease;
+    let mut rounds = cx.view().rounds(renewer)?;
+    let mut has_joined = false;
+    let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
+    let mut by_page: Vec<_> = items.iter().map(|item| row_keys::page_number(&item.id)).zip(0..).collect();
+    by_page.sort_unstable();
+    for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
+        let row_key = renewer.numbered_page(of_page[0].0);
+        let stored = cx.view().lease_page(&row_key)?;
+        let is_new = stored.is_none();
+        let mut page = stored.unwrap_or_default();
+        // A key that leaves its round may have to move the page's entry back.
+        let joins = mode == RenewMode::JoinRounds && (is_new || page.filed_at_ms.is_some());
+        for &(_, at) in of_page {
+            let item = &items[at];
+            outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
+                Ok(paged @ PagedLease { renewable: Renewable::Yes, .. }) => {
+                    renew_paged(cx, renewer, paged, item, &formed, None)
                 }
-            }
-            if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
-                if is_new { self.store_new_page(row_key, page) } else { self.store_page(row_key, page) }
-            }
-        }
-        if has_joined {
-            self.store_rounds(renewer, rounds);
-        }
-        Ok(Outcome::Renewed(outcomes))
-    }
-
-    /// Whether a renewal names the token of an unexpired key. With its callers, this keeps invariant 4.
-    fn is_held_by(&self, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
-        (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
-            && (expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
-    }
-
-    /// Only a drone's renewal can be late. When a client renews says nothing about the cluster.
-    pub(super) fn is_late(&self, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) -> bool {
-        let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
-        matches!(renewer, Renewer::Drone(_))
-            && expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
-    }
-
-    pub(super) fn count_if_late(&mut self, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) {
-        self.tally.late_renewals += u64::from(self.is_late(renewer, expires_at_ms, lease));
-    }
-
-    /// Renews a key whose records are known to allow it.
-    fn renew_paged(
-        &mut self,
-        renewer: Renewer,
-        paged: &mut PagedLease,
-        item: &RenewKey,
-        formed: &LeaseConfig,
-        own_ttl_ms: Option<u64>,
-    ) -> RenewOutcome {
-        let lease = &formed.or_ttl(own_ttl_ms);
-        if !self.is_held_by(item, paged.token, paged.expires_at_ms) {
-            return RenewOutcome::NotHolder;
-        }
-        if self.superseded_by.is_some() {
-            return RenewOutcome::Prevented;
-        }
-        self.count_if_late(renewer, paged.expires_at_ms, lease);
-        paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
-        if !paged.is_in_round() {
-            paged.renewable = Renewable::granted(own_ttl_ms);
-        }
-        let key = || match renewer {
-            Renewer::Drone(_) => RenewedKey::OfBackend { id: item.id.clone(), token: paged.token },
-            Renewer::Client { namespace, .. } => RenewedKey::Named {
-                namespace: namespace.to_owned(),
-                name: item.id.clone(),
-                token: paged.token,
-            },
-        };
-        self.tell_renewal(key, paged.expires_at_ms);
-        renewed(own_ttl_ms)
-    }
-
-    /// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
-    ///
-    /// A backend that is ending still renews its key, which it needs until none of its processes is left. One that its drone did
-    /// not list does not.
-    fn renew_by_records(
-        &mut self,
-        renewer: Renewer,
-        (page, is_new): (&mut LeasePage, bool),
-        item: &RenewKey,
-        formed: &LeaseConfig,
-    ) -> Result<RenewOutcome, StateError> {
-        let id = item.id.as_str();
-        let of_backend;
-        let (namespace, name, client, backend_ttl_ms) = match renewer {
-            Renewer::Drone(drone_id) => {
-                let Some(backend) = self.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
-                if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
-                    return Ok(RenewOutcome::NotHolder);
+                Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
+                    renew_paged(cx, renewer, paged, item, &formed, Some(ttl_ms))
                 }
-                of_backend = backend.key;
-                (of_backend.namespace.as_str(), of_backend.name.as_str(), None, backend.ttl_ms)
-            }
-            Renewer::Client { namespace, id: client } => (namespace, id, Some(client), None),
-        };
-        let Some(mut key) = self.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
-        let own_ttl_ms = match (renewer, &key.holder) {
-            (Renewer::Drone(_), _) if key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder) => {
-                backend_ttl_ms
-            }
-            (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. })
-                if item.token == Some(key.token) =>
+                Ok(paged @ &mut PagedLease { renewable: Renewable::InRound(own_ttl_ms), .. }) => {
+                    paged.expires_at_ms = rounds.expiry_of(paged);
+                    renew_paged(cx, renewer, paged, item, &formed, own_ttl_ms)
+                }
+                _ => renew_by_records(cx, renewer, (&mut page, is_new), item, &formed)?,
+            };
+            if joins
+                && outcomes[at].granted(&formed).is_some()
+                && let Ok(found) = page.find(&item.id)
             {
-                // Readers rely on a lease staying in its page, and one log entry cannot afford a page write
-                // per key.
-                if key.is_paged() && key.client != client {
-                    return Ok(RenewOutcome::Unknown);
-                }
-                self.cluster()?.own_ttl_ms(Some(*expiry_ms))
+                has_joined |= join_round(cx, &mut rounds, &mut page.leases[found]);
             }
-            _ => return Ok(RenewOutcome::NotHolder),
-        };
-        let found = page.find(id);
-        let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
-        if !self.is_held_by(item, key.token, expires_at_ms) {
-            return Ok(RenewOutcome::NotHolder);
         }
-        if key.is_stopped {
-            return Ok(RenewOutcome::Stopped);
+        if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
+            if is_new { store_new_page(cx, row_key, page) } else { store_page(cx, row_key, page) }
         }
-        if (!key.allow_renew && !planted(Bug::RenewalIgnoresPrevention)) || self.superseded_by.is_some() {
-            return Ok(RenewOutcome::Prevented);
-        }
-        key.mark_received();
-        let can_be_filed = own_ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
-        let at = match found {
-            Ok(at) => at,
-            Err(_) if !page.has_room_for(id) || !can_be_filed => {
-                let lease = formed.or_ttl(own_ttl_ms);
-                self.count_if_late(renewer, expires_at_ms, &lease);
-                self.extend_key(namespace, name, key, lease.expiry_ms);
-                return Ok(renewed(own_ttl_ms));
-            }
-            Err(at) => {
-                let paged = PagedLease {
-                    id: id.into(),
-                    token: key.token,
-                    expires_at_ms,
-                    renewable: Renewable::InDoubt,
-                };
-                page.leases.insert(at, paged);
-                self.unfile_key(namespace, name, &key)?;
-                self.put_key(namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
-                at
-            }
-        };
-        Ok(self.renew_paged(renewer, &mut page.leases[at], item, formed, own_ttl_ms))
     }
+    if has_joined {
+        store_rounds(cx, renewer, rounds);
+    }
+    Ok(Outcome::Renewed(outcomes))
+}
 
-    pub(crate) fn set_allow_renew(
-        &mut self,
-        namespace: &str,
-        name: &str,
-        allow: bool,
-    ) -> Result<Outcome, StateError> {
-        let held = self.view().key(namespace, name)?;
-        let suspension = self.suspend(namespace, name, held.as_ref(), !allow)?;
-        let mut key = match held {
-            Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
-            _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
-        };
-        let changed = key.allow_renew != allow && !key.is_stopped;
-        if changed {
-            key.allow_renew = allow;
-            self.put_renewability(namespace, name, &key)?;
-        }
-        Ok(Outcome::Updated(changed || suspension == Some(Outcome::Updated(true))))
-    }
+/// Whether a renewal names the token of an unexpired key. With its callers, this keeps invariant 4.
+fn is_held_by(cx: &Applier, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
+    (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
+        && (expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
+}
 
-    /// Writes a key whose `allow_renew` has changed, and makes its next renewal read it.
-    pub(super) fn put_renewability(
-        &mut self,
-        namespace: &str,
-        name: &str,
-        key: &KeyRecord,
-    ) -> Result<(), StateError> {
-        self.put_key(namespace, name, key);
-        key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| self.doubt_renewals(renewer, id))
+/// Only a drone's renewal can be late. When a client renews says nothing about the cluster.
+pub(super) fn is_late(cx: &Applier, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) -> bool {
+    let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
+    matches!(renewer, Renewer::Drone(_))
+        && expires_at_ms.saturating_sub(cx.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
+}
+
+pub(super) fn count_if_late(cx: &mut Applier, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) {
+    cx.tally.late_renewals += u64::from(is_late(cx, renewer, expires_at_ms, lease));
+}
+
+/// Renews a key whose records are known to allow it.
+fn renew_paged(
+    cx: &mut Applier,
+    renewer: Renewer,
+    paged: &mut PagedLease,
+    item: &RenewKey,
+    formed: &LeaseConfig,
+    own_ttl_ms: Option<u64>,
+) -> RenewOutcome {
+    let lease = &formed.or_ttl(own_ttl_ms);
+    if !is_held_by(cx, item, paged.token, paged.expires_at_ms) {
+        return RenewOutcome::NotHolder;
     }
+    if cx.superseded_by.is_some() {
+        return RenewOutcome::Prevented;
+    }
+    count_if_late(cx, renewer, paged.expires_at_ms, lease);
+    paged.expires_at_ms = paged.expires_at_ms.max(cx.now_ms.saturating_add(lease.expiry_ms));
+    if !paged.is_in_round() {
+        paged.renewable = Renewable::granted(own_ttl_ms);
+    }
+    let key = || match renewer {
+        Renewer::Drone(_) => RenewedKey::OfBackend { id: item.id.clone(), token: paged.token },
+        Renewer::Client { namespace, .. } => {
+            RenewedKey::Named { namespace: namespace.to_owned(), name: item.id.clone(), token: paged.token }
+        }
+    };
+    tell_renewal(cx, key, paged.expires_at_ms);
+    renewed(own_ttl_ms)
+}
+
+/// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
+///
+/// A backend that is ending still renews its key, which it needs until none of its processes is left. One that its drone did
+/// not list does not.
+fn renew_by_records(
+    cx: &mut Applier,
+    renewer: Renewer,
+    (page, is_new): (&mut LeasePage, bool),
+    item: &RenewKey,
+    formed: &LeaseConfig,
+) -> Result<RenewOutcome, StateError> {
+    let id = item.id.as_str();
+    let of_backend;
+    let (namespace, name, client, backend_ttl_ms) = match renewer {
+        Renewer::Drone(drone_id) => {
+            let Some(backend) = cx.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
+            if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
+                return Ok(RenewOutcome::NotHolder);
+            }
+            of_backend = backend.key;
+            (of_backend.namespace.as_str(), of_backend.name.as_str(), None, backend.ttl_ms)
+        }
+        Renewer::Client { namespace, id: client } => (namespace, id, Some(client), None),
+    };
+    let Some(mut key) = cx.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+    let own_ttl_ms = match (renewer, &key.holder) {
+        (Renewer::Drone(_), _) if key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder) => {
+            backend_ttl_ms
+        }
+        (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
+            // Readers rely on a lease staying in its page, and one log entry cannot afford a page write
+            // per key.
+            if key.is_paged() && key.client != client {
+                return Ok(RenewOutcome::Unknown);
+            }
+            cx.cluster()?.own_ttl_ms(Some(*expiry_ms))
+        }
+        _ => return Ok(RenewOutcome::NotHolder),
+    };
+    let found = page.find(id);
+    let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
+    if !is_held_by(cx, item, key.token, expires_at_ms) {
+        return Ok(RenewOutcome::NotHolder);
+    }
+    if key.is_stopped {
+        return Ok(RenewOutcome::Stopped);
+    }
+    if (!key.allow_renew && !planted(Bug::RenewalIgnoresPrevention)) || cx.superseded_by.is_some() {
+        return Ok(RenewOutcome::Prevented);
+    }
+    key.mark_received();
+    let can_be_filed = own_ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
+    let at = match found {
+        Ok(at) => at,
+        Err(_) if !page.has_room_for(id) || !can_be_filed => {
+            let lease = formed.or_ttl(own_ttl_ms);
+            count_if_late(cx, renewer, expires_at_ms, &lease);
+            extend_key(cx, namespace, name, key, lease.expiry_ms);
+            return Ok(renewed(own_ttl_ms));
+        }
+        Err(at) => {
+            let paged =
+                PagedLease { id: id.into(), token: key.token, expires_at_ms, renewable: Renewable::InDoubt };
+            page.leases.insert(at, paged);
+            unfile_key(cx, namespace, name, &key)?;
+            put_key(cx, namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
+            at
+        }
+    };
+    Ok(renew_paged(cx, renewer, &mut page.leases[at], item, formed, own_ttl_ms))
+}
+
+pub(crate) fn set_allow_renew(
+    cx: &mut Applier,
+    namespace: &str,
+    name: &str,
+    allow: bool,
+) -> Result<Outcome, StateError> {
+    let held = cx.view().key(namespace, name)?;
+    let suspension = suspend(cx, namespace, name, held.as_ref(), !allow)?;
+    let mut key = match held {
+        Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
+        _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
+    };
+    let changed = key.allow_renew != allow && !key.is_stopped;
+    if changed {
+        key.allow_renew = allow;
+        put_renewability(cx, namespace, name, &key)?;
+    }
+    Ok(Outcome::Updated(changed || suspension == Some(Outcome::Updated(true))))
+}
+
+/// Writes a key whose `allow_renew` has changed, and makes its next renewal read it.
+pub(super) fn put_renewability(
+    cx: &mut Applier,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    put_key(cx, namespace, name, key);
+    key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| doubt_renewals(cx, renewer, id))
 }

@@ -13,12 +13,14 @@
 //! not grow, or the log raises the format level beyond what this program knows. The replica then stops.
 
 use super::command::{Command, Proposal};
+use super::dispatch::dispatch;
+use super::idempotency::run_once;
 use crate::entry::{Applier, Outcome, Refusal, Wakeup};
 use crate::files::set_voters;
 use crate::keys::Tally;
 use crate::tables::clock::Stamp;
 use crate::tables::codec::{FORMAT_LEVEL_COPIES, encode_at};
-use crate::tables::{Head, Position, ReadState, StateError, Table, Txn, View, row_keys, seal};
+use crate::tables::{Head, Position, StateError, Table, Txn, View, row_keys, seal};
 
 /// What follows from one entry, besides its writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +35,8 @@ pub struct Applied {
 }
 
 /// Applies the bytes of a proposal on top of `txn`. After an error the transaction must not be committed.
-pub fn apply_encoded<R: ReadState + ?Sized>(
-    txn: &mut Txn<'_, R>,
+pub fn apply_encoded(
+    txn: &mut Txn,
     at: Position,
     stamp: Stamp,
     proposal: &[u8],
@@ -46,19 +48,14 @@ pub fn apply_encoded<R: ReadState + ?Sized>(
 }
 
 /// As [`apply_encoded`], for a proposal in the layout of the level in force.
-pub fn apply<R: ReadState + ?Sized>(
-    txn: &mut Txn<'_, R>,
-    at: Position,
-    stamp: Stamp,
-    proposal: &Proposal,
-) -> Result<Applied, StateError> {
+pub fn apply(txn: &mut Txn, at: Position, stamp: Stamp, proposal: &Proposal) -> Result<Applied, StateError> {
     txn.begin_entry();
     let head = txn.take_head()?;
     apply_if_known(txn, at, stamp, head, Some(proposal))
 }
 
-fn apply_if_known<R: ReadState + ?Sized>(
-    txn: &mut Txn<'_, R>,
+fn apply_if_known(
+    txn: &mut Txn,
     at: Position,
     stamp: Stamp,
     mut head: Head,
@@ -71,24 +68,24 @@ fn apply_if_known<R: ReadState + ?Sized>(
     if is_formed {
         head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
     }
-    let mut applier = Applier::new(txn, at, stamp.own_term_only, head);
-    let cluster_time_ms = applier.now_ms;
+    let mut cx = Applier::new(txn, at, stamp.own_term_only, head);
+    let cluster_time_ms = cx.now_ms;
     let outcome = match allowed {
         _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
         None => Outcome::Refused(Refusal::LevelTooLow),
         Some(Proposal { command, idempotency: Some(idempotency) }) => {
-            applier.run_once(idempotency, command)?
+            run_once(&mut cx, idempotency, command)?
         }
-        Some(Proposal { command, idempotency: None }) => applier.run(command)?,
+        Some(Proposal { command, idempotency: None }) => dispatch(&mut cx, command)?,
     };
-    let replayed = applier.replayed;
-    let (head, wakeups, tally) = applier.finish();
+    let replayed = cx.replayed;
+    let (head, wakeups, tally) = cx.finish();
     seal(txn, at, head);
     Ok(Applied { outcome, replayed, wakeups, cluster_time_ms, tally })
 }
 
 /// Applies a blank entry, which changes only the running checksum.
-pub fn apply_blank<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position) -> Result<(), StateError> {
+pub fn apply_blank(txn: &mut Txn, at: Position) -> Result<(), StateError> {
     txn.begin_entry();
     let head = txn.take_head()?;
     seal(txn, at, head);
@@ -97,8 +94,8 @@ pub fn apply_blank<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position) ->
 
 /// Applies a membership entry. The ids of the members that it names can never be given out again. `voters`
 /// has two sets in a joint membership.
-pub fn apply_membership<R: ReadState + ?Sized>(
-    txn: &mut Txn<'_, R>,
+pub fn apply_membership(
+    txn: &mut Txn,
     at: Position,
     ids: impl IntoIterator<Item = u64>,
     voters: Vec<Vec<u64>>,

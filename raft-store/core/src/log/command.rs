@@ -158,7 +158,7 @@ pub enum Command {
     RevokeAccessToken {
         name: String,
     },
-    /// As [`Self::Lock`], and stores with the key which request acquired it (`apply/claims.rs`).
+    /// As [`Lock`], and stores with the key which request acquired it (`apply/claims.rs`).
     Claim {
         lock: Lock,
         /// The same in all attempts of one request.
@@ -180,7 +180,7 @@ pub enum Command {
     DeleteTemplate {
         name: String,
     },
-    /// As [`Self::Acquire`], with the current version of a template, or the one on trial.
+    /// As [`Acquire`], with the current version of a template, or the one on trial.
     Start(Box<Start>),
     /// Has the leader start a key from this template whenever it is free; without a template, no longer.
     Keep {
@@ -263,7 +263,7 @@ pub enum Command {
     },
     /// Concerns the certificates that our proxies serve.
     Tls(Box<TlsCommand>),
-    /// As [`Self::Claim`], and marks the key as [managed](crate::keys::KeyRecord::is_managed).
+    /// As [`crate::keys::Claim`], and marks the key as [managed](crate::keys::KeyRecord::is_managed).
     ClaimManaged {
         lock: Lock,
         claim: u128,

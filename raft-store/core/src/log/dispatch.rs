@@ -1,114 +1,135 @@
 //! Passes each command to the rule that applies it.
 
 use super::command::Command;
-use crate::drones::FromDrone;
+use super::sweep::apply_sweep;
+use crate::access::{create_access_token, revoke_access_token, revoke_key_tokens};
+use crate::alarms::{apply_alarm, settle_unsaved_alarm, unkeep_key};
+use crate::backends::{ack_actions, revoke_tokens, terminate};
+use crate::certificates::apply_tls;
+use crate::cluster::{
+    accept_checksum, apply_successor, form_cluster, note_checksum_split, raise_format_level, raise_max_ttl,
+};
+use crate::deploys::{delete_template, end_trial, put_template, roll_back, try_template};
+use crate::drones::{
+    FromDrone, apply_listed, declare_drone_lost, drain_drone, enforce_time_limits, note_stopping,
+    record_activity, record_heartbeats, register_drone, report_states, undo_drone_lost,
+};
 use crate::entry::{Applier, Outcome, Refusal};
-use crate::keys::{BATCH_ITEMS_MAX, RenewMode};
-use crate::tables::{ReadState, StateError, Table, row_keys};
-use holdfast_types::StartCause;
+use crate::files::{apply_files, apply_replicas, record_backup};
+use crate::kept::keep_key;
+use crate::key_settings::apply_key_settings;
+use crate::keys::{
+    BATCH_ITEMS_MAX, RenewMode, acquire_lock, claim_lock, claim_managed, renew_keys, renew_lock, renew_locks,
+    renew_round, revoke_key, set_allow_renew, stop_lock, unlock, withdraw,
+};
+use crate::machines::apply_machine;
+use crate::proxies::{lease_certificate, record_addresses, record_keep_alives, record_proxies};
+use crate::starts::{acquire_for_backend, record_condition, start_template};
+use crate::tables::{StateError, Table, row_keys};
 use holdfast_types::time::{ClusterTime, WallTime};
+use holdfast_types::{KeyConfig, StartCause};
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn run(&mut self, command: &Command) -> Result<Outcome, StateError> {
-        match command {
-            Command::FormCluster(form) => self.form_cluster(form),
-            Command::Acquire(acquire) => self.acquire(acquire, None, StartCause::Connect),
-            Command::Start(start) => self.start(start),
-            Command::PutTemplate { name, template } => self.put_template(name, template),
-            Command::TryTemplate { name, template, key, watch_ms } => {
-                self.try_template(name, template, key.clone(), *watch_ms)
-            }
-            Command::EndTrial { name, version, releases } => self.end_trial(name, *version, *releases),
-            Command::RollBack { name, from, to, cause } => self.roll_back(name, *from, *to, cause.as_deref()),
-            Command::DroneCondition { drone_id, session, condition } => {
-                self.drone_condition(*drone_id, session, condition)
-            }
-            Command::DeleteTemplate { name } => self.delete_template(name),
-            Command::Keep { key, template: Some(template) } => self.keep(key, template),
-            Command::Keep { key, template: None } => self.unkeep(key),
-            Command::RevokeKeyTokens { namespace, name, user, issuer, closes } => {
-                self.revoke_key_tokens(namespace, name, user.as_deref(), issuer.as_deref(), *closes)
-            }
-            Command::SetAllowRenew { namespace, name, allow } => {
-                self.set_allow_renew(namespace, name, *allow)
-            }
-            Command::RevokeKey { namespace, name } => self.revoke_key(namespace, name),
-            Command::RegisterDrone(register) => self.register_drone(register),
-            Command::Heartbeats(items) => self.heartbeats(items),
-            Command::Terminate { backend_id, kind, reason } => self.terminate(backend_id, *kind, *reason),
-            Command::Drain { cluster, drone, draining, deadline_in_ms } => {
-                self.drain(cluster, drone, *draining, *deadline_in_ms)
-            }
-            Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
-            Command::Sweep(sweep) => self.sweep(sweep),
-            Command::Files(files) => self.files(files, &[]),
-            Command::Copies(command) => self.replicas(command),
-            Command::KeySettings(command) => self.key_settings(command),
-            Command::Alarm(alarm) => self.alarm(alarm),
-            Command::Machine(command) => self.machine(command),
-            Command::RaiseMaxTtl { max_ttl_ms } => self.raise_max_ttl(*max_ttl_ms),
-            Command::Backup { target, wall_ms, change } => self.backup(target, *wall_ms, change),
-            Command::Addresses { controller, own, proxies } => self.addresses(*controller, own, proxies),
-            Command::Tls(command) => self.tls(command),
-            Command::Tick => Ok(Outcome::Done),
-            Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
-            Command::Batch(commands) => self.batch(commands),
-            Command::EnforceTimeLimits => self.enforce_time_limits(),
-            Command::ChecksumSplit { index, values } => self.note_checksum_split(*index, values),
-            Command::AcceptChecksum { index, value } => self.accept_checksum(*index, *value),
-            Command::RaiseFormatLevel { level, members } => self.raise_format_level(*level, members),
-            Command::KeepAlives(backend_ids) => self.keep_alives(backend_ids),
-            Command::Proxies { controller, proxies } => self.connected_proxies(*controller, proxies),
-            Command::Certificate { cluster, proxy, request } => self.certificate(cluster, proxy, request),
-            Command::Lock(lock) => self.lock(lock, None),
-            Command::Claim { lock, claim, attempt } => self.claim(lock, *claim, *attempt),
-            Command::ClaimManaged { lock, claim, attempt } => self.claim_managed(lock, *claim, *attempt),
-            Command::Withdraw { namespace, name, what } => self.withdraw(namespace, name, what),
-            Command::RenewLock(held) => self.renew_lock(held),
-            Command::RenewLocks { client, steps } => self.renew_locks(client, steps),
-            Command::Unlock(held) => self.unlock(held),
-            Command::StopLock(held) => self.stop_lock(held),
-            Command::Successor(command) => self.successor(command),
-            Command::DeclareDroneLost { cluster, drone, incarnation } => {
-                self.declare_drone_lost(cluster, drone, incarnation)
-            }
-            Command::UndoDroneLost { cluster, drone } => self.undo_drone_lost(cluster, drone),
-            Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates } => {
-                self.create_access_token(digest, name, grant, *expires_in_ms, templates.clone())
-            }
-            Command::RevokeAccessToken { name } => self.revoke_access_token(name),
+pub(super) fn dispatch(cx: &mut Applier, command: &Command) -> Result<Outcome, StateError> {
+    match command {
+        Command::FormCluster(form) => form_cluster(cx, form),
+        Command::Acquire(acquire) => acquire_for_backend(cx, acquire, None, StartCause::Connect),
+        Command::Start(start) => start_template(cx, start),
+        Command::PutTemplate { name, template } => put_template(cx, name, template),
+        Command::TryTemplate { name, template, key, watch_ms } => {
+            try_template(cx, name, template, key.clone(), *watch_ms)
         }
+        Command::EndTrial { name, version, releases } => end_trial(cx, name, *version, *releases),
+        Command::RollBack { name, from, to, cause } => roll_back(cx, name, *from, *to, cause.as_deref()),
+        Command::DroneCondition { drone_id, session, condition } => {
+            record_condition(cx, *drone_id, session, condition)
+        }
+        Command::DeleteTemplate { name } => delete_template(cx, name),
+        Command::Keep { key, template: Some(template) } => keep_key(cx, key, template),
+        Command::Keep { key, template: None } => unkeep_key(cx, key),
+        Command::RevokeKeyTokens { namespace, name, user, issuer, closes } => {
+            revoke_key_tokens(cx, namespace, name, user.as_deref(), issuer.as_deref(), *closes)
+        }
+        Command::SetAllowRenew { namespace, name, allow } => set_allow_renew(cx, namespace, name, *allow),
+        Command::RevokeKey { namespace, name } => revoke_key(cx, namespace, name),
+        Command::RegisterDrone(register) => register_drone(cx, register),
+        Command::Heartbeats(items) => record_heartbeats(cx, items),
+        Command::Terminate { backend_id, kind, reason } => terminate(cx, backend_id, *kind, *reason),
+        Command::Drain { cluster, drone, draining, deadline_in_ms } => {
+            drain_drone(cx, cluster, drone, *draining, *deadline_in_ms)
+        }
+        Command::RevokeTokens { backend_id, user } => revoke_tokens(cx, backend_id, user),
+        Command::Sweep(sweep) => apply_sweep(cx, sweep),
+        Command::Files(files) => apply_files(cx, files, &[], files_changed),
+        Command::Copies(command) => apply_replicas(cx, command, files_changed),
+        Command::KeySettings(command) => apply_key_settings(cx, command),
+        Command::Alarm(alarm) => apply_alarm(cx, alarm),
+        Command::Machine(command) => apply_machine(cx, command),
+        Command::RaiseMaxTtl { max_ttl_ms } => raise_max_ttl(cx, *max_ttl_ms),
+        Command::Backup { target, wall_ms, change } => record_backup(cx, target, *wall_ms, change),
+        Command::Addresses { controller, own, proxies } => record_addresses(cx, *controller, own, proxies),
+        Command::Tls(command) => apply_tls(cx, command),
+        Command::Tick => Ok(Outcome::Done),
+        Command::WallClock { wall_ms } => note_wall_clock(cx, *wall_ms),
+        Command::Batch(commands) => apply_batch(cx, commands),
+        Command::EnforceTimeLimits => enforce_time_limits(cx),
+        Command::ChecksumSplit { index, values } => note_checksum_split(cx, *index, values),
+        Command::AcceptChecksum { index, value } => accept_checksum(cx, *index, *value),
+        Command::RaiseFormatLevel { level, members } => raise_format_level(cx, *level, members),
+        Command::KeepAlives(backend_ids) => record_keep_alives(cx, backend_ids),
+        Command::Proxies { controller, proxies } => record_proxies(cx, *controller, proxies),
+        Command::Certificate { cluster, proxy, request } => lease_certificate(cx, cluster, proxy, request),
+        Command::Lock(lock) => acquire_lock(cx, lock, None),
+        Command::Claim { lock, claim, attempt } => claim_lock(cx, lock, *claim, *attempt),
+        Command::ClaimManaged { lock, claim, attempt } => claim_managed(cx, lock, *claim, *attempt),
+        Command::Withdraw { namespace, name, what } => withdraw(cx, namespace, name, what),
+        Command::RenewLock(held) => renew_lock(cx, held),
+        Command::RenewLocks { client, steps } => renew_locks(cx, client, steps),
+        Command::Unlock(held) => unlock(cx, held),
+        Command::StopLock(held) => stop_lock(cx, held),
+        Command::Successor(command) => apply_successor(cx, command),
+        Command::DeclareDroneLost { cluster, drone, incarnation } => {
+            declare_drone_lost(cx, cluster, drone, incarnation)
+        }
+        Command::UndoDroneLost { cluster, drone } => undo_drone_lost(cx, cluster, drone),
+        Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates } => {
+            create_access_token(cx, digest, name, grant, *expires_in_ms, templates.clone())
+        }
+        Command::RevokeAccessToken { name } => revoke_access_token(cx, name),
     }
+}
 
-    fn wall_clock(&mut self, wall_ms: u64) -> Result<Outcome, StateError> {
-        let mut record = self.view().wall_clock()?;
-        let is_new = record.note(ClusterTime::from_ms(self.now_ms), WallTime::from_ms(wall_ms));
-        if is_new {
-            self.txn.put(Table::Meta, row_keys::WALL_CLOCK.to_vec(), self.encode(&record));
-        }
-        Ok(Outcome::Updated(is_new))
+fn note_wall_clock(cx: &mut Applier, wall_ms: u64) -> Result<Outcome, StateError> {
+    let mut record = cx.view().wall_clock()?;
+    let is_new = record.note(ClusterTime::from_ms(cx.now_ms), WallTime::from_ms(wall_ms));
+    if is_new {
+        cx.txn.put(Table::Meta, row_keys::WALL_CLOCK.to_vec(), cx.encode(&record));
     }
+    Ok(Outcome::Updated(is_new))
+}
 
-    fn batch(&mut self, commands: &[FromDrone]) -> Result<Outcome, StateError> {
-        if commands.iter().map(FromDrone::items).sum::<usize>() > BATCH_ITEMS_MAX {
-            return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
-        }
-        let outcomes = commands.iter().map(|command| match command {
-            FromDrone::Renew(renew) => self.renew(renew.drone_id.into(), &renew.keys, RenewMode::RenewOnly),
-            FromDrone::RenewAndJoin(renew) => {
-                self.renew(renew.drone_id.into(), &renew.keys, RenewMode::JoinRounds)
-            }
-            FromDrone::RenewRound { drone_id, round } => self.renew_round((*drone_id).into(), round),
-            FromDrone::ReportStates(report) => self.report_states(report),
-            FromDrone::AckActions { drone_id, session, action_ids } => {
-                self.ack_actions(*drone_id, session, action_ids)
-            }
-            FromDrone::Activity { drone_id, incarnation, activity_id, items } => {
-                self.activity(*drone_id, incarnation, *activity_id, items)
-            }
-            FromDrone::Listed(listed) => self.listed(listed),
-            FromDrone::Stopping { drone_id, session } => self.stopping(*drone_id, session),
-        });
-        Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
+fn apply_batch(cx: &mut Applier, commands: &[FromDrone]) -> Result<Outcome, StateError> {
+    if commands.iter().map(FromDrone::items).sum::<usize>() > BATCH_ITEMS_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
     }
+    let outcomes = commands.iter().map(|command| match command {
+        FromDrone::Renew(renew) => renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::RenewOnly),
+        FromDrone::RenewAndJoin(renew) => {
+            renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::JoinRounds)
+        }
+        FromDrone::RenewRound { drone_id, round } => renew_round(cx, (*drone_id).into(), round),
+        FromDrone::ReportStates(report) => report_states(cx, report),
+        FromDrone::AckActions { drone_id, session, action_ids } => {
+            ack_actions(cx, *drone_id, session, action_ids)
+        }
+        FromDrone::Activity { drone_id, incarnation, activity_id, items } => {
+            record_activity(cx, *drone_id, incarnation, *activity_id, items)
+        }
+        FromDrone::Listed(listed) => apply_listed(cx, listed),
+        FromDrone::Stopping { drone_id, session } => note_stopping(cx, *drone_id, session),
+    });
+    Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
+}
+
+fn files_changed(cx: &mut Applier, key: &KeyConfig) -> Result<(), StateError> {
+    settle_unsaved_alarm(cx, &key.namespace, &key.name, None).map(drop)
 }

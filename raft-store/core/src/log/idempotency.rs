@@ -3,21 +3,28 @@
 //! work with it (invariant 1).
 
 use super::command::Command;
+use super::dispatch::dispatch;
 use crate::alarms::AlarmCommand;
-use crate::entry::{Applier, Idempotency, IdempotencyRecord, Outcome, Refusal, record_name};
-use crate::keys::{IDEMPOTENCY_RECORDS_MAX, Lock};
+use crate::backends::BackendReads;
+use crate::entry::{
+    Applier, Idempotency, IdempotencyReads, IdempotencyRecord, Outcome, Refusal, record_name,
+    remember_response,
+};
+use crate::keys::{IDEMPOTENCY_RECORDS_MAX, KeyReads, Lock};
 use crate::starts::Starter;
 use crate::tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
 use crate::tables::{ReadState, StateError, View};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState> View<R> {
+#[ext(ReplayReads)]
+pub impl<R: ReadState> View<R> {
     /// The name of a request's idempotency record at a format level, and the record, which may have expired.
     ///
     /// From level 2 on, each namespace has its own `Idempotency-Key`s for the commands that a tenant can propose. That is decided
     /// here and not by the proposer, which may not know yet that the level was raised.
-    pub fn recorded(
+    fn recorded(
         &self,
         command: &Command,
         Idempotency { key, body_digest }: &Idempotency,
@@ -49,47 +56,45 @@ impl<R: ReadState> View<R> {
     }
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Runs a command unless an answer is recorded under its key.
-    pub(super) fn run_once(
-        &mut self,
-        idempotency: &Idempotency,
-        command: &Command,
-    ) -> Result<Outcome, StateError> {
-        let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let (name, known) = self.view().recorded(command, idempotency, self.format_level)?;
-        let is_full = known.is_none() && self.progress.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
-        if let Some(record) = known.filter(|record| record.expires_at_ms > self.now_ms) {
-            if record.body_digest != idempotency.body_digest {
-                return refused(Refusal::IdempotencyMismatch);
-            }
-            if !self.is_still_held(command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
-                return refused(Refusal::NotHolder);
-            }
-            self.replayed = true;
-            return Ok(record.outcome);
+/// Runs a command unless an answer is recorded under its key.
+pub(super) fn run_once(
+    cx: &mut Applier,
+    idempotency: &Idempotency,
+    command: &Command,
+) -> Result<Outcome, StateError> {
+    let refused = |refusal| Ok(Outcome::Refused(refusal));
+    let (name, known) = cx.view().recorded(command, idempotency, cx.format_level)?;
+    let is_full = known.is_none() && cx.progress.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
+    if let Some(record) = known.filter(|record| record.expires_at_ms > cx.now_ms) {
+        if record.body_digest != idempotency.body_digest {
+            return refused(Refusal::IdempotencyMismatch);
         }
-        // Repeating one of these would start another backend, or find the key held by the caller itself.
-        let needs_record = matches!(command, Command::Lock(_))
-            || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
-            || matches!(command, Command::Acquire(acquire) if acquire.is_generated);
-        if is_full && needs_record && self.format_level < FORMAT_LEVEL_CLAIMS {
-            return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
+        if !is_still_held(cx, command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
+            return refused(Refusal::NotHolder);
         }
-        let outcome = self.run(command)?;
-        // A request that was refused or has to wait may get another answer when it is repeated.
-        if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
-            self.remember(&name, idempotency.body_digest, &outcome)?;
-        }
-        Ok(outcome)
+        cx.replayed = true;
+        return Ok(record.outcome);
     }
+    // Repeating one of these would start another backend, or find the key held by the caller itself.
+    let needs_record = matches!(command, Command::Lock(_))
+        || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
+        || matches!(command, Command::Acquire(acquire) if acquire.is_generated);
+    if is_full && needs_record && cx.format_level < FORMAT_LEVEL_CLAIMS {
+        return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
+    }
+    let outcome = dispatch(cx, command)?;
+    // A request that was refused or has to wait may get another answer when it is repeated.
+    if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
+        remember_response(cx, &name, idempotency.body_digest, &outcome)?;
+    }
+    Ok(outcome)
+}
 
-    /// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
-    fn is_still_held(&self, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
-        let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
-            return Ok(true);
-        };
-        let held = self.view().key(&key.namespace, &key.name)?;
-        Ok(held.is_some_and(|held| held.token == *token && held.expires_at_ms > self.now_ms))
-    }
+/// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
+fn is_still_held(cx: &Applier, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
+    let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
+        return Ok(true);
+    };
+    let held = cx.view().key(&key.namespace, &key.name)?;
+    Ok(held.is_some_and(|held| held.token == *token && held.expires_at_ms > cx.now_ms))
 }

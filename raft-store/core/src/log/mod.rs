@@ -11,4 +11,6 @@ mod sweep;
 
 pub use apply::{Applied, apply, apply_blank, apply_encoded, apply_membership};
 pub use command::{Command, Proposal, Sweep};
+pub use idempotency::ReplayReads;
 pub use renewal::RenewalPlan;
+pub use sweep::SweepReads;

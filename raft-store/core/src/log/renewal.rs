@@ -12,7 +12,7 @@ use super::command::Command;
 use crate::drones::{FromDrone, Renew};
 use crate::entry::Outcome;
 use crate::keys::{
-    LeasePage, LockClient, RenewKey, RenewOutcome, RenewRound, RenewStep, Renewable, Renewer, Round,
+    KeyReads, LeasePage, LockClient, RenewKey, RenewOutcome, RenewRound, RenewStep, Renewable, Renewer, Round,
 };
 use crate::tables::codec::FORMAT_LEVEL_ROUNDS;
 use crate::tables::{PAGES_PER_DRONE, ReadState, StateError, View, row_keys};

@@ -2,14 +2,18 @@
 //! expired key can be acquired without a sweep.
 
 use super::command::{Command, Sweep};
-use crate::drones::DRONE_KEEP_MS;
-use crate::entry::{Applier, Outcome, SWEEP_RECORDS_MAX};
-use crate::keys::SWEEP_KEYS_MAX;
+use crate::access::{sweep_access_tokens, sweep_key_revocations};
+use crate::backends::{BackendReads, backfill, forget_supplied_ids};
+use crate::drones::{DRONE_KEEP_MS, sweep_drones, sweep_terminated};
+use crate::entry::{Applier, Outcome, SWEEP_RECORDS_MAX, sweep_idempotency};
+use crate::keys::{KeyReads, SWEEP_KEYS_MAX, sweep_key, sweep_pages, sweep_rounds};
 use crate::tables::{ReadState, StateError, Table, View};
+use easy_ext::ext;
 
-impl<R: ReadState> View<R> {
+#[ext(SweepReads)]
+pub impl<R: ReadState> View<R> {
     /// The sweep that a leader should propose at `now_ms`, if it would find anything.
-    pub fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
+    fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
         let keys = self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?;
         let records = self.has_old_records(now_ms)?;
         let is_due = !keys.is_empty()
@@ -20,7 +24,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Whether a sweep at `now_ms` would find records to delete or to index.
-    pub fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
+    fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
         let Some(cluster) = self.cluster()? else { return Ok(false) };
         for (table, keep_ms) in [
             (Table::Terminated, cluster.terminated_keep_ms),
@@ -40,24 +44,22 @@ impl<R: ReadState> View<R> {
     }
 }
 
-impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn sweep(&mut self, sweep: &Sweep) -> Result<Outcome, StateError> {
-        for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
-            self.sweep_key(seen)?;
-        }
-        self.sweep_rounds()?;
-        self.sweep_pages()?;
-        if sweep.records {
-            self.sweep_terminated()?;
-            self.sweep_idempotency()?;
-            self.forget_supplied_ids(self.now_ms, SWEEP_RECORDS_MAX)?;
-            self.sweep_drones()?;
-            self.sweep_access_tokens()?;
-            self.sweep_key_revocations()?;
-            if let Some(id) = self.view().backfilled_to()? {
-                self.backfill(Some(&id))?;
-            }
-        }
-        Ok(Outcome::Done)
+pub(super) fn apply_sweep(cx: &mut Applier, sweep: &Sweep) -> Result<Outcome, StateError> {
+    for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
+        sweep_key(cx, seen)?;
     }
+    sweep_rounds(cx)?;
+    sweep_pages(cx)?;
+    if sweep.records {
+        sweep_terminated(cx)?;
+        sweep_idempotency(cx)?;
+        forget_supplied_ids(cx, cx.now_ms, SWEEP_RECORDS_MAX)?;
+        sweep_drones(cx)?;
+        sweep_access_tokens(cx)?;
+        sweep_key_revocations(cx)?;
+        if let Some(id) = cx.view().backfilled_to()? {
+            backfill(cx, Some(&id))?;
+        }
+    }
+    Ok(Outcome::Done)
 }

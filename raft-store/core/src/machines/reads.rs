@@ -3,9 +3,10 @@
 use super::commands::Join;
 use super::limits::{JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
 use super::records::{JoinTokenRecord, MachineRecord};
-use crate::access::ACCESS_TOKENS_MAX;
+use crate::access::{ACCESS_TOKENS_MAX, AccessReads};
 use crate::entry::Refusal;
 use crate::tables::{ReadState, StateError, Table, View};
+use easy_ext::ext;
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_types::planted::{Bug, planted};
 
@@ -19,30 +20,31 @@ pub enum Admission {
     Refused(Refusal),
 }
 
-impl<R: ReadState> View<R> {
+#[ext(MachineReads)]
+pub impl<R: ReadState> View<R> {
     /// The join token whose secret has this digest, unless it has expired.
-    pub fn join_token(&self, digest: &str, now_ms: u64) -> Result<Option<JoinTokenRecord>, StateError> {
+    fn join_token(&self, digest: &str, now_ms: u64) -> Result<Option<JoinTokenRecord>, StateError> {
         let found: Option<JoinTokenRecord> = self.read(Table::JoinTokens, digest.as_bytes())?;
         Ok(found.filter(|token| token.expires_at_ms > now_ms))
     }
 
     /// All join tokens with their digests, expired ones included.
-    pub fn join_tokens(&self) -> Result<Vec<(String, JoinTokenRecord)>, StateError> {
+    fn join_tokens(&self) -> Result<Vec<(String, JoinTokenRecord)>, StateError> {
         self.named_rows(Table::JoinTokens, JOIN_TOKENS_MAX)
     }
 
     /// The machine whose token has this digest.
-    pub fn machine(&self, digest: &str) -> Result<Option<MachineRecord>, StateError> {
+    fn machine(&self, digest: &str) -> Result<Option<MachineRecord>, StateError> {
         self.read(Table::Machines, digest.as_bytes())
     }
 
     /// All machines, with the digests of their tokens.
-    pub fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
+    fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
         self.named_rows(Table::Machines, MACHINES_MAX)
     }
 
     /// Decides about a join, both for the check that precedes it and for its entry.
-    pub fn admission(&self, join: &Join, now_ms: u64) -> Result<Admission, StateError> {
+    fn admission(&self, join: &Join, now_ms: u64) -> Result<Admission, StateError> {
         let refused = |why: String| Ok(Admission::Refused(Refusal::NotAdmitted(why)));
         let Some(mut token) = self.join_token(&join.join_token, now_ms)? else {
             return Ok(Admission::Refused(Refusal::JoinTokenUnknown));

@@ -8,4 +8,7 @@ mod rules;
 
 pub use commands::CertificateRequest;
 pub use limits::*;
+pub use reads::ProxyReads;
 pub use records::{AddressesRecord, CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
+
+pub(crate) use rules::{lease_certificate, record_addresses, record_keep_alives, record_proxies};

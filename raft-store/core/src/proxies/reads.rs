@@ -2,12 +2,15 @@
 
 use super::limits::PROXY_ADDRESSES_MARGIN_MS;
 use super::records::{AddressesRecord, CertificateRecord, ProxiesRecord};
+use crate::access::AccessReads;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use easy_ext::ext;
 
-impl<R: ReadState> View<R> {
+#[ext(ProxyReads)]
+pub impl<R: ReadState> View<R> {
     /// The addresses of the members, and of the proxies that may still have routes.
-    pub fn addresses(&self, now_ms: u64) -> Result<AddressesRecord, StateError> {
+    fn addresses(&self, now_ms: u64) -> Result<AddressesRecord, StateError> {
         let mut record: AddressesRecord = self.read(Table::Meta, row_keys::ADDRESSES)?.unwrap_or_default();
         let ids = self.member_ids()?;
         record.controllers.retain(|id, _| ids.members().contains(id));
@@ -25,17 +28,17 @@ impl<R: ReadState> View<R> {
         Ok(record)
     }
 
-    pub fn certificate(&self, cluster: &str) -> Result<Option<CertificateRecord>, StateError> {
+    fn certificate(&self, cluster: &str) -> Result<Option<CertificateRecord>, StateError> {
         self.read(Table::Certificates, cluster.as_bytes())
     }
 
     /// Up to `limit` records of certificates, with their clusters.
-    pub fn certificates(&self, limit: usize) -> Result<Vec<(String, CertificateRecord)>, StateError> {
+    fn certificates(&self, limit: usize) -> Result<Vec<(String, CertificateRecord)>, StateError> {
         self.named_rows(Table::Certificates, limit)
     }
 
     /// The proxies of each controller, with its member id.
-    pub fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
+    fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
         let mut found = Vec::new();
         each_row(&self.0, Table::Proxies, Vec::new(), None, |key, value| {
             let id = row_keys::split_member(key).ok_or_else(|| damaged("a key of proxies"))?;

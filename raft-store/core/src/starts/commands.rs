@@ -62,6 +62,7 @@ extensible!(Acquire {
     ttl_ms: FORMAT_LEVEL_OWN_LEASES,
     is_confined: FORMAT_LEVEL_TENANTS,
 });
+
 encode_with_mask!(Acquire);
 
 // The order is the format: append optional fields, and change nothing else.
@@ -70,4 +71,5 @@ extensible!(Start {
     memory_bytes: FORMAT_LEVEL_PLACEMENT,
     trial_version: FORMAT_LEVEL_VERSIONS,
 });
+
 encode_with_mask!(Start);

@@ -2,11 +2,12 @@
 
 use super::limits::UNDO_WAIT_MS;
 use super::ranks::{FilesNeed, Need};
-use crate::backends::{Demand, DroneRecord, is_eligible};
+use crate::backends::{BackendReads, Demand, DroneRecord, is_eligible};
 use crate::entry::Refusal;
-use crate::files::{changed_at_ms, has_ended};
+use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
 use crate::tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO};
 use crate::tables::{ReadState, StateError, View};
+use easy_ext::ext;
 use holdfast_types::files::{
     FilesConfig, FilesRecord, Handover, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope, Usage,
 };
@@ -28,9 +29,10 @@ impl Wanted<'_> {
     }
 }
 
-impl<R: ReadState> View<R> {
+#[ext(StartFilesReads)]
+pub impl<R: ReadState> View<R> {
     /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do.
-    pub fn need_files(
+    fn need_files(
         &self,
         key: &KeyConfig,
         need: &mut Need,
@@ -73,7 +75,7 @@ impl<R: ReadState> View<R> {
                 `holdfast cluster status`";
             return Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief: false }));
         }
-        if let Some(refusal) = self.held_back_by_deploy(key, &record, need, now_ms)? {
+        if let Some(refusal) = held_back_by_deploy(self, key, &record, need, now_ms)? {
             return Ok(Some(refusal));
         }
         let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
@@ -101,49 +103,6 @@ impl<R: ReadState> View<R> {
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
-
-    /// Why a start with files must wait because of a change of version. If a trial's refusal is not brief, the
-    /// proposer starts the current version instead.
-    fn held_back_by_deploy(
-        &self,
-        key: &KeyConfig,
-        record: &FilesRecord,
-        need: &Need,
-        now_ms: u64,
-    ) -> Result<Option<Refusal>, StateError> {
-        if self.format_level()? < FORMAT_LEVEL_UNDO {
-            return Ok(None);
-        }
-        if let Some(undo) = self.undo(key)?
-            && let Some((backend, _)) = self.undo_subject(key, &undo)?
-            && record.generation == undo.generation
-            && (!has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS))
-        {
-            let cause =
-                format!("a version on trial never became ready, so save {} is being restored", undo.save);
-            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
-        }
-        if !record.is_open || !(need.is_trial || need.changes_version) {
-            return Ok(None);
-        }
-        let last = self.last_backend(key)?.map(|(_, last)| last);
-        let is_brief = match &last {
-            Some(last) => self.is_being_saved(record, last, now_ms)?,
-            None => false,
-        };
-        let cause = if need.is_trial {
-            "a version on trial starts only after the previous backend's final save"
-        } else if is_brief
-            // No other version can start instead, so the wait must have a deadline.
-            && last.as_ref().is_some_and(has_ended)
-            && self.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
-        {
-            "another version starts after the previous backend's final save"
-        } else {
-            return Ok(None);
-        };
-        Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief }))
-    }
 }
 
 fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
@@ -164,4 +123,46 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
         None => ("has not saved them yet, and is not counted as lost yet".to_owned(), true),
     };
     Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
+}
+
+/// Why a start with files must wait because of a change of version. If a trial's refusal is not brief, the
+/// proposer starts the current version instead.
+fn held_back_by_deploy(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+    record: &FilesRecord,
+    need: &Need,
+    now_ms: u64,
+) -> Result<Option<Refusal>, StateError> {
+    if view.format_level()? < FORMAT_LEVEL_UNDO {
+        return Ok(None);
+    }
+    if let Some(undo) = view.undo(key)?
+        && let Some((backend, _)) = view.undo_subject(key, &undo)?
+        && record.generation == undo.generation
+        && (!has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS))
+    {
+        let cause = format!("a version on trial never became ready, so save {} is being restored", undo.save);
+        return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
+    }
+    if !record.is_open || !(need.is_trial || need.changes_version) {
+        return Ok(None);
+    }
+    let last = view.last_backend(key)?.map(|(_, last)| last);
+    let is_brief = match &last {
+        Some(last) => view.is_being_saved(record, last, now_ms)?,
+        None => false,
+    };
+    let cause = if need.is_trial {
+        "a version on trial starts only after the previous backend's final save"
+    } else if is_brief
+        // No other version can start instead, so the wait must have a deadline.
+        && last.as_ref().is_some_and(has_ended)
+        && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
+    {
+        "another version starts after the previous backend's final save"
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief }))
 }

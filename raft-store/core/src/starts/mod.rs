@@ -10,7 +10,11 @@ mod ranks;
 mod template;
 
 pub use commands::{Acquire, Start, Starter};
-pub use files::Wanted;
+pub use files::{StartFilesReads, Wanted};
 pub use limits::*;
-pub use prospect::Prospect;
-pub use ranks::{FilesNeed, Need, Rank};
+pub use prospect::{Prospect, StartReads};
+pub use ranks::{FilesNeed, Need, NeedReads, Rank};
+
+pub(crate) use acquire::acquire_for_backend;
+pub(crate) use placement::{record_condition, start_has_worked};
+pub(crate) use template::start_template;

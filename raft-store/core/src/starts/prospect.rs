@@ -1,10 +1,14 @@
 //! Who may start a template for a key.
 
 use super::commands::Starter;
-use crate::access::issuer_id;
+use crate::access::{AccessReads, RevocationReads, issuer_id};
+use crate::alarms::AlarmReads;
+use crate::backends::BackendReads;
 use crate::entry::{Outcome, Refusal};
+use crate::kept::KeptReads;
 use crate::tables::{ReadState, StateError, View};
-use crate::templates::TemplateRecord;
+use crate::templates::{TemplateReads, TemplateRecord, VersionReads};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
@@ -21,9 +25,10 @@ pub enum Prospect {
     Free(TemplateRecord),
 }
 
-impl<R: ReadState> View<R> {
+#[ext(StartReads)]
+pub impl<R: ReadState> View<R> {
     /// The template, unless it is missing or excludes the key's namespace, or the starter's token is void.
-    pub fn template_for(
+    fn template_for(
         &self,
         key: &KeyConfig,
         name: &str,
@@ -55,7 +60,7 @@ impl<R: ReadState> View<R> {
     }
 
     /// Predicts a start from a template at `now_ms`. `apply` decides by it, and proposers avoid a log entry.
-    pub fn prospect(
+    fn prospect(
         &self,
         key: &KeyConfig,
         name: &str,
@@ -83,7 +88,7 @@ impl<R: ReadState> View<R> {
         let refusal = match rules.keep {
             _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
             None if *by == Starter::Leader => Some(Refusal::NotKept),
-            None if self.has_failed_with(key, name, template.version)? => self.backs_off(key, now_ms)?,
+            None if has_failed_with(self, key, name, template.version)? => self.backs_off(key, now_ms)?,
             None => None,
             Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
             Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {
@@ -98,13 +103,18 @@ impl<R: ReadState> View<R> {
         };
         refusal.map_or(Ok(Prospect::Free(template)), refused)
     }
+}
 
-    /// Whether the last backend of a free key has failed to start from this version of a template, or from one that is still on
-    /// trial. A newer one gets a fresh try.
-    fn has_failed_with(&self, key: &KeyConfig, name: &str, version: u64) -> Result<bool, StateError> {
-        let Some(of) = self.failed_start(key)?.and_then(|failed| failed.template_version()) else {
-            return Ok(false);
-        };
-        Ok(of == version || self.trial(name)?.is_some_and(|trial| trial.version == of))
-    }
+/// Whether the last backend of a free key has failed to start from this version of a template, or from one that is still on
+/// trial. A newer one gets a fresh try.
+fn has_failed_with(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+    name: &str,
+    version: u64,
+) -> Result<bool, StateError> {
+    let Some(of) = view.failed_start(key)?.and_then(|failed| failed.template_version()) else {
+        return Ok(false);
+    };
+    Ok(of == version || view.trial(name)?.is_some_and(|trial| trial.version == of))
 }

@@ -1,9 +1,10 @@
 //! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
 
 use super::limits::FAILED_ON_MAX;
-use crate::backends::{BackendRecord, DroneRecord, StartRecord, Workload};
+use crate::backends::{BackendReads, BackendRecord, DroneRecord, StartRecord, Workload};
 use crate::tables::{ReadState, StateError, View};
-use crate::templates::was_failing;
+use crate::templates::{VersionReads, was_failing};
+use easy_ext::ext;
 use holdfast_types::files::{SaveFormat, Usage};
 use holdfast_types::{KeyConfig, StartCause};
 
@@ -16,7 +17,7 @@ pub struct Need {
     pub namespace: String,
     /// What the backend's record will have.
     pub start: StartRecord,
-    /// Set by [`View::need_files`].
+    /// Set by [`crate::starts::StartFilesReads::need_files`].
     pub files: Option<FilesNeed>,
     /// The backend is to run a version that is on trial.
     pub is_trial: bool,
@@ -24,7 +25,7 @@ pub struct Need {
     pub changes_version: bool,
     /// See [`crate::backends::Launch::needs_isolation`].
     pub needs_isolation: bool,
-    /// See [`View::code_store`].
+    /// See [`crate::files::CodeReads::code_store`].
     pub code_store: Option<String>,
 }
 
@@ -177,9 +178,10 @@ fn with_latest(drones: Option<&Vec<i32>>, latest: i32) -> Vec<i32> {
     drones.split_off(drones.len().saturating_sub(FAILED_ON_MAX))
 }
 
-impl<R: ReadState> View<R> {
+#[ext(NeedReads)]
+pub impl<R: ReadState> View<R> {
     /// What the next start of a key needs. `version` is that of its template.
-    pub fn need(
+    fn need(
         &self,
         key: &KeyConfig,
         workload: Workload,

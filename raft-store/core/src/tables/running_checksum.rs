@@ -1,6 +1,6 @@
 //! The running checksum (invariant 6), equal on replicas that applied the same entries to the same state.
 
-use super::kv::{ReadState, Writes};
+use super::kv::Writes;
 use super::limits::{CHECKSUM_EVERY, CHECKSUM_LEVEL_FACTOR, CHECKSUM_LEVELS, CHECKSUMS_PER_LEVEL};
 use super::meta::ProgressRecord;
 use super::txn::{Head, Position, Txn};
@@ -68,7 +68,7 @@ fn is_kept(index: u64, newest: u64) -> bool {
 }
 
 /// Ends an entry: adds it to the checksum, and publishes that at every [`CHECKSUM_EVERY`]th index.
-pub(crate) fn seal<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position, mut head: Head) {
+pub(crate) fn seal(txn: &mut Txn, at: Position, mut head: Head) {
     let progress = &mut head.progress;
     progress.checksum = advance(at.index, txn.entry_writes(), progress);
     if at.index.is_multiple_of(CHECKSUM_EVERY) {

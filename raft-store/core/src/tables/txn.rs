@@ -35,8 +35,8 @@ impl Head {
 }
 
 /// Reads a state as if the writes of the transaction were already in it. The caller commits them.
-pub struct Txn<'a, R: ReadState + ?Sized> {
-    base: &'a R,
+pub struct Txn<'a> {
+    base: &'a dyn ReadState,
     writes: Writes,
     /// Writes since [`Txn::begin_entry`], for the checksum.
     entry_writes: Writes,
@@ -47,9 +47,9 @@ pub struct Txn<'a, R: ReadState + ?Sized> {
     wanted: RefCell<(Table, Vec<u8>)>,
 }
 
-impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
+impl<'a> Txn<'a> {
     /// An empty transaction on `base`.
-    pub fn new(base: &'a R) -> Self {
+    pub fn new(base: &'a dyn ReadState) -> Self {
         let writes = Writes::new();
         let entry_writes = Writes::new();
         let wanted = RefCell::new((Table::Meta, Vec::new()));
@@ -80,7 +80,7 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
     }
 
     /// Continues after a transaction whose writes are in `base` now; `head` is that of its end.
-    pub fn after(base: &'a R, head: Option<Head>) -> Self {
+    pub fn after(base: &'a dyn ReadState, head: Option<Head>) -> Self {
         Self { head, ..Self::new(base) }
     }
 
@@ -94,7 +94,7 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
         self.tells_renewals
     }
 
-    /// See [`Self::after`].
+    /// See [`crate::tables::row_keys::after`].
     pub fn head(&self) -> Option<Head> {
         self.head.clone()
     }
@@ -143,7 +143,7 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
     }
 }
 
-impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
+impl ReadState for Txn<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         if table == Table::Meta && key == row_keys::PROGRESS && self.head.is_some() {
             return Ok(self.progress_row());

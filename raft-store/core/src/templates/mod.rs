@@ -8,7 +8,10 @@ mod version_records;
 mod versions;
 
 pub use limits::*;
+pub use reads::TemplateReads;
 pub use records::{Template, TemplateCounts, TemplateRecord};
+pub use version_reads::VersionReads;
 pub use version_records::{TemplateVersion, Trial, VersionState};
 
 pub(crate) use version_reads::was_failing;
+pub(crate) use versions::{add_version, close_trial, delete_versions, put_counts, put_trial, put_version};

@@ -17,8 +17,8 @@ extensible!(Template {
     key_env: FORMAT_LEVEL_KEY_SETTINGS,
     allows_hosts: FORMAT_LEVEL_KEY_SETTINGS,
 });
-encode_with_mask!(Template);
 
+encode_with_mask!(Template);
 appended_field!(TemplateCounts, issuer_revocations: u64);
 
 /// A stored `spawn_config`. Most fields are those of [`crate::backends::Spawn`]. `command/extensible.rs` encodes it.

@@ -1,16 +1,19 @@
 //! Reads of a template's versions, and the rules of a trial.
 
 use super::limits::{TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
+use super::reads::TemplateReads;
 use super::records::Template;
 use super::version_records::{TemplateVersion, Trial, VersionState};
-use crate::backends::BackendRecord;
+use crate::backends::{BackendReads, BackendRecord, DroneReads};
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use easy_ext::ext;
 use holdfast_types::KeyConfig;
 
-impl<R: ReadState> View<R> {
+#[ext(VersionReads)]
+pub impl<R: ReadState> View<R> {
     /// The versions that are kept of a template, newest first. The current one is among them.
-    pub fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
+    fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
         let start = row_keys::template_version(name, 0);
         let end = row_keys::template_version(name, u64::MAX);
         let mut versions = Vec::new();
@@ -34,21 +37,21 @@ impl<R: ReadState> View<R> {
         Ok(versions)
     }
 
-    pub fn template_version(&self, name: &str, version: u64) -> Result<Option<TemplateVersion>, StateError> {
+    fn template_version(&self, name: &str, version: u64) -> Result<Option<TemplateVersion>, StateError> {
         self.read(Table::TemplateVersions, &row_keys::template_version(name, version))
     }
 
-    pub fn trial(&self, name: &str) -> Result<Option<Trial>, StateError> {
+    fn trial(&self, name: &str) -> Result<Option<Trial>, StateError> {
         self.read(Table::Trials, name.as_bytes())
     }
 
     /// All trials, with the names of their templates.
-    pub fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
+    fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
         self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
     }
 
     /// The version on trial, if the next start of this free key may try it. Both it and the current version must serve the key.
-    pub fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
+    fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
         let is_for_key = |trial: &Trial| {
             trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
         };
@@ -73,7 +76,7 @@ impl<R: ReadState> View<R> {
 
     /// Whether the backend of a trial has been ready for long enough. Its drone must have been heard of since: a dead one
     /// reports no failure.
-    pub fn has_passed(&self, trial: &Trial) -> Result<bool, StateError> {
+    fn has_passed(&self, trial: &Trial) -> Result<bool, StateError> {
         let Some(id) = &trial.backend_id else { return Ok(false) };
         let Some(backend) = self.backend(id)?.filter(|backend| !backend.is_waited_for()) else {
             return Ok(false);

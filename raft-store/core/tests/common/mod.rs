@@ -9,6 +9,7 @@ pub mod rounds;
 pub mod templates;
 pub mod tls;
 
+use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::{
     ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneRecord, HEARD_REFILE_MS, Launch, PendingAction,
     Presence, Spawn, SubdomainRecord,
@@ -18,6 +19,7 @@ use holdfast_core::drones::{
     Differences, FromDrone, HeartbeatItem, Listing, RegisterDrone, Renew, ReportStates, StateReport,
 };
 use holdfast_core::entry::{Idempotency, IdempotencyRecord, Outcome};
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord, LeasePage, RenewKey, Renewable};
 use holdfast_core::log::{Applied, Command, Proposal, apply_blank, apply_encoded, apply_membership};
 use holdfast_core::proxies::ConnectedProxy;

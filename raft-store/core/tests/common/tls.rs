@@ -1,5 +1,6 @@
 //! Builders of the commands for certificates, and the invariants of their tables.
 
+use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::{
     AcmeAccount, AcmeConfig, FailureKind, OrderStep, PendingOrder, TlsCommand, Validity,
 };

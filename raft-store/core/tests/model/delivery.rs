@@ -4,6 +4,7 @@ use super::drone::Spawned;
 use super::ops::Message;
 use super::sim::{LEASE, Sim};
 use crate::common::{from_drone, list, register_from, report, state_of};
+use holdfast_core::backends::{ActionReads, BackendReads, DroneReads};
 use holdfast_core::backends::{DueAction, PendingAction, Presence};
 use holdfast_core::drones::{Differences, FromDrone, RegisterDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal, ReportOutcome};

@@ -5,8 +5,10 @@ use super::templates::expect;
 use super::{DRONES, KEYS};
 use crate::common::key;
 use crate::common::templates::{end_trial, roll_back, try_template};
+use holdfast_core::backends::DroneReads;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::log::Command;
+use holdfast_core::templates::{TemplateReads, VersionReads};
 use holdfast_types::DroneCondition;
 use proptest::prelude::*;
 

@@ -5,6 +5,7 @@ use super::{Controller, index_of, propose};
 use crate::invariants::observe;
 use crate::runtime::SimRuntime;
 use crate::world::{StoreObject, host_at, later};
+use holdfast_core::files::CopyReads;
 use holdfast_core::files::{FilesAction, ReplicasCommand, ReplicasRecord};
 use holdfast_core::log::Command;
 use holdfast_core::tables::StateError;

@@ -4,6 +4,7 @@
 
 use super::Committed;
 use super::keys::Keys;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::log::Command;
 use holdfast_core::tables::View;
 

@@ -5,8 +5,10 @@
 //! The rules are stated again here from the committed commands, so that a bug in `View::admission` cannot hide itself.
 
 use super::{Check, Committed};
+use holdfast_core::access::AccessReads;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::log::Command;
+use holdfast_core::machines::MachineReads;
 use holdfast_core::machines::{Join, MachineCommand};
 use holdfast_core::tables::{MemState, View};
 use holdfast_types::AccessRole;

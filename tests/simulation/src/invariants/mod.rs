@@ -40,6 +40,7 @@ pub use keys::{RoundCounts, program_name};
 pub use starts_are_placed::Choice;
 pub use versions_are_tried::BROKEN_SOURCE;
 
+use holdfast_core::backends::BackendReads;
 use holdfast_core::entry::{Outcome, Wakeup};
 use holdfast_core::log::{Command, Proposal};
 use holdfast_core::starts::Starter;

@@ -5,6 +5,7 @@ use super::{SECOND, World};
 use crate::controller::{Controller, commit_upload};
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
+use holdfast_core::files::CopyReads;
 use holdfast_core::log::Command;
 use holdfast_types::files::{DirectoryId, SaveId};
 use holdfast_types::planted::{Bug, planted};

@@ -7,6 +7,7 @@ use crate::invariants::{WriteIds, observe};
 use crate::runtime::{SimRuntime, spawn_in};
 use holdfast_api::files_record::{FilesChange, Save, SaveId};
 use holdfast_api::files_socket::FilesReply;
+use holdfast_core::backends::BackendReads;
 use holdfast_core::files::FilesAction;
 use openraft::async_runtime::AsyncRuntime;
 use std::collections::BTreeMap;

@@ -7,6 +7,8 @@ use super::templates::template_keys;
 use super::{MS, SECOND, World};
 use crate::controller::Controller;
 use crate::invariants::observe;
+use holdfast_core::backends::DroneReads;
+use holdfast_core::kept::KeptReads;
 use holdfast_core::tables::StateError;
 
 const POLL_NS: u64 = 200 * MS;

@@ -8,6 +8,7 @@ use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::drone::{BackendsDigest, ControllerHandshake, VersionInfo};
 use holdfast_api::{DroneCondition, Offer};
 use holdfast_controller::simulated::is_owned_elsewhere;
+use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::condition_for_level;
 use holdfast_core::drones::RegisterDrone;
 use holdfast_core::entry::{Outcome, Refusal};

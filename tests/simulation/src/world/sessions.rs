@@ -9,6 +9,7 @@ use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, 
 use holdfast_controller::simulated::{
     Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
 };
+use holdfast_core::backends::{ActionReads, DroneReads};
 use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
 use holdfast_core::entry::{Outcome, Wakeup};
 use holdfast_core::tables::codec::FORMAT_LEVEL_OWN_LEASES;

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use holdfast_core::backends::BackendReads;
 use holdfast_core::backends::Presence;
 use holdfast_core::entry::Outcome;
+use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::decode;
