@@ -56,9 +56,9 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
     ) -> Result<CertificateInfo, StateError> {
         for name in [own.name.clone(), covering_wildcard(&own.name)] {
             if self.view.is_ordered(&self.settings, &name)?
-                && let Some(TlsName { issued, progress, filed_at_ms, .. }) = self.view.tls_name(&name)?
+                && let Some(TlsName { issued, progress, indexed_at_ms, .. }) = self.view.tls_name(&name)?
             {
-                let planned_ms = issued.map_or(0, |issued| issued.renew_at_ms).max(filed_at_ms);
+                let planned_ms = issued.map_or(0, |issued| issued.renew_at_ms).max(indexed_at_ms);
                 own.next_attempt_at = Some(planned_ms.max(succession_ms));
                 // Until a successor is needed, its failure does not concern this name.
                 if let Some(failure) = progress.failure

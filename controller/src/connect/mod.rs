@@ -37,7 +37,7 @@ use holdfast_core::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refu
 use holdfast_core::keys::KeyReads;
 use holdfast_core::log::ReplayReads;
 use holdfast_core::starts::StartReads;
-use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::starts::{StartDecision, Starter};
 use holdfast_core::tables::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
     FORMAT_LEVEL_VISITOR_PROBES,
@@ -261,9 +261,9 @@ fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure>
     let found = match &plan.template {
         None => point.view.find_backend(&plan.key, point.now_ms)?,
         Some(template) => {
-            match point.view.prospect(&plan.key, &template.name, &plan.starter(), point.now_ms)? {
-                Prospect::Settled(outcome) => Some(outcome),
-                Prospect::Free(_) => None,
+            match point.view.start_decision(&plan.key, &template.name, &plan.starter(), point.now_ms)? {
+                StartDecision::Settled(outcome) => Some(outcome),
+                StartDecision::Free(_) => None,
             }
         }
     };

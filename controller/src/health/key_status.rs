@@ -13,7 +13,7 @@ use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::kept::KeptReads;
 use holdfast_core::keys::KeyReads;
 use holdfast_core::starts::StartReads;
-use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::starts::{StartDecision, Starter};
 use holdfast_core::tables::{ReadState, StateError, View};
 
 /// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
@@ -86,21 +86,24 @@ fn why_free<R: ReadState>(
     let key = KeyConfig { tag, ..key.clone() };
     let refusal = match template {
         None => why_unavailable(view, &key, now_ms)?.or(view.backs_off(&key, now_ms)?),
-        Some(name) => match view.prospect(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
-            Prospect::Free(record) => {
-                let presence = DronePresence { now_ms, has_closed: |_: i32| false };
-                let placer = Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
-                match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
-                    Some(Shortage::Files { cause, is_brief }) => {
-                        Some(Refusal::FilesUnavailable { cause, is_brief })
+        Some(name) => {
+            match view.start_decision(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
+                StartDecision::Free(record) => {
+                    let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+                    let placer =
+                        Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
+                    match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
+                        Some(Shortage::Files { cause, is_brief }) => {
+                            Some(Refusal::FilesUnavailable { cause, is_brief })
+                        }
+                        Some(shortage) => return Ok(format!("waiting for a drone: {shortage}")),
+                        None => None,
                     }
-                    Some(shortage) => return Ok(format!("waiting for a drone: {shortage}")),
-                    None => None,
                 }
+                StartDecision::Settled(Outcome::Refused(refusal)) => Some(refusal),
+                StartDecision::Settled(_) => None,
             }
-            Prospect::Settled(Outcome::Refused(refusal)) => Some(refusal),
-            Prospect::Settled(_) => None,
-        },
+        }
     };
     if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?
         && !is_kept

@@ -25,7 +25,7 @@ use holdfast_core::backends::{BackendReads, DroneReads};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::hosts::HostRecord;
 use holdfast_core::keys::KeyReads;
-use holdfast_core::starts::Prospect;
+use holdfast_core::starts::StartDecision;
 use holdfast_core::starts::StartReads;
 use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_core::templates::TemplateReads;
@@ -270,41 +270,41 @@ fn decide<R: ReadState>(
     }
     let may_start = question.verb == Verb::Start;
     // In this order: a backend that ends between the two reads must not be missed.
-    let prospect = view.prospect(&token.key, &token.template, &by, now_ms)?;
+    let prospect = view.start_decision(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
     if may_start && let Some(reason) = gives_up(&tried, version, proxy.is_old) {
         return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
-        Prospect::Free(_)
-        | Prospect::Settled(Outcome::Refused(Refusal::BacksOff { .. } | Refusal::Suspended))
+        StartDecision::Free(_)
+        | StartDecision::Settled(Outcome::Refused(Refusal::BacksOff { .. } | Refusal::Suspended))
             if !may_start =>
         {
             return nowhere(NoRoute::Asleep);
         }
-        Prospect::Free(current) if !proxy.serves(&current.template.cluster) => {
+        StartDecision::Free(current) if !proxy.serves(&current.template.cluster) => {
             return nowhere(NoRoute::WrongHost);
         }
-        Prospect::Free(current) if !can_hold(proxy, &current.template) => {
+        StartDecision::Free(current) if !can_hold(proxy, &current.template) => {
             return Ok(Next::Respond(Found::CannotHold));
         }
-        Prospect::Free(_) if starts::are_frozen(view, now_ms)? => {
+        StartDecision::Free(_) if starts::are_frozen(view, now_ms)? => {
             return if proxy.is_old { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
         }
-        Prospect::Free(current) => {
+        StartDecision::Free(current) => {
             let failed = tried.iter().filter(|backend| has_failed(backend, version));
             let failed_on = failed.map(|backend| backend.drone.id).collect();
             return Ok(Next::Start { current: Box::new(current), failed_on });
         }
-        Prospect::Settled(Outcome::Found(holder) | Outcome::Leaving(holder)) => (holder, None),
-        Prospect::Settled(Outcome::HeldFor { holder, ttl_ms, .. }) => (holder, Some(ttl_ms)),
-        Prospect::Settled(Outcome::Refused(Refusal::BacksOff {
+        StartDecision::Settled(Outcome::Found(holder) | Outcome::Leaving(holder)) => (holder, None),
+        StartDecision::Settled(Outcome::HeldFor { holder, ttl_ms, .. }) => (holder, Some(ttl_ms)),
+        StartDecision::Settled(Outcome::Refused(Refusal::BacksOff {
             wait_ms: ..=BACK_OFF_AWAITED_MS_MAX,
             ..
         })) => return Ok(Next::Pause(NoRoute::BacksOff)),
-        Prospect::Settled(Outcome::Refused(refusal)) => return nowhere(reason(&refusal)),
-        Prospect::Settled(_) => return nowhere(NoRoute::Other),
+        StartDecision::Settled(Outcome::Refused(refusal)) => return nowhere(reason(&refusal)),
+        StartDecision::Settled(_) => return nowhere(NoRoute::Other),
     };
     if !proxy.serves(&holder.cluster) && !holder.is_waited_for {
         return nowhere(NoRoute::WrongHost);

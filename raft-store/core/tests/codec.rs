@@ -843,14 +843,14 @@ fn round_commands() -> [(&'static str, Command); 2] {
 fn round_records(out: &mut String) {
     let ttls = [None, Some(6_000)];
     let rounds = ttls.map(|own_ttl_ms| Round { own_ttl_ms, expires_at_ms: 91_000, members: 300, serial: 77 });
-    line(out, "record", "rounds", &Rounds { rounds: rounds.into(), filed_at_ms: Some(90_000) });
+    line(out, "record", "rounds", &Rounds { rounds: rounds.into(), indexed_at_ms: Some(90_000) });
     let leases = ttls.map(|own_ttl_ms| PagedLease {
         id: "b1".into(),
         token: 77,
         expires_at_ms: 61_000,
         renewable: Renewable::InRound(own_ttl_ms),
     });
-    let page = LeasePage { leases: leases.into(), filed_at_ms: Some(LeasePage::NEVER) };
+    let page = LeasePage { leases: leases.into(), indexed_at_ms: Some(LeasePage::NEVER) };
     line(out, "record", "lease-page-of-members", &page);
 }
 
@@ -1013,7 +1013,7 @@ fn certificates(out: &mut String) {
         issuances: vec![(text("ca"), 12)],
         retired_at_ms: Some(13),
         revision: 14,
-        filed_at_ms: 15,
+        indexed_at_ms: 15,
     };
     line(out, "record", "tls-name", &record);
     let [own, issued] = ["own", "issued"].map(|pem| Some(holdfast_types::SecretText::new(pem)));
@@ -1172,7 +1172,7 @@ fn backend() -> BackendRecord {
             idle_since_ms: Some(4000),
             kept_alive_at_ms: Some(3000),
         }),
-        end_filed_at_ms: Some(5000),
+        end_indexed_at_ms: Some(5000),
         failed_starts: 2,
         ttl_ms: None,
         template: None,
@@ -1373,14 +1373,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
     line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked.clone() });
     let lease = PagedLease { id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
-    line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], filed_at_ms: None });
-    let leases = [Renewable::InDoubt, Renewable::For(6_000)]
+    line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], indexed_at_ms: None });
+    let leases = [Renewable::NeedsCheck, Renewable::For(6_000)]
         .map(|renewable| PagedLease { renewable, ..lease.clone() });
     line(
         &mut out,
         "record",
-        "lease-page-filed",
-        &LeasePage { leases: leases.into(), filed_at_ms: Some(90_000) },
+        "lease-page-indexed",
+        &LeasePage { leases: leases.into(), indexed_at_ms: Some(90_000) },
     );
     line(&mut out, "record", "backend", &backend());
     line(&mut out, "record", "backend-with-ttl", &BackendRecord { ttl_ms: Some(6_000), ..backend() });
@@ -1411,7 +1411,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         }),
         drain_deadline_ms: Some(9000),
         stopping: true,
-        heard_filed_at_ms: Some(1500),
+        heard_indexed_at_ms: Some(1500),
         own_leases: false,
         backends_digest: None,
         scheduling: None,

@@ -75,7 +75,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::LeasePages => {
                 let leases = decode::<LeasePage>(&value)?.leases.into_iter().map(|lease| {
                     let note = match lease.renewable {
-                        Renewable::InDoubt => " not renewable",
+                        Renewable::NeedsCheck => " not renewable",
                         Renewable::InRound(_) => " in a round",
                         Renewable::Yes | Renewable::For(_) => "",
                     };

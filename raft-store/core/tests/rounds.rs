@@ -371,7 +371,7 @@ fn below_level_3_rounds_are_refused_and_plans_name_their_keys() {
 
 #[test]
 fn keys_in_pages_of_earlier_levels_join_after_a_raise() {
-    // A page of level 1 learns from its next sweep under which time it is filed.
+    // A page of level 1 learns from its next sweep under which time it is indexed.
     for (level, members) in [(1, [0, 40, 40, 40]), (2, [40; 4])] {
         let mut leader = Leader::at_level(level);
         let held = leader.hold(40);

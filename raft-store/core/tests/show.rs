@@ -40,10 +40,10 @@ pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
         KeyHolder::Backend { id, drone_id } => format!("backend={id} drone={drone_id}"),
         KeyHolder::Program { name, .. } => format!("program={name}"),
     };
-    let filed =
+    let indexed =
         if key.is_paged() { "paged".to_owned() } else { format!("indexed={}", seconds(key.indexed_at_ms)) };
     format!(
-        "{}{tag} {holder} token={} expires={} {filed}{managed}{renew}",
+        "{}{tag} {holder} token={} expires={} {indexed}{managed}{renew}",
         show_pair(name),
         key.token,
         seconds(key.expires_at_ms)

@@ -56,9 +56,9 @@ pub fn command(words: &[String]) -> Result<Command> {
 
 pub fn show_row(table: Table, key: &[u8], value: &[u8]) -> Result<String> {
     if table == Table::TlsNames {
-        let TlsName { progress, filed_at_ms, retired_at_ms, .. } = decode(value)?;
+        let TlsName { progress, indexed_at_ms, retired_at_ms, .. } = decode(value)?;
         let parts = [
-            Some(format!("{} due={}", key.escape_ascii(), seconds(filed_at_ms))),
+            Some(format!("{} due={}", key.escape_ascii(), seconds(indexed_at_ms))),
             Some(format!("attempts={}", progress.attempts.len())),
             progress.lease.map(|lease| format!("lease={}", lease.id)),
             progress.order.map(|order| format!("order={:?}", order.key)),

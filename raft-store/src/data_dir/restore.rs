@@ -443,13 +443,13 @@ impl<'a> Carry<'a> {
                         kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
-                    // It may have held its key until now, and not be filed yet.
+                    // It may have held its key until now, and not be indexed yet.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
                 // Its actions are gone, and it has ended before any limit.
                 backend.terminate_action = None;
-                backend.end_filed_at_ms = None;
+                backend.end_indexed_at_ms = None;
                 kept.push((table, key, self.encode(&backend)));
             }
             Table::Drones => {
@@ -472,7 +472,7 @@ impl<'a> Carry<'a> {
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
                 // It counts as silent from now on, so that it is swept if it never joins the new cluster.
-                drone.heard_filed_at_ms = Some(self.now_ms);
+                drone.heard_indexed_at_ms = Some(self.now_ms);
                 kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));
             }

@@ -2,7 +2,7 @@
 
 use super::drone_record::{DroneRecord, LostDroneRecord};
 use super::eligible::Demand;
-use super::limits::HEARD_REFILE_MS;
+use super::limits::HEARD_REINDEX_MS;
 use super::reads::BackendReads;
 use super::records::BackendRecord;
 use crate::tables::codec::decode;
@@ -60,7 +60,7 @@ pub impl<R: ReadState> View<R> {
         since_ms: u64,
         mut look: impl FnMut(i32, DroneRecord),
     ) -> Result<(), StateError> {
-        let start = row_keys::timed(since_ms.saturating_sub(HEARD_REFILE_MS), &[]);
+        let start = row_keys::timed(since_ms.saturating_sub(HEARD_REINDEX_MS), &[]);
         each_row(&self.0, Table::DronesHeard, start, None, |entry, _| {
             let id = drone_of(Table::DronesHeard, entry)?;
             // It may have been swept since the row was read.

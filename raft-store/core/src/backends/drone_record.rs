@@ -35,8 +35,8 @@ pub struct DroneRecord {
     /// This incarnation is shutting down and takes no new backends. Its successor does.
     pub stopping: bool,
     /// The time under which `drones_heard` has it: that of the registration, of a heartbeat less than
-    /// [`crate::backends::HEARD_REFILE_MS`] before the last one, or of a sweep that found the drone silent.
-    pub heard_filed_at_ms: Option<u64>,
+    /// [`crate::backends::HEARD_REINDEX_MS`] before the last one, or of a sweep that found the drone silent.
+    pub heard_indexed_at_ms: Option<u64>,
     /// Its latest session takes keys with timelines of their own.
     pub own_leases: bool,
     /// The digest of its backends that have not terminated. Kept with `own_leases`, once a list of this incarnation was applied.

@@ -29,7 +29,7 @@ pub const SUPPLIED_IDS_MAX: u64 = 10_000_000;
 pub const SUPPLIED_ID_KEEP_MS: u64 = 30 * DAY_MS;
 /// How far the time under which `drones_heard` has a drone may lag behind its last heartbeat. Most heartbeats then write one
 /// record only.
-pub const HEARD_REFILE_MS: u64 = 10_000;
+pub const HEARD_REINDEX_MS: u64 = 10_000;
 /// How long a connection token is valid by default, and at most at format level 1.
 pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
 /// How long the revocation of a user's tokens is remembered at format level 1. Later levels may merge it with others after this

@@ -44,6 +44,6 @@ pub(crate) use namespaces::{backfill, check_subdomain, index_backend, unindex_ba
 pub(crate) use reads::holder_of;
 pub(crate) use records::back_off_ms;
 pub(crate) use writes::{
-    actions_changed, backend_changed, delete_action, drone_of_session, file_backend_end, file_drone,
-    file_terminated, forget_supplied_ids, mark_leaving, put_action, put_backend, put_drone,
+    actions_changed, backend_changed, delete_action, drone_of_session, forget_supplied_ids,
+    index_backend_end, index_drone, index_terminated, mark_leaving, put_action, put_backend, put_drone,
 };

@@ -63,7 +63,7 @@ pub struct BackendRecord {
     /// What is known of its connections. `None` without `max_idle_seconds`.
     pub activity: Option<ActivityRecord>,
     /// The time under which `backend_ends` has it: [`Self::ends_at_ms`] at the last write.
-    pub end_filed_at_ms: Option<u64>,
+    pub end_indexed_at_ms: Option<u64>,
     /// How many backends of the key have [failed to start](Self::failed_to_start) in a row, up to this one. It counts itself
     /// once it has ended.
     pub failed_starts: u32,

@@ -5,7 +5,7 @@ use super::drone_reads::DroneReads;
 use super::drone_record::DroneRecord;
 use super::records::{BackendRecord, Presence};
 use crate::entry::{Applier, Wakeup, count_down, take_due, wake};
-use crate::keys::{Renewer, doubt_renewals};
+use crate::keys::{Renewer, invalidate_renewability};
 use crate::tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
@@ -19,15 +19,15 @@ pub(crate) fn backend_changed(cx: &mut Applier, backend_id: &str) {
 
 /// Writes a backend, and updates its entry in `backend_ends`.
 pub(crate) fn put_backend(cx: &mut Applier, id: &str, record: &mut BackendRecord) {
-    file_backend_end(cx, id, record);
+    index_backend_end(cx, id, record);
     cx.txn.put(Table::Backends, id.as_bytes().to_vec(), cx.encode(record));
 }
 
 /// Updates the entry of a backend in `backend_ends`. The caller writes the record.
-pub(crate) fn file_backend_end(cx: &mut Applier, id: &str, record: &mut BackendRecord) {
+pub(crate) fn index_backend_end(cx: &mut Applier, id: &str, record: &mut BackendRecord) {
     let ends_at_ms = record.ends_at_ms();
-    cx.refile(Table::BackendEnds, id.as_bytes(), record.end_filed_at_ms, ends_at_ms);
-    record.end_filed_at_ms = ends_at_ms;
+    cx.reindex(Table::BackendEnds, id.as_bytes(), record.end_indexed_at_ms, ends_at_ms);
+    record.end_indexed_at_ms = ends_at_ms;
 }
 
 /// A drone, unless it has a newer session: a message of an older one may come from an earlier process.
@@ -45,9 +45,9 @@ pub(crate) fn put_drone(cx: &mut Applier, id: i32, record: &DroneRecord) {
 }
 
 /// Moves a drone to the end of `drones_heard`. The caller writes the record.
-pub(crate) fn file_drone(cx: &mut Applier, id: i32, record: &mut DroneRecord) {
-    let from_ms = record.heard_filed_at_ms.replace(cx.now_ms);
-    cx.refile(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
+pub(crate) fn index_drone(cx: &mut Applier, id: i32, record: &mut DroneRecord) {
+    let from_ms = record.heard_indexed_at_ms.replace(cx.now_ms);
+    cx.reindex(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
 }
 
 pub(crate) fn put_action(cx: &mut Applier, drone_id: i32, (index, sub): (u64, u32), record: &ActionRecord) {
@@ -81,11 +81,11 @@ pub(crate) fn mark_leaving(
     backend: &mut BackendRecord,
 ) -> Result<(), StateError> {
     backend.drone.presence = Presence::Leaving;
-    doubt_renewals(cx, Renewer::Drone(backend.drone.id), id)
+    invalidate_renewability(cx, Renewer::Drone(backend.drone.id), id)
 }
 
 /// Lets the sweep delete a backend that has terminated and holds no key.
-pub(crate) fn file_terminated(cx: &mut Applier, id: &str, backend: &BackendRecord) {
+pub(crate) fn index_terminated(cx: &mut Applier, id: &str, backend: &BackendRecord) {
     if let Some((at_ms, _)) = backend.history.last() {
         cx.txn.put(Table::Terminated, row_keys::timed(*at_ms, id.as_bytes()), Vec::new());
     }

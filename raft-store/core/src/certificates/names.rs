@@ -209,7 +209,7 @@ pub(super) fn put_tls_name(cx: &mut Applier, name: &str, mut record: TlsName) ->
     }
     let old = cx.view().tls_name(name)?;
     if let Some(old) = &old {
-        cx.txn.delete(Table::TlsDue, row_keys::timed(old.filed_at_ms, name.as_bytes()));
+        cx.txn.delete(Table::TlsDue, row_keys::timed(old.indexed_at_ms, name.as_bytes()));
         wake(cx, Wakeup::Tls);
     }
     let due_ms = served_due_ms.unwrap_or(record.retired_at_ms.unwrap_or(0).saturating_add(WEEK_MS));
@@ -218,10 +218,10 @@ pub(super) fn put_tls_name(cx: &mut Applier, name: &str, mut record: TlsName) ->
     if is_retired && (!has_history || due_ms <= now_ms) {
         return old.map_or(Ok(()), |_| forget_tls_name(cx, name, record.revision));
     }
-    record.filed_at_ms = due_ms.min(now_ms.saturating_add(TLS_WAIT_MS_MAX));
+    record.indexed_at_ms = due_ms.min(now_ms.saturating_add(TLS_WAIT_MS_MAX));
     let failed_on = record.progress.failure.as_ref().map(|failure| failure.controller);
     let due = TlsDue { namespace: record.namespace.clone(), failed_on };
-    cx.txn.put(Table::TlsDue, row_keys::timed(record.filed_at_ms, name.as_bytes()), cx.encode(&due));
+    cx.txn.put(Table::TlsDue, row_keys::timed(record.indexed_at_ms, name.as_bytes()), cx.encode(&due));
     cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
     wake(cx, Wakeup::Tls);
     Ok(())

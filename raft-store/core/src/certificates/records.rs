@@ -80,7 +80,7 @@ pub struct TlsName {
     /// Its key in `tls_pems`, or 0.
     pub revision: u64,
     /// Its time in `tls_due`.
-    pub filed_at_ms: u64,
+    pub indexed_at_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

@@ -2,7 +2,7 @@
 
 use crate::backends::{
     BackendReads, BackendRecord, DroneReads, SUPPLIED_ID_KEEP_MS, backend_changed, delete_action,
-    file_terminated, put_backend, put_drone, queue_terminate,
+    index_terminated, put_backend, put_drone, queue_terminate,
 };
 use crate::deploys::judge_trial;
 use crate::entry::{Applier, SPAWN_SUB, count_down, ensure};
@@ -35,13 +35,13 @@ pub(crate) fn end_lost(
         queue_terminate(cx, id, &mut backend, kind, reason)?;
     }
     if !planted(Bug::LostBackendsStayForever) {
-        file_terminated(cx, id, &backend);
+        index_terminated(cx, id, &backend);
     }
     put_backend(cx, id, &mut backend);
     Ok(())
 }
 
-/// Records a later state of a backend. The caller writes the record, and calls [`file_terminated`] once the key of a
+/// Records a later state of a backend. The caller writes the record, and calls [`index_terminated`] once the key of a
 /// terminated backend is free.
 pub(super) fn record_state(
     cx: &mut Applier,

@@ -5,8 +5,8 @@ use super::limits::{DRONE_ID_MAX, HEARTBEATS_PER_ENTRY_MAX, NAME_HELD_MS, RESUME
 use super::lost::refuse_lost;
 use crate::backends::{
     ActionReads, ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, DroneSession,
-    HEARD_REFILE_MS, HeartbeatRecord, PendingAction, Presence, SpawnTarget, actions_changed, backend_changed,
-    delete_action, file_drone, put_action, put_backend, put_drone,
+    HEARD_REINDEX_MS, HeartbeatRecord, PendingAction, Presence, SpawnTarget, actions_changed,
+    backend_changed, delete_action, index_drone, put_action, put_backend, put_drone,
 };
 use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
 use crate::files::{Departure, stop_awaiting};
@@ -89,7 +89,7 @@ pub(crate) fn register_drone(cx: &mut Applier, register: &RegisterDrone) -> Resu
             scheduling.demotions.iter_mut().for_each(|demotion| demotion.probe_at_ms = 0);
         }
     });
-    file_drone(cx, drone_id, &mut record);
+    index_drone(cx, drone_id, &mut record);
     put_drone(cx, drone_id, &record);
     wake(cx, Wakeup::Session { drone_id, session: register.session.clone() });
     actions_changed(cx, drone_id);
@@ -195,8 +195,8 @@ pub(crate) fn record_heartbeats(cx: &mut Applier, items: &[HeartbeatItem]) -> Re
                 .map_or(item.local_time_ms, |old| old.local_time_ms.max(item.local_time_ms)),
             clock_error_ppm: item.clock_error_ppm,
         });
-        if drone.heard_filed_at_ms.is_none_or(|at_ms| cx.now_ms >= at_ms.saturating_add(HEARD_REFILE_MS)) {
-            file_drone(cx, item.drone_id, &mut drone);
+        if drone.heard_indexed_at_ms.is_none_or(|at_ms| cx.now_ms >= at_ms.saturating_add(HEARD_REINDEX_MS)) {
+            index_drone(cx, item.drone_id, &mut drone);
         }
         put_drone(cx, item.drone_id, &drone);
     }
@@ -220,7 +220,7 @@ pub(crate) fn drain_drone(
         None => before,
     };
     let updated = drone.draining != draining || before != deadline_ms;
-    cx.refile(Table::DrainEnds, &row_keys::drone(drone_id), before, deadline_ms);
+    cx.reindex(Table::DrainEnds, &row_keys::drone(drone_id), before, deadline_ms);
     if updated {
         drone.draining = draining;
         drone.drain_deadline_ms = deadline_ms;

@@ -9,7 +9,7 @@ use super::commands::{ReportStates, StateReport};
 use super::ends::record_state;
 use crate::backends::{
     BackendReads, BackendRecord, DroneRecord, Presence, backend_changed, delete_action, delete_actions_of,
-    drone_of_session, file_backend_end, file_terminated, mark_leaving, put_backend, queue_terminate,
+    drone_of_session, index_backend_end, index_terminated, mark_leaving, put_backend, queue_terminate,
 };
 use crate::entry::{Applier, Outcome, ReportOutcome, SPAWN_SUB};
 use crate::keys::{KeyReads, free_key};
@@ -86,7 +86,7 @@ fn report_one(
     let has_changed = is_news || appeared || is_asked;
     if has_changed {
         backend.ends_as_idle &= !must_end;
-        file_backend_end(cx, id, backend);
+        index_backend_end(cx, id, backend);
     }
     let outcome = match (must_end, is_news) {
         (true, _) => ReportOutcome::Ended,
@@ -107,7 +107,7 @@ pub(super) fn release_key_of(
     if backend.drone.spawn_repeated || (backend.drone.data_id.is_none() && is_unknown) {
         return mark_leaving(cx, id, backend);
     }
-    file_terminated(cx, id, backend);
+    index_terminated(cx, id, backend);
     let namespace = &backend.key.namespace;
     let name = &backend.key.name;
     if let Some(key) = cx.view().key(namespace, name)?

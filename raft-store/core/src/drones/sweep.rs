@@ -2,7 +2,7 @@
 
 use super::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS};
 use crate::backends::{
-    BackendReads, DroneReads, delete_actions_of, drone_of, file_drone, put_drone, unindex_backend,
+    BackendReads, DroneReads, delete_actions_of, drone_of, index_drone, put_drone, unindex_backend,
 };
 use crate::entry::{Applier, SWEEP_RECORDS_MAX, take_due};
 use crate::files::FileReads;
@@ -41,7 +41,7 @@ pub(crate) fn sweep_drones(cx: &mut Applier) -> Result<(), StateError> {
             || cx.now_ms.saturating_sub(drone.heard_at_ms()) < keep_ms
             || cx.view().is_awaited_home(&drone)?
         {
-            file_drone(cx, drone_id, &mut drone);
+            index_drone(cx, drone_id, &mut drone);
             put_drone(cx, drone_id, &drone);
         } else {
             cx.txn.delete(Table::DronesHeard, entry);

@@ -103,7 +103,7 @@ pub(crate) fn put_checksums(cx: &mut Applier, record: ChecksumsRecord) {
 
 impl<'s, 'b> Applier<'s, 'b> {
     /// Moves the entry of `row` in an index by time. `None` stands for no entry.
-    pub(crate) fn refile(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
+    pub(crate) fn reindex(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
         if from_ms == to_ms {
             return;
         }

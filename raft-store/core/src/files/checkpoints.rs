@@ -16,7 +16,7 @@ use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::writes::put_files;
 use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
-use crate::keys::keeps_keys_free;
+use crate::keys::acquisition_blocker;
 use crate::tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
@@ -124,7 +124,7 @@ pub(super) fn apply_checkpoint(
             }
         }
         CheckpointAction::Pause => {
-            if let Some(refusal) = keeps_keys_free(cx)? {
+            if let Some(refusal) = acquisition_blocker(cx)? {
                 return Ok(Outcome::Refused(refusal));
             }
             record.checkpoints.pause = Some(Pause { token: cx.at.index, until_ms });

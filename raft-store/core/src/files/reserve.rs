@@ -4,7 +4,7 @@ use super::reads::FileReads;
 use super::records::RESERVED_BY;
 use crate::entry::{Applier, Outcome, Refusal};
 use crate::kept::{KeptReads, kept_key_started};
-use crate::keys::{KeyHolder, KeyReads, hold, keeps_keys_free};
+use crate::keys::{KeyHolder, KeyReads, acquisition_blocker, hold};
 use crate::tables::StateError;
 use crate::tables::codec::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
@@ -28,7 +28,7 @@ pub(super) fn reserve_key(cx: &mut Applier, url: &str, key: &KeyConfig) -> Resul
         None if rules.is_suspended || yields_to_restore(cx, url, key)? => None,
         None => rules.keep.map(|keep| format!("template {}", keep.template)),
     };
-    if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(keeps_keys_free(cx)?) {
+    if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(acquisition_blocker(cx)?) {
         return Ok(Outcome::Refused(refusal));
     }
     let lease = cx.cluster()?.lease;

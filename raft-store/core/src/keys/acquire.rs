@@ -1,7 +1,7 @@
 //! Acquisition.
 
 use super::events::{KeyChange, record_event};
-use super::index::{file_key, put_key};
+use super::index::{index_key, put_key};
 use super::limits::TOKEN_MAX;
 use super::record::{Claim, KeyHolder, KeyRecord};
 use super::release::end_expired;
@@ -11,7 +11,7 @@ use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
 /// Why no free key can be acquired now, whichever it is.
-pub(crate) fn keeps_keys_free(cx: &Applier) -> Result<Option<Refusal>, StateError> {
+pub(crate) fn acquisition_blocker(cx: &Applier) -> Result<Option<Refusal>, StateError> {
     if let Some(by) = &cx.superseded_by {
         return Ok(Some(Refusal::Superseded { by: by.clone() }));
     }
@@ -59,7 +59,7 @@ pub(crate) fn hold(
         is_stopped: false,
     };
     put_key(cx, &key.namespace, &key.name, &record);
-    file_key(cx, &key.namespace, &key.name, &record);
+    index_key(cx, &key.namespace, &key.name, &record);
     cx.progress.keys_held += 1;
     Ok(token)
 }

@@ -25,7 +25,7 @@ pub(super) fn tell_renewal(cx: &mut Applier, key: impl FnOnce() -> RenewedKey, e
 }
 
 /// Adds a key to the expiry index, under its `indexed_at_ms`.
-pub(super) fn file_key(cx: &mut Applier, namespace: &str, name: &str, record: &KeyRecord) {
+pub(super) fn index_key(cx: &mut Applier, namespace: &str, name: &str, record: &KeyRecord) {
     let at = row_keys::timed(record.indexed_at_ms, &row_keys::pair(namespace, name));
     cx.txn.put(Table::KeyExpiry, at, record.token.to_be_bytes().to_vec());
 }

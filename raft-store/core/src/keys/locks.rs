@@ -3,7 +3,7 @@
 //! They share everything with the keys of backends: names, tokens, expiry, sweep. A program counts its deadlines from the
 //! moment when it sent the request, and ends what relies on the key by itself.
 
-use super::acquire::{hold, keeps_keys_free};
+use super::acquire::{acquisition_blocker, hold};
 use super::commands::{Lock, LockClient, LockToken, RenewStep};
 use super::index::{extend_key, tell_renewal};
 use super::limits::{BATCH_ITEMS_MAX, KEYS_HELD_FOR_LOCK_MAX};
@@ -46,7 +46,7 @@ pub(crate) fn acquire_lock(
         Ok(lease) => lease,
         Err(error) => return refused(Refusal::Lease(error.to_string())),
     };
-    if let Some(refusal) = keeps_keys_free(cx)? {
+    if let Some(refusal) = acquisition_blocker(cx)? {
         return refused(refusal);
     }
     if cx.progress.keys_held >= KEYS_HELD_FOR_LOCK_MAX {

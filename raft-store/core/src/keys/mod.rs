@@ -29,11 +29,11 @@ pub use record::{Claim, KeyHolder, KeyRecord};
 pub use renewer::Renewer;
 pub use round_record::{Round, Rounds};
 
-pub(crate) use acquire::{hold, keeps_keys_free};
+pub(crate) use acquire::{acquisition_blocker, hold};
 pub(crate) use claims::{claim_lock, claim_managed, withdraw};
 pub(crate) use events::record_event;
 pub(crate) use locks::{acquire_lock, renew_lock, renew_locks, stop_lock, unlock};
-pub(crate) use pages::{doubt_renewals, sweep_pages};
+pub(crate) use pages::{invalidate_renewability, sweep_pages};
 pub(crate) use release::{free_key, revoke_key};
 pub(crate) use renew::{RenewMode, renew_keys, set_allow_renew};
 pub(crate) use rounds::{renew_round, sweep_rounds};

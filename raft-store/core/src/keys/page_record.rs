@@ -9,7 +9,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use compact_str::CompactString;
 
-appended_field!(LeasePage, filed_at_ms: Option<u64>);
+appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 
 /// A row of `lease_pages`: all that a renewal needs to know of some keys of one [`crate::keys::Renewer`].
 ///
@@ -20,9 +20,9 @@ appended_field!(LeasePage, filed_at_ms: Option<u64>);
 pub struct LeasePage {
     /// In the order of ids; at most [`LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
     pub leases: Vec<PagedLease>,
-    /// The time under which `page_expiry` has it. A page that was last filed at format level 1 does not know, and takes no key
+    /// The time under which `page_expiry` has it. A page that was last indexed at format level 1 does not know, and takes no key
     /// with a timeline of its own.
-    pub filed_at_ms: Option<u64>,
+    pub indexed_at_ms: Option<u64>,
 }
 
 /// A held key in a [`LeasePage`].
@@ -40,7 +40,7 @@ pub struct PagedLease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Renewable {
     /// Something may forbid it. The records of backend and key decide.
-    InDoubt,
+    NeedsCheck,
     /// A renewal is granted, with the cluster's timeline.
     Yes,
     /// A renewal is granted, with this ttl of the key's own.
@@ -63,7 +63,7 @@ impl PagedLease {
 }
 
 impl LeasePage {
-    /// The time under which a page is filed if it has only members of rounds.
+    /// The time under which a page is indexed if it has only members of rounds.
     pub const NEVER: u64 = u64::MAX;
 
     /// When the first of its keys expires that are in no round.

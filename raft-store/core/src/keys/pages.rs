@@ -24,7 +24,7 @@ use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
 /// Takes a key out of its page or out of the expiry index, whichever has it.
-pub(super) fn unfile_key(
+pub(super) fn unindex_key(
     cx: &mut Applier,
     namespace: &str,
     name: &str,
@@ -43,8 +43,12 @@ pub(super) fn unfile_key(
 }
 
 /// Has the next renewal of a key decided by its records. Whatever forbids a renewal must call this.
-pub(crate) fn doubt_renewals(cx: &mut Applier, renewer: Renewer, id: &str) -> Result<(), StateError> {
-    change_lease(cx, renewer, id, |leases, at| leases[at].renewable = Renewable::InDoubt)
+pub(crate) fn invalidate_renewability(
+    cx: &mut Applier,
+    renewer: Renewer,
+    id: &str,
+) -> Result<(), StateError> {
+    change_lease(cx, renewer, id, |leases, at| leases[at].renewable = Renewable::NeedsCheck)
 }
 
 /// Takes a lease out of its round and changes it, if a page has it.
@@ -67,22 +71,22 @@ pub(super) fn change_lease(
     Ok(())
 }
 
-/// Writes a page, and files it if it is due sooner than its entry says.
+/// Writes a page, and reindexes it if it is due sooner than its entry says.
 pub(super) fn store_page(cx: &mut Applier, row_key: Vec<u8>, mut page: LeasePage) {
-    if page.leases.is_empty() && page.filed_at_ms == Some(LeasePage::NEVER) {
+    if page.leases.is_empty() && page.indexed_at_ms == Some(LeasePage::NEVER) {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(LeasePage::NEVER, &row_key));
         return cx.txn.delete(Table::LeasePages, row_key);
     }
     let due_at_ms = page.due_at_ms();
-    if page.filed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
-        file_page(cx, &row_key, &mut page, due_at_ms);
+    if page.indexed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
+        index_page(cx, &row_key, &mut page, due_at_ms);
     }
     put_page(cx, row_key, &page);
 }
 
 pub(super) fn store_new_page(cx: &mut Applier, row_key: Vec<u8>, mut page: LeasePage) {
     let due_at_ms = page.due_at_ms();
-    file_page(cx, &row_key, &mut page, due_at_ms);
+    index_page(cx, &row_key, &mut page, due_at_ms);
     put_page(cx, row_key, &page);
 }
 
@@ -90,17 +94,17 @@ fn put_page(cx: &mut Applier, row_key: Vec<u8>, page: &LeasePage) {
     cx.txn.put(Table::LeasePages, row_key, cx.encode(page));
 }
 
-/// Files a page under `at_ms` instead of the time that it knows. The caller writes the page.
-fn file_page(cx: &mut Applier, row_key: &[u8], page: &mut LeasePage, at_ms: u64) {
+/// Indexes a page under `at_ms` instead of the time that it knows. The caller writes the page.
+fn index_page(cx: &mut Applier, row_key: &[u8], page: &mut LeasePage, at_ms: u64) {
     if cx.format_level >= FORMAT_LEVEL_OWN_LEASES
-        && let Some(before_ms) = page.filed_at_ms.replace(at_ms)
+        && let Some(before_ms) = page.indexed_at_ms.replace(at_ms)
     {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(before_ms, row_key));
     }
     cx.txn.put(Table::PageExpiry, row_keys::timed(at_ms, row_key), Vec::new());
 }
 
-/// Frees the expired keys of the pages that are due, and files those pages under their next expiry.
+/// Frees the expired keys of the pages that are due, and indexes those pages under their next expiry.
 pub(crate) fn sweep_pages(cx: &mut Applier) -> Result<(), StateError> {
     let end = row_keys::after_time(cx.now_ms);
     let mut freed = 0;
@@ -119,13 +123,13 @@ pub(crate) fn sweep_pages(cx: &mut Applier) -> Result<(), StateError> {
         for lease in &expired {
             end_expired_lease(cx, renewer, lease)?;
         }
-        let mut page = LeasePage { leases: held, filed_at_ms: None };
+        let mut page = LeasePage { leases: held, indexed_at_ms: None };
         if page.leases.is_empty() {
             cx.txn.delete(Table::LeasePages, row_key.to_vec());
         } else {
             let due_at_ms = page.due_at_ms();
-            file_page(cx, row_key, &mut page, due_at_ms);
-            if page.filed_at_ms.is_some() {
+            index_page(cx, row_key, &mut page, due_at_ms);
+            if page.indexed_at_ms.is_some() {
                 put_page(cx, row_key.to_vec(), &page);
             }
         }

@@ -1,7 +1,7 @@
 //! The end of a backend, and of its key.
 
 use super::events::{KeyChange, record_event};
-use super::pages::unfile_key;
+use super::pages::unindex_key;
 use super::reads::KeyReads;
 use super::record::{KeyHolder, KeyRecord};
 use crate::alarms::finish_alarm;
@@ -50,7 +50,7 @@ pub(crate) fn free_key(
     let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
     record_event(cx, namespace, name, key.token, change)?;
     cx.txn.delete(Table::Keys, row_keys::pair(namespace, name));
-    unfile_key(cx, namespace, name, key)?;
+    unindex_key(cx, namespace, name, key)?;
     count_down(&mut cx.progress.keys_held, "held keys")?;
     wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
     if cx.format_level >= FORMAT_LEVEL_PLACEMENT

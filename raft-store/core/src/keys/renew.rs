@@ -4,7 +4,7 @@ use super::commands::RenewKey;
 use super::index::{extend_key, put_key, tell_renewal};
 use super::outcome::{RenewOutcome, RenewedKey};
 use super::page_record::{LeasePage, PagedLease, Renewable};
-use super::pages::{doubt_renewals, store_new_page, store_page, unfile_key};
+use super::pages::{invalidate_renewability, store_new_page, store_page, unindex_key};
 use super::reads::KeyReads;
 use super::record::{KeyHolder, KeyRecord};
 use super::renewer::Renewer;
@@ -46,7 +46,7 @@ pub(crate) fn renew_keys(
         let is_new = stored.is_none();
         let mut page = stored.unwrap_or_default();
         // A key that leaves its round may have to move the page's entry back.
-        let joins = mode == RenewMode::JoinRounds && (is_new || page.filed_at_ms.is_some());
+        let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
         for &(_, at) in of_page {
             let item = &items[at];
             outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
@@ -178,20 +178,24 @@ fn renew_by_records(
         return Ok(RenewOutcome::Prevented);
     }
     key.mark_received();
-    let can_be_filed = own_ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
+    let can_be_indexed = own_ttl_ms.is_none() || is_new || page.indexed_at_ms.is_some();
     let at = match found {
         Ok(at) => at,
-        Err(_) if !page.has_room_for(id) || !can_be_filed => {
+        Err(_) if !page.has_room_for(id) || !can_be_indexed => {
             let lease = formed.or_ttl(own_ttl_ms);
             count_if_late(cx, renewer, expires_at_ms, &lease);
             extend_key(cx, namespace, name, key, lease.expiry_ms);
             return Ok(renewed(own_ttl_ms));
         }
         Err(at) => {
-            let paged =
-                PagedLease { id: id.into(), token: key.token, expires_at_ms, renewable: Renewable::InDoubt };
+            let paged = PagedLease {
+                id: id.into(),
+                token: key.token,
+                expires_at_ms,
+                renewable: Renewable::NeedsCheck,
+            };
             page.leases.insert(at, paged);
-            unfile_key(cx, namespace, name, &key)?;
+            unindex_key(cx, namespace, name, &key)?;
             put_key(cx, namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
             at
         }
@@ -227,5 +231,5 @@ pub(super) fn put_renewability(
     key: &KeyRecord,
 ) -> Result<(), StateError> {
     put_key(cx, namespace, name, key);
-    key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| doubt_renewals(cx, renewer, id))
+    key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| invalidate_renewability(cx, renewer, id))
 }

@@ -12,7 +12,7 @@ pub struct Rounds {
     /// At most [`crate::keys::ROUNDS_PER_DRONE_MAX`], each with another ttl.
     pub rounds: Vec<Round>,
     /// The time under which `round_expiry` has the row; `None` until it is written.
-    pub filed_at_ms: Option<u64>,
+    pub indexed_at_ms: Option<u64>,
 }
 
 /// Keys that one write renews together. A member expires at the later of its own expiry and the round's.

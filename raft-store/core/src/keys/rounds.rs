@@ -3,7 +3,7 @@
 //! ```text
 //!   renewable in its page ──RenewAndJoin──▶ member ◀──RenewRound──┐
 //!            ▲                                │ └─────────────────┘
-//!            └────────────────────────────────┘ not named, in doubt, freed, or the round has expired
+//!            └────────────────────────────────┘ not named, invalidated, freed, or the round has expired
 //! ```
 //!
 //! A key joins only when it has just been renewed, and leaves with the expiry that it has then, so neither changes its expiry.
@@ -84,7 +84,7 @@ pub(super) fn join_round(cx: &Applier, rounds: &mut Rounds, lease: &mut PagedLea
     let own_ttl_ms = match lease.renewable {
         Renewable::Yes => None,
         Renewable::For(ttl_ms) => Some(ttl_ms),
-        Renewable::InDoubt | Renewable::InRound(_) => return false,
+        Renewable::NeedsCheck | Renewable::InRound(_) => return false,
     };
     if rounds.get(own_ttl_ms).is_none() && rounds.rounds.len() < ROUNDS_PER_DRONE_MAX {
         rounds.rounds.push(Round { own_ttl_ms, expires_at_ms: lease.expires_at_ms, members: 0, serial: 0 });
@@ -120,10 +120,10 @@ pub(super) fn store_rounds(cx: &mut Applier, renewer: Renewer, mut rounds: Round
     rounds.rounds.retain(|round| round.members > 0);
     let row = renewer.row();
     let first_ms = rounds.rounds.iter().map(|round| round.expires_at_ms).min();
-    let filed_at_ms =
-        first_ms.map(|first_ms| rounds.filed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
-    cx.refile(Table::RoundExpiry, &row, rounds.filed_at_ms, filed_at_ms);
-    rounds.filed_at_ms = filed_at_ms;
+    let indexed_at_ms =
+        first_ms.map(|first_ms| rounds.indexed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
+    cx.reindex(Table::RoundExpiry, &row, rounds.indexed_at_ms, indexed_at_ms);
+    rounds.indexed_at_ms = indexed_at_ms;
     if rounds.rounds.is_empty() {
         cx.txn.delete(Table::Rounds, row);
     } else {
@@ -139,7 +139,7 @@ pub(crate) fn sweep_rounds(cx: &mut Applier) -> Result<(), StateError> {
     for (entry, _) in cx.txn.scan(Table::RoundExpiry, &[], Some(&end), SWEEP_ROUNDS_MAX)? {
         let renewer = row_keys::split_timed(&entry).and_then(|(_, row)| Renewer::of_row(row));
         let renewer = renewer.ok_or_else(|| damaged("an entry of round_expiry"))?;
-        let mut rounds = Rounds { filed_at_ms: None, ..cx.view().rounds(renewer)? };
+        let mut rounds = Rounds { indexed_at_ms: None, ..cx.view().rounds(renewer)? };
         let members = rounds.rounds.iter().map(|round| round.members as usize).sum();
         let mut expired = Vec::new();
         for round in rounds.rounds.iter().filter(|round| round.expires_at_ms <= cx.now_ms) {

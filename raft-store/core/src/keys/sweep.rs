@@ -2,7 +2,7 @@
 //! expired key can be acquired without a sweep.
 
 use super::commands::SweepKey;
-use super::index::{file_key, put_key};
+use super::index::{index_key, put_key};
 use super::reads::KeyReads;
 use super::release::end_expired;
 use crate::entry::Applier;
@@ -28,7 +28,7 @@ pub(crate) fn sweep_key(cx: &mut Applier, seen: &SweepKey) -> Result<(), StateEr
             cx.txn.delete(Table::KeyExpiry, entry);
             key.indexed_at_ms = key.expires_at_ms;
             put_key(cx, namespace, name, &key);
-            file_key(cx, namespace, name, &key);
+            index_key(cx, namespace, name, &key);
         }
     }
     Ok(())

@@ -13,14 +13,14 @@ use crate::backends::{
 use crate::entry::{Applier, Outcome, Refusal, SPAWN_SUB};
 use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
-use crate::keys::{KeyHolder, KeyReads, KeyRecord, hold, keeps_keys_free};
+use crate::keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
 use crate::tables::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::tables::{ReadState, StateError, Table, row_keys};
 use crate::templates::{VersionReads, was_failing};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
-/// `template` is set for a start, which [`crate::starts::StartReads::prospect`] has allowed.
+/// `template` is set for a start, which [`crate::starts::StartReads::start_decision`] has allowed.
 pub(crate) fn acquire_for_backend(
     cx: &mut Applier,
     acquire: &Acquire,
@@ -34,7 +34,7 @@ pub(crate) fn acquire_for_backend(
     };
     let refused = |refusal| Ok(Outcome::Refused(refusal));
     let Some(spawn) = &acquire.spawn else { return refused(Refusal::NoSpawnConfig) };
-    if let Some(refusal) = keeps_keys_free(cx)? {
+    if let Some(refusal) = acquisition_blocker(cx)? {
         return refused(refusal);
     }
     let failed = cx.view().failed_start(key)?;

@@ -12,7 +12,7 @@ mod template;
 pub use commands::{Acquire, Start, Starter};
 pub use files::{StartFilesReads, Wanted};
 pub use limits::*;
-pub use prospect::{Prospect, StartReads};
+pub use prospect::{StartDecision, StartReads};
 pub use ranks::{FilesNeed, Need, NeedReads, Rank};
 
 pub(crate) use acquire::acquire_for_backend;

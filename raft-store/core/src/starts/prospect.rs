@@ -18,7 +18,7 @@ use holdfast_types::planted::{Bug, planted};
     clippy::large_enum_variant,
     reason = "it is returned and matched at once, and both variants are large"
 )]
-pub enum Prospect {
+pub enum StartDecision {
     /// The key's holder, or a refusal.
     Settled(Outcome),
     /// The key can be acquired with this template, if there is a drone.
@@ -60,14 +60,14 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Predicts a start from a template at `now_ms`. `apply` decides by it, and proposers avoid a log entry.
-    fn prospect(
+    fn start_decision(
         &self,
         key: &KeyConfig,
         name: &str,
         by: &Starter,
         now_ms: u64,
-    ) -> Result<Prospect, StateError> {
-        let refused = |refusal| Ok(Prospect::Settled(Outcome::Refused(refusal)));
+    ) -> Result<StartDecision, StateError> {
+        let refused = |refusal| Ok(StartDecision::Settled(Outcome::Refused(refusal)));
         let template = match self.template_for(key, name, by, now_ms)? {
             Ok(template) => template,
             Err(refusal) => return refused(refusal),
@@ -78,7 +78,7 @@ pub impl<R: ReadState> View<R> {
             {
                 return refused(Refusal::OtherTemplate);
             }
-            return Ok(Prospect::Settled(held));
+            return Ok(StartDecision::Settled(held));
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
         // The alarms of a deleted template are deleted in batches.
@@ -101,7 +101,7 @@ pub impl<R: ReadState> View<R> {
                 }
             },
         };
-        refusal.map_or(Ok(Prospect::Free(template)), refused)
+        refusal.map_or(Ok(StartDecision::Free(template)), refused)
     }
 }
 

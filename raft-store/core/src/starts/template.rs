@@ -2,7 +2,7 @@
 
 use super::acquire::acquire_for_backend;
 use super::commands::{Acquire, Start, Starter};
-use super::prospect::{Prospect, StartReads};
+use super::prospect::{StartDecision, StartReads};
 use crate::alarms::has_rung;
 use crate::backends::{BackendReads, BackendTemplate, Spawn};
 use crate::entry::{Applier, Outcome};
@@ -24,9 +24,9 @@ pub(crate) fn start_template(cx: &mut Applier, start: &Start) -> Result<Outcome,
         // This is not a refusal, because a refusal changes nothing.
         return Ok(Outcome::Updated(true));
     }
-    let current = match cx.view().prospect(key, name, &start.by, cx.now_ms)? {
-        Prospect::Settled(outcome) => return Ok(outcome),
-        Prospect::Free(current) => current,
+    let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
+        StartDecision::Settled(outcome) => return Ok(outcome),
+        StartDecision::Free(current) => current,
     };
     let tried = match start.trial_version {
         Some(asked) => cx.view().trial_for(key, name)?.filter(|(version, _)| *version == asked),

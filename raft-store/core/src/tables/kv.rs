@@ -18,7 +18,7 @@
 //! | `backend_ends` | `{ends_at_ms: u64 BE}{backend id}` | empty; one for each backend that time alone will end |
 //! | `drain_ends` | `{drain_deadline_ms: u64 BE}{drone id: u32 BE}` | the last backend that was asked to end, or empty |
 //! | `drone_backends` | `{drone id: u32 BE}{backend id}` | token, u64 BE; one for each backend that has not terminated |
-//! | `drones_heard` | `{heard_filed_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each drone |
+//! | `drones_heard` | `{heard_indexed_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each drone |
 //! | `supplied_ends` | `{forget_at_ms: u64 BE}{key in supplied_ids}` | empty; one for each that is no longer in use |
 //! | `proxies` | `{member id: u64 BE}` | `ProxiesRecord` |
 //! | `certificates` | `{cluster}` | `CertificateRecord` |
@@ -63,7 +63,7 @@
 //! | `retired_issuers` | `{SHA-256 of a removed machine's access token, hexadecimal}` | the name of that machine, in UTF-8 |
 //! | `tls_names` | `{host name or wildcard}` | `TlsName` |
 //! | `tls_pems` | `{revision: u64 BE}` | `TlsPems`; one for each name that has had a certificate |
-//! | `tls_due` | `{filed_at_ms: u64 BE}{key in tls_names}` | `TlsDue`; one for each name |
+//! | `tls_due` | `{indexed_at_ms: u64 BE}{key in tls_names}` | `TlsDue`; one for each name |
 //! | `tls_orders` | `{end of an hour, in ms: u64 BE}{namespace}` | its orders in that hour, u64 BE |
 //! | `code_backends` | `{template}\0{save id}` | the number of its backends that have not terminated, u64 BE |
 //!

@@ -48,8 +48,8 @@ pub(super) fn tables_agree(state: &MemState) {
         let alarm: AlarmRecord = decode(&bytes).unwrap();
         let (namespace, name) = row_keys::split_pair(&row).unwrap();
         *namespaces.entry(row_keys::pair(namespace, "")).or_default() += 1;
-        let filed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
-        let entry = row_keys::due_start(&alarm.template, alarm.template_id, filed_at_ms, &row);
+        let indexed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
+        let entry = row_keys::due_start(&alarm.template, alarm.template_id, indexed_at_ms, &row);
         let is_void = view.alarm(namespace, name).unwrap().is_none();
         if is_void || alarm.rung_index.is_none() {
             let of = row_keys::template_version(&alarm.template, alarm.template_id);
@@ -64,7 +64,7 @@ pub(super) fn tables_agree(state: &MemState) {
             assert!(view.key_rules(namespace, name).unwrap().keep.is_some(), "{alarm:?} keeps no key");
             rung.insert(row, alarm);
         } else {
-            assert!(counts.should_ring(filed_at_ms), "{alarm:?} would be late: {counts:?}");
+            assert!(counts.should_ring(indexed_at_ms), "{alarm:?} would be late: {counts:?}");
         }
     }
     assert_eq!((counts.alarms, counts.rung), (times.len() as u64, rung.len() as u64));

@@ -11,7 +11,7 @@ pub mod tls;
 
 use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::{
-    ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneRecord, HEARD_REFILE_MS, Launch, PendingAction,
+    ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneRecord, HEARD_REINDEX_MS, Launch, PendingAction,
     Presence, Spawn, SubdomainRecord,
 };
 use holdfast_core::cluster::FormCluster;
@@ -330,7 +330,7 @@ pub fn tables_agree(state: &MemState) {
     for (row_key, bytes) in table(Table::LeasePages) {
         let page: LeasePage = decode(bytes).unwrap();
         assert!(page.leases.is_sorted_by(|a, b| a.id < b.id));
-        assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[row_key]));
+        assert!(page.indexed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[row_key]));
         assert!(filed_pages[row_key] <= page.due_at_ms());
         for lease in page.leases {
             assert!(lease.is_in_round() || filed_pages[row_key] <= lease.expires_at_ms);
@@ -339,7 +339,7 @@ pub fn tables_agree(state: &MemState) {
     }
 
     // Each key has one entry in the expiry index or one lease in a page, and there are no others.
-    let mut filed = BTreeSet::new();
+    let mut indexed = BTreeSet::new();
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
         let (namespace, name_of_key) = row_keys::split_pair(name).unwrap();
@@ -348,7 +348,7 @@ pub fn tables_agree(state: &MemState) {
             let rounds = View(state).rounds(renewer).unwrap();
             assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
             assert!(
-                lease.renewable == Renewable::InDoubt
+                lease.renewable == Renewable::NeedsCheck
                     || key.allow_renew
                         && key.backend_id().is_none_or(|id| backends[id].drone.presence != Presence::Leaving)
             );
@@ -356,7 +356,7 @@ pub fn tables_agree(state: &MemState) {
             let entry = row_keys::timed(key.indexed_at_ms, name);
             assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
             assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
-            filed.insert(entry);
+            indexed.insert(entry);
         }
         let KeyHolder::Backend { id, drone_id } = &key.holder else { continue };
         let backend = &backends[id];
@@ -368,11 +368,11 @@ pub fn tables_agree(state: &MemState) {
             "a terminated backend holds no key unless a Plane drone may run another process of it"
         );
     }
-    assert_eq!(table(Table::KeyExpiry).len(), filed.len());
+    assert_eq!(table(Table::KeyExpiry).len(), indexed.len());
     assert_eq!(leases, BTreeMap::new());
     assert_eq!(progress.keys_held, table(Table::Keys).len() as u64);
 
-    // Live backends hold their keys and are counted by their drones; the others are filed to be swept.
+    // Live backends hold their keys and are counted by their drones; the others are indexed to be swept.
     let mut live: BTreeMap<i32, u64> = BTreeMap::new();
     let mut of_drones = BTreeMap::new();
     let mut terminated = BTreeSet::new();
@@ -402,9 +402,9 @@ pub fn tables_agree(state: &MemState) {
                 .insert(row_keys::drone_backend(backend.drone.id, id), backend.token.to_be_bytes().to_vec());
         }
     }
-    let filed: BTreeMap<Vec<u8>, Vec<u8>> =
+    let indexed: BTreeMap<Vec<u8>, Vec<u8>> =
         table(Table::DroneBackends).iter().map(|(key, token)| (key.to_vec(), token.to_vec())).collect();
-    assert_eq!(filed, of_drones);
+    assert_eq!(indexed, of_drones);
     // From level 2 on the index of namespaces has every backend, once the backfill is over.
     let of_namespaces = table(Table::NamespaceBackends);
     let indexed = |(id, backend): &(&String, &BackendRecord)| {
@@ -439,8 +439,8 @@ pub fn tables_agree(state: &MemState) {
         table(Table::SuppliedEnds).into_keys().map(|entry| row_keys::split_timed(entry).unwrap().1).collect();
     assert!(forgotten.is_disjoint(&supplied));
     assert_eq!(table(Table::SuppliedIds).len(), forgotten.len() + supplied.len());
-    let filed: BTreeSet<Vec<u8>> = table(Table::Terminated).keys().map(|k| k.to_vec()).collect();
-    assert_eq!(filed, terminated);
+    let indexed: BTreeSet<Vec<u8>> = table(Table::Terminated).keys().map(|k| k.to_vec()).collect();
+    assert_eq!(indexed, terminated);
     let mut heard = BTreeSet::new();
     for (id, bytes) in table(Table::Drones) {
         let id = row_keys::split_drone(id).unwrap();
@@ -460,24 +460,24 @@ pub fn tables_agree(state: &MemState) {
         }
         assert_eq!(View(state).drone_by_name(&drone.cluster, &drone.name).unwrap().unwrap().0, id);
         assert!(id <= progress.last_drone_id);
-        let filed_at_ms = drone.heard_filed_at_ms.unwrap();
+        let indexed_at_ms = drone.heard_indexed_at_ms.unwrap();
         assert!(
-            drone.heard_at_ms() < filed_at_ms + HEARD_REFILE_MS,
+            drone.heard_at_ms() < indexed_at_ms + HEARD_REINDEX_MS,
             "a search for live drones would miss {id}"
         );
-        heard.insert(row_keys::timed(filed_at_ms, &row_keys::drone(id)));
+        heard.insert(row_keys::timed(indexed_at_ms, &row_keys::drone(id)));
     }
-    let filed: BTreeSet<Vec<u8>> = table(Table::DronesHeard).keys().map(|k| k.to_vec()).collect();
-    assert_eq!(filed, heard);
+    let indexed: BTreeSet<Vec<u8>> = table(Table::DronesHeard).keys().map(|k| k.to_vec()).collect();
+    assert_eq!(indexed, heard);
     assert_eq!(table(Table::DroneNames).len(), table(Table::Drones).len());
 
-    // What a limit will end is filed under that time, and nothing else is.
+    // What a limit will end is indexed under that time, and nothing else is.
     let index = |t: Table| -> BTreeSet<Vec<u8>> { table(t).keys().map(|k| k.to_vec()).collect() };
-    let filed = backends.iter().filter_map(|(id, backend)| {
-        assert_eq!(backend.end_filed_at_ms, backend.ends_at_ms(), "{id}");
-        backend.end_filed_at_ms.map(|at_ms| row_keys::timed(at_ms, id.as_bytes()))
+    let indexed = backends.iter().filter_map(|(id, backend)| {
+        assert_eq!(backend.end_indexed_at_ms, backend.ends_at_ms(), "{id}");
+        backend.end_indexed_at_ms.map(|at_ms| row_keys::timed(at_ms, id.as_bytes()))
     });
-    assert_eq!(index(Table::BackendEnds), filed.collect());
+    assert_eq!(index(Table::BackendEnds), indexed.collect());
     // An entry of a drain stands for its drone's deadline; it goes when the pass is over, the deadline does not.
     for entry in index(Table::DrainEnds) {
         let (at_ms, drone_id) = row_keys::split_timed(&entry).unwrap();
@@ -517,12 +517,12 @@ pub fn tables_agree(state: &MemState) {
         (first..progress.key_events).map(|number| row_keys::key_event(number, kept)).collect();
     assert_eq!(index(Table::KeyEvents), expected);
 
-    let mut filed = BTreeSet::new();
+    let mut indexed = BTreeSet::new();
     for (key, bytes) in table(Table::Idempotency) {
         let record: IdempotencyRecord = decode(bytes).unwrap();
-        filed.insert(row_keys::timed(record.expires_at_ms, key));
+        indexed.insert(row_keys::timed(record.expires_at_ms, key));
     }
-    assert_eq!(index(Table::IdempotencyExpiry), filed);
-    assert_eq!(progress.idempotency_records, filed.len() as u64);
+    assert_eq!(index(Table::IdempotencyExpiry), indexed);
+    assert_eq!(progress.idempotency_records, indexed.len() as u64);
     assert_eq!(progress.supplied_ids, table(Table::SuppliedIds).len() as u64);
 }

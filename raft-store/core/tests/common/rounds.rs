@@ -33,24 +33,27 @@ pub fn tables_agree(state: &MemState) {
                     assert_eq!(view.cluster().unwrap().unwrap().own_ttl_ms(Some(expiry_ms)), own_ttl_ms);
                 }
             }
-            assert!(page.filed_at_ms.is_some(), "the page could not be filed earlier when {lease:?} leaves");
+            assert!(
+                page.indexed_at_ms.is_some(),
+                "the page could not be indexed earlier when {lease:?} leaves"
+            );
             *members.entry((renewer.row(), own_ttl_ms)).or_default() += 1;
         }
     }
 
     // Each round counts its members, and each row has one entry in the index, which is never late.
-    let mut filed = BTreeSet::new();
+    let mut indexed = BTreeSet::new();
     for (row, bytes) in rows(Table::Rounds) {
         assert!(view.format_level().unwrap() >= FORMAT_LEVEL_ROUNDS);
-        let Rounds { rounds, filed_at_ms } = decode(&bytes).unwrap();
+        let Rounds { rounds, indexed_at_ms } = decode(&bytes).unwrap();
         assert!((1..=ROUNDS_PER_DRONE_MAX).contains(&rounds.len()), "{rounds:?}");
-        let filed_at_ms = filed_at_ms.unwrap();
+        let indexed_at_ms = indexed_at_ms.unwrap();
         for round in rounds {
             assert_eq!(members.remove(&(row.clone(), round.own_ttl_ms)), Some(round.members), "{round:?}");
-            assert!(filed_at_ms <= round.expires_at_ms, "{round:?} is filed under {filed_at_ms}");
+            assert!(indexed_at_ms <= round.expires_at_ms, "{round:?} is indexed under {indexed_at_ms}");
         }
-        filed.insert(row_keys::timed(filed_at_ms, &row));
+        indexed.insert(row_keys::timed(indexed_at_ms, &row));
     }
     assert_eq!(members, BTreeMap::new(), "members without a round");
-    assert_eq!(BTreeSet::from_iter(rows(Table::RoundExpiry).into_iter().map(|(entry, _)| entry)), filed);
+    assert_eq!(BTreeSet::from_iter(rows(Table::RoundExpiry).into_iter().map(|(entry, _)| entry)), indexed);
 }

@@ -83,7 +83,7 @@ pub(super) fn tables_agree(state: &MemState) {
     for (name, record) in names {
         assert!(
             state
-                .get(Table::TlsDue, &row_keys::timed(record.filed_at_ms, name.as_bytes()))
+                .get(Table::TlsDue, &row_keys::timed(record.indexed_at_ms, name.as_bytes()))
                 .unwrap()
                 .is_some()
         );

@@ -113,16 +113,16 @@ impl Sim {
         keys: Vec<RenewKey>,
     ) -> Result<(), String> {
         let drone_id = self.drones[drone].id;
-        let filed_at_ms = |sim: &Self| {
+        let indexed_at_ms = |sim: &Self| {
             let row_key = Renewer::Drone(drone_id).page(&keys.first()?.id);
             let (_, bytes) =
                 sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == row_key)?;
-            decode::<LeasePage>(bytes).unwrap().filed_at_ms
+            decode::<LeasePage>(bytes).unwrap().indexed_at_ms
         };
-        let before_ms = filed_at_ms(self);
+        let before_ms = indexed_at_ms(self);
         let outcome = self.propose(from_drone(FromDrone::Renew(Renew { drone_id, keys: keys.clone() })));
-        // `tables_agree` checks that no page is filed too late.
-        self.stats.pages_filed_earlier += u64::from(filed_at_ms(self) < before_ms);
+        // `tables_agree` checks that no page is indexed too late.
+        self.stats.pages_filed_earlier += u64::from(indexed_at_ms(self) < before_ms);
         let Outcome::Renewed(outcomes) = outcome else { return Err(format!("renewal: {outcome:?}")) };
         let now_ms = self.now_ms();
         let mut granted = Vec::new();

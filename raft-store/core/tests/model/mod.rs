@@ -163,7 +163,7 @@ fn the_runs_reach_what_matters() {
         assert!(count >= 20, "only {count} times: {what} ({stats:?})");
     }
     // It needs two renewed keys of different ttls on one drone, which is rare here. `own_leases.rs` tests it directly.
-    assert!(stats.pages_filed_earlier > 0, "no page was filed again for an earlier expiry ({stats:?})");
+    assert!(stats.pages_filed_earlier > 0, "no page was indexed again for an earlier expiry ({stats:?})");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! - Only the order of log indexes matters. So they are numbered again without gaps.
 //! - Rows that no modelled command reads are left out: checksums, histories, and the indexes of the sweeps.
 //!   Orders to end a backend are left out too: they may be lost, and end a backend earlier than its lease does.
-//! - So is the time under which a page or a round is filed, `LeasePage::NEVER` included: only sweeps depend on it.
+//! - So is the time under which a page or a round is indexed, `LeasePage::NEVER` included: only sweeps depend on it.
 //! - So are the serials of rounds, since a renewal is planned on the state to which it is applied.
 //! - So is what ranks drones, since a modelled acquisition names only one.
 
@@ -365,7 +365,7 @@ impl Machine {
                     if page.leases.is_empty() {
                         continue;
                     }
-                    page.filed_at_ms = page.filed_at_ms.map(|_| NOW_MS);
+                    page.indexed_at_ms = page.indexed_at_ms.map(|_| NOW_MS);
                     let drone_id = key.first_chunk().map_or(0, |drone| i32::from_be_bytes(*drone));
                     let rounds = sound(View(rows).rounds(drone_id));
                     for lease in &mut page.leases {
@@ -376,7 +376,7 @@ impl Machine {
                 }
                 Table::Rounds => {
                     let mut record: Rounds = sound(decode(value));
-                    record.filed_at_ms = Some(NOW_MS);
+                    record.indexed_at_ms = Some(NOW_MS);
                     for round in &mut record.rounds {
                         round.serial = 0;
                         round.expires_at_ms = shifted(round.expires_at_ms).max(NOW_MS);
@@ -398,7 +398,7 @@ impl Machine {
                     record.session.registered_index = rank(record.session.registered_index);
                     encode(&DroneRecord {
                         registered_at_ms: 0,
-                        heard_filed_at_ms: None,
+                        heard_indexed_at_ms: None,
                         scheduling: None,
                         heartbeat: record.heartbeat.map(|heartbeat| HeartbeatRecord {
                             at_ms: shifted(heartbeat.at_ms),

@@ -16,7 +16,7 @@ use holdfast_core::alarms::AlarmCommand;
 use holdfast_core::alarms::AlarmReads;
 use holdfast_core::log::Command;
 use holdfast_core::starts::StartReads;
-use holdfast_core::starts::{Prospect, Starter};
+use holdfast_core::starts::{StartDecision, Starter};
 use holdfast_core::tables::StateError;
 use holdfast_core::templates::TemplateReads;
 use holdfast_raft_store::ProposeError;
@@ -80,7 +80,7 @@ pub async fn start_if_free(
 ) {
     let now_ms = controller.now_ms();
     let placed = controller.state.read(|view| {
-        let Prospect::Free(record) = view.prospect(&key, template, &by, now_ms)? else {
+        let StartDecision::Free(record) = view.start_decision(&key, template, &by, now_ms)? else {
             return Ok::<_, StateError>(None);
         };
         let drones = DroneList::read(view, now_ms)?;

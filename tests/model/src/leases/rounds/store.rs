@@ -156,34 +156,34 @@ impl Store {
     pub fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         let left_ms = |at_ms: u64| self.left_ms(at_ms);
-        let mut filed = Vec::new();
+        let mut indexed = Vec::new();
         for ((table, key), value) in self.rows.rows() {
             match table {
                 Table::LeasePages => {
                     let page: LeasePage = sound(decode(value));
-                    (key, page.filed_at_ms.map(left_ms), page.leases.len()).hash(&mut hasher);
+                    (key, page.indexed_at_ms.map(left_ms), page.leases.len()).hash(&mut hasher);
                     for lease in &page.leases {
                         // A member's own expiry counts even if its round's is later, since a bug could fall back to it.
                         (lease.id.as_str(), left_ms(lease.expires_at_ms)).hash(&mut hasher);
-                        (lease.is_in_round(), lease.renewable == Renewable::InDoubt).hash(&mut hasher);
+                        (lease.is_in_round(), lease.renewable == Renewable::NeedsCheck).hash(&mut hasher);
                     }
                 }
                 Table::Rounds => {
-                    let Rounds { rounds, filed_at_ms } = sound(decode(value));
-                    (key, filed_at_ms.map(left_ms), rounds.len()).hash(&mut hasher);
+                    let Rounds { rounds, indexed_at_ms } = sound(decode(value));
+                    (key, indexed_at_ms.map(left_ms), rounds.len()).hash(&mut hasher);
                     for round in rounds {
                         (round.own_ttl_ms, left_ms(round.expires_at_ms), round.members).hash(&mut hasher);
                     }
                 }
                 Table::KeyExpiry | Table::PageExpiry | Table::RoundExpiry => {
-                    filed
+                    indexed
                         .extend(row_keys::split_timed(key).map(|(at_ms, row)| (*table, row, left_ms(at_ms))));
                 }
                 _ => {}
             }
         }
-        filed.sort_unstable();
-        filed.hash(&mut hasher);
+        indexed.sort_unstable();
+        indexed.hash(&mut hasher);
         hasher.finish()
     }
 }
