@@ -1,8 +1,7 @@
 //! What listings and the health check show of a certificate.
 
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
-use holdfast_core::certificates::CertificateReads;
-use holdfast_core::certificates::{TlsName, TlsSettings, Validity, covering_wildcard};
+use holdfast_core::certificates::{CertificateReads, TlsName, TlsSettings, Validity, covering_wildcard};
 use holdfast_core::tables::{ReadState, StateError, View};
 
 pub struct CertificateReader<'a, R: ReadState> {

@@ -3,8 +3,7 @@
 use super::Plan;
 use crate::app::App;
 use crate::error::Failure;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::BackendRecord;
+use holdfast_core::backends::{BackendReads, BackendRecord};
 use holdfast_core::entry::Idempotency;
 use holdfast_core::keys::KeyReads;
 use std::time::Duration;

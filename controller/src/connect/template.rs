@@ -11,8 +11,7 @@ use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::entry::Refusal;
 use holdfast_core::tables::codec::FORMAT_LEVEL_TEMPLATES;
-use holdfast_core::templates::TemplateReads;
-use holdfast_core::templates::TemplateRecord;
+use holdfast_core::templates::{TemplateReads, TemplateRecord};
 
 /// Longest `auth` of a key URL, in bytes of JSON: its token becomes a cookie.
 const AUTH_BYTES_MAX: usize = 2048;

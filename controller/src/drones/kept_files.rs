@@ -3,8 +3,7 @@
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
 use holdfast_core::files::FileReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
+use holdfast_core::kept::{KeptReads, StartQueue};
 use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 use holdfast_core::templates::Template;
 

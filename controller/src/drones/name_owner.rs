@@ -4,8 +4,7 @@
 //! machine would then get the name while the original reloads, and its empty list would end all the original's backends.
 
 use holdfast_api::BackendStatus;
-use holdfast_core::backends::DroneReads;
-use holdfast_core::backends::Presence;
+use holdfast_core::backends::{DroneReads, Presence};
 use holdfast_core::drones::RegisterDrone;
 use holdfast_core::tables::{ReadState, StateError, View};
 

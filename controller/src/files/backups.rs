@@ -3,8 +3,7 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::time::WallTime;
-use holdfast_core::files::BackupChange;
-use holdfast_core::files::BackupReads;
+use holdfast_core::files::{BackupChange, BackupReads};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_BACKUP_STATUS;
 use std::time::Duration;

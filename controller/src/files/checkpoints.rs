@@ -7,8 +7,7 @@ use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
 use holdfast_core::entry::Outcome;
-use holdfast_core::files::FileReads;
-use holdfast_core::files::{CheckpointAction, FilesAction, FilesCommand};
+use holdfast_core::files::{CheckpointAction, FileReads, FilesAction, FilesCommand};
 use holdfast_core::tables::{ReadState, View};
 use holdfast_core::templates::TemplateReads;
 

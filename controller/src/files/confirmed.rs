@@ -5,8 +5,9 @@ use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
 use holdfast_core::entry::Outcome;
-use holdfast_core::files::CopyReads;
-use holdfast_core::files::{CheckpointAction, CodeAction, FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_core::files::{
+    CheckpointAction, CodeAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand,
+};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_COPIES;
 use holdfast_raft_store::Answer;

@@ -9,8 +9,7 @@ use holdfast_api::files_copies::{KeyHead, MoveFiles};
 use holdfast_api::files_record::Verdict;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::entry::Outcome;
-use holdfast_core::files::FileReads;
-use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::files::{FileReads, FilesAction, FilesCommand};
 use holdfast_core::tables::{StateError, View};
 use holdfast_raft_store::StateHandle;
 

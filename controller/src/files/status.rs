@@ -5,15 +5,11 @@ use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
 use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::backends::{BackendReads, DroneReads, DroneRecord};
 use holdfast_core::entry::Refusal;
-use holdfast_core::files::FILES_AWAITED_MAX;
-use holdfast_core::files::{CopyReads, FileReads, UndoReads};
-use holdfast_core::keys::KeyHolder;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::starts::Wanted;
-use holdfast_core::starts::{NeedReads, StartFilesReads};
+use holdfast_core::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
+use holdfast_core::keys::{KeyHolder, KeyReads};
+use holdfast_core::starts::{NeedReads, StartFilesReads, Wanted};
 use holdfast_core::tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 

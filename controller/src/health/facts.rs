@@ -9,14 +9,11 @@ use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_core::alarms::AlarmReads;
-use holdfast_core::backends::{BackendReads, DroneReads};
-use holdfast_core::backends::{BackendRecord, DroneRecord};
+use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
 use holdfast_core::files::{CodeReads, FileReads};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::{KEY_RULES_MAX, Keep};
+use holdfast_core::kept::{KEY_RULES_MAX, Keep, KeptReads};
 use holdfast_core::tables::{ReadState, StateError, View, row_keys};
-use holdfast_core::templates::Template;
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{Template, TemplateReads, VersionReads};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many failures of a key in a row are no accident.

@@ -7,13 +7,11 @@ use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::alarms::AlarmReads;
-use holdfast_core::backends::{BackendReads, DroneReads};
-use holdfast_core::backends::{BackendRecord, Presence};
+use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, Presence};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::kept::KeptReads;
 use holdfast_core::keys::KeyReads;
-use holdfast_core::starts::StartReads;
-use holdfast_core::starts::{StartDecision, Starter};
+use holdfast_core::starts::{StartDecision, StartReads, Starter};
 use holdfast_core::tables::{ReadState, StateError, View};
 
 /// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.

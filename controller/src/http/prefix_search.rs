@@ -6,8 +6,7 @@
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
 use holdfast_core::files::FileReads;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::NamedKey;
+use holdfast_core::keys::{KeyReads, NamedKey};
 use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 
 /// Most short scans for one page. Its cursor continues from there.

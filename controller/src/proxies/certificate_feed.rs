@@ -9,8 +9,7 @@ use holdfast_api::certificates_socket::{
     AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
 };
 use holdfast_api::proxy::MessageToProxy;
-use holdfast_core::certificates::CertificateReads;
-use holdfast_core::certificates::{TlsPems, TlsSettings};
+use holdfast_core::certificates::{CertificateReads, TlsPems, TlsSettings};
 use holdfast_core::proxies::ProxyReads;
 use holdfast_core::tables::{ReadState, StateError, View};
 use std::convert::Infallible;

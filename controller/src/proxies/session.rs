@@ -33,8 +33,7 @@ use holdfast_api::proxy::{
     ROUTES_AWAITED_MAX, RouteInfo, SaveRequest, TokenHolder,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_core::backends::BackendRecord;
-use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads};
 use holdfast_core::drones::NAME_HELD_MS;
 use holdfast_core::tables::StateError;
 use holdfast_core::tables::codec::FORMAT_LEVEL_SITES;

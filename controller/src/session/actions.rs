@@ -12,8 +12,9 @@ use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{StartCause, TerminationKind, TerminationReason};
-use holdfast_core::backends::{ACTIONS_PER_READ_MAX, DueAction, PendingAction, SpawnTarget};
-use holdfast_core::backends::{ActionReads, DroneReads};
+use holdfast_core::backends::{
+    ACTIONS_PER_READ_MAX, ActionReads, DroneReads, DueAction, PendingAction, SpawnTarget,
+};
 use holdfast_link::flow_control::Lane;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};

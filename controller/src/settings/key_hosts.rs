@@ -2,8 +2,7 @@
 
 use crate::settings::shared_settings::ClusterNames;
 use holdfast_api::key_url::{host_name, is_key_host};
-use holdfast_core::hosts::HostReads;
-use holdfast_core::hosts::HostRecord;
+use holdfast_core::hosts::{HostReads, HostRecord};
 use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_core::templates::TemplateReads;
 

@@ -4,8 +4,7 @@
 //! through the rest, a little in each pass, and remembers a few keys of each namespace that it finds.
 
 use holdfast_api::KeyConfig;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
+use holdfast_core::kept::{KeptReads, StartQueue};
 use holdfast_core::tables::{ReadState, StateError, View, row_keys};
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};

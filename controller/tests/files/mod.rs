@@ -9,8 +9,7 @@ mod socket;
 
 use crate::common::{ADMIN, CLUSTER, Client, LOCAL_TIME_MS, Server, wait_until};
 use holdfast_core::backends::DroneReads;
-use holdfast_core::keys::KeyHolder;
-use holdfast_core::keys::KeyReads;
+use holdfast_core::keys::{KeyHolder, KeyReads};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

@@ -11,20 +11,15 @@ use holdfast_core::access::{
     ISSUER_REVOCATIONS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, REVOCATIONS_PER_ISSUER_MAX,
 };
 use holdfast_core::alarms::{ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, AlarmCommand, AlarmCounts};
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::{REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, Spawn};
-use holdfast_core::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
-use holdfast_core::kept::KEY_RULES_MAX;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{IDEMPOTENCY_RECORDS_MAX, KEYS_HELD_FOR_LOCK_MAX, Lock};
-use holdfast_core::log::SweepReads;
-use holdfast_core::log::{Command, Sweep};
+use holdfast_core::backends::{BackendReads, REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, Spawn};
+use holdfast_core::entry::{IDEMPOTENCY_RECORDS_MAX, Outcome, Refusal, SWEEP_RECORDS_MAX};
+use holdfast_core::kept::{KEY_RULES_MAX, KeptReads};
+use holdfast_core::keys::{KEYS_HELD_FOR_LOCK_MAX, KeyReads, Lock};
+use holdfast_core::log::{Command, Sweep, SweepReads};
 use holdfast_core::starts::Starter;
 use holdfast_core::tables::codec::encode;
 use holdfast_core::tables::{ProgressRecord, Table, Writes, row_keys};
-use holdfast_core::templates::TemplateReads;
-use holdfast_core::templates::{TEMPLATES_MAX, TemplateCounts};
+use holdfast_core::templates::{TEMPLATES_MAX, TemplateCounts, TemplateReads};
 use holdfast_types::KeyConfig;
 
 fn at_level_2() -> Replica {

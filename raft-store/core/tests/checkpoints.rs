@@ -5,12 +5,10 @@ use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{keep, put, template};
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::files::FileReads;
 use holdfast_core::files::{
-    ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, CheckpointAction, FilesAction, RESTORE_PAUSE_MS,
+    ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, CheckpointAction, FileReads, FilesAction, RESTORE_PAUSE_MS,
 };
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::LockToken;
+use holdfast_core::keys::{KeyReads, LockToken};
 use holdfast_core::log::Command;
 use holdfast_core::templates::Template;
 use holdfast_types::DroneCondition;

@@ -4,12 +4,10 @@
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{put, roll_back, template, try_template};
 use crate::common::{code, files};
-use holdfast_core::files::{CODE_UPLOAD_MS, CodeAction, FilesAction};
-use holdfast_core::files::{CodeReads, FileReads};
+use holdfast_core::files::{CODE_UPLOAD_MS, CodeAction, CodeReads, FileReads, FilesAction};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_CODE;
-use holdfast_core::templates::Template;
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{Template, TemplateReads, VersionReads};
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, code_key};
 use proptest::collection::vec;

@@ -9,10 +9,9 @@ use crate::common::templates::{put, template};
 use crate::files_commands::disown_stores;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::{
-    ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX, BackupChange, FilesAction, FilesCommand, FilesStoreRecord,
-    ReplicasCommand, ReplicasRecord, RequiredSave,
+    ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX, BackupChange, BackupReads, CopyReads, FileReads, FilesAction,
+    FilesCommand, FilesStoreRecord, ReplicasCommand, ReplicasRecord, RequiredSave,
 };
-use holdfast_core::files::{BackupReads, CopyReads, FileReads};
 use holdfast_core::log::Command;
 use holdfast_core::tables::Table;
 use holdfast_core::templates::Template;

@@ -6,20 +6,16 @@ use crate::show::{
     show_pair, show_rules,
 };
 use holdfast_core::access::{AccessTokenRecord, KeyRevocation};
-use holdfast_core::alarms::AlarmReads;
-use holdfast_core::alarms::{AlarmRecord, UnsavedAlarm};
+use holdfast_core::alarms::{AlarmReads, AlarmRecord, UnsavedAlarm};
 use holdfast_core::backends::{LostDroneRecord, SubdomainRecord};
 use holdfast_core::entry::IdempotencyRecord;
-use holdfast_core::files::CopyReads;
-use holdfast_core::files::{FilesStoreRecord, RequiredSave, Undo};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{LeasePage, Renewable, Round, Rounds};
+use holdfast_core::files::{CopyReads, FilesStoreRecord, RequiredSave, Undo};
+use holdfast_core::keys::{KeyReads, LeasePage, Renewable, Round, Rounds};
 use holdfast_core::machines::{JoinTokenRecord, MachineRecord};
 use holdfast_core::proxies::{CertificateRecord, ProxiesRecord};
 use holdfast_core::tables::codec::decode;
 use holdfast_core::tables::{MemberIdsRecord, ReadState, Table, row_keys};
-use holdfast_core::templates::TemplateReads;
-use holdfast_core::templates::{TemplateRecord, TemplateVersion, Trial};
+use holdfast_core::templates::{TemplateReads, TemplateRecord, TemplateVersion, Trial};
 use holdfast_types::machine::roles_text;
 use std::error::Error;
 use std::fmt::Write as _;

@@ -6,8 +6,7 @@ use crate::common::{
 };
 use holdfast_core::backends::{ActionReads, DroneReads};
 use holdfast_core::entry::Outcome;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{KeyHolder, KeyRecord, RenewOutcome};
+use holdfast_core::keys::{KeyHolder, KeyReads, KeyRecord, RenewOutcome};
 use holdfast_core::log::{Command, apply};
 use holdfast_core::tables::codec::encode;
 use holdfast_core::tables::{Position, StateError, Table, Txn, Writes, row_keys};

@@ -4,8 +4,9 @@ use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, plain, register, report, spawn, stamp, state_of,
 };
 use holdfast_core::entry::Wakeup;
-use holdfast_core::keys::{KeyChange, KeyEventRecord, KeyHolder, Lock, LockToken, Renewal, RenewedKey};
-use holdfast_core::keys::{KeyEventReads, KeyReads};
+use holdfast_core::keys::{
+    KeyChange, KeyEventReads, KeyEventRecord, KeyHolder, KeyReads, Lock, LockToken, Renewal, RenewedKey,
+};
 use holdfast_core::log::{Command, Proposal, Sweep, apply};
 use holdfast_core::tables::{Position, Txn};
 use holdfast_types::BackendStatus;

@@ -9,13 +9,10 @@ use holdfast_core::alarms::AlarmReads;
 use holdfast_core::backends::Launch;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::FilesAction;
-use holdfast_core::hosts::HostReads;
-use holdfast_core::hosts::HostRecord;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::KeyRules;
-use holdfast_core::key_settings::SettingsReads;
+use holdfast_core::hosts::{HostReads, HostRecord};
+use holdfast_core::kept::{KeptReads, KeyRules};
 use holdfast_core::key_settings::{
-    KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX, KeySettings, KeySettingsCommand,
+    KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX, KeySettings, KeySettingsCommand, SettingsReads,
 };
 use holdfast_core::log::Command;
 use holdfast_core::tables::{ReadState, Table};

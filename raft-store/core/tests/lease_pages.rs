@@ -6,13 +6,12 @@ use crate::common::{
 };
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::Outcome;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{LEASES_PER_PAGE_MAX, RenewKey, RenewOutcome, SWEEP_KEYS_MAX};
-use holdfast_core::log::Command;
-use holdfast_core::log::SweepReads;
-use holdfast_core::tables::{
-    MemState, PAGES_PER_DRONE, ReadState, Row, StateError, Table, View, Writes, row_keys,
+use holdfast_core::keys::page_number;
+use holdfast_core::keys::{
+    KeyReads, LEASES_PER_PAGE_MAX, PAGES_PER_DRONE, RenewKey, RenewOutcome, SWEEP_KEYS_MAX,
 };
+use holdfast_core::log::{Command, SweepReads};
+use holdfast_core::tables::{MemState, ReadState, Row, StateError, Table, View, Writes};
 use holdfast_types::{BackendState, BackendStatus};
 use proptest::prelude::*;
 use std::cell::Cell;
@@ -81,7 +80,7 @@ fn ids() -> impl Iterator<Item = String> {
 }
 
 fn ids_of_pages(pages: u8) -> impl Iterator<Item = String> {
-    ids().filter(move |id| row_keys::page_number(id) < pages)
+    ids().filter(move |id| page_number(id) < pages)
 }
 
 fn rows_of(writes: &Writes, table: Table) -> usize {

@@ -3,12 +3,10 @@
 use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree};
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::KeyReads;
 use holdfast_core::keys::{
-    Lock, LockClient, LockToken, PAGE_ID_BYTES_MAX, RenewKey, RenewOutcome, Withdrawal,
+    KeyReads, Lock, LockClient, LockToken, PAGE_ID_BYTES_MAX, RenewKey, RenewOutcome, Withdrawal,
 };
-use holdfast_core::log::SweepReads;
-use holdfast_core::log::{Command, RenewalPlan};
+use holdfast_core::log::{Command, RenewalPlan, SweepReads};
 use holdfast_core::tables::{ReadState, Table};
 use holdfast_types::KeyConfig;
 use proptest::prelude::*;

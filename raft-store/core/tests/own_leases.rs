@@ -4,15 +4,11 @@ use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, listed_backend, plain, register,
     register_from, renew, resuming, spawn, stamp, tables_agree, with_ceiling, with_leases, with_ttl,
 };
-use holdfast_core::backends::{ActionReads, BackendReads, DroneReads};
-use holdfast_core::backends::{PendingAction, Presence};
+use holdfast_core::backends::{ActionReads, BackendReads, DroneReads, PendingAction, Presence};
 use holdfast_core::drones::RESUME_ACTIONS_MAX;
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{Lock, RenewOutcome};
-use holdfast_core::log::Command;
-use holdfast_core::log::SweepReads;
-use holdfast_core::tables::row_keys::page_number;
+use holdfast_core::keys::{KeyReads, Lock, RenewOutcome, page_number};
+use holdfast_core::log::{Command, SweepReads};
 use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
 
 const CEILING_MS: u64 = 600_000;

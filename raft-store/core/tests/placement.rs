@@ -3,8 +3,9 @@
 use crate::common::fleet::{BOTH, Fleet, KEEP_MS};
 use crate::common::key;
 use crate::common::templates::{keep, put, template};
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::{BACK_OFF_MS_MIN, CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MIN, Workload};
+use holdfast_core::backends::{
+    BACK_OFF_MS_MIN, BackendReads, CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MIN, Workload,
+};
 use holdfast_core::entry::Refusal;
 use holdfast_core::log::{Command, Sweep};
 use holdfast_types::TerminationReason::StartupTimeout;

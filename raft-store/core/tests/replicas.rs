@@ -7,8 +7,7 @@ use crate::common::{
 };
 use holdfast_core::backends::DroneReads;
 use holdfast_core::drones::{ActivityReport, FromDrone, Renew};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{RenewKey, SweepKey};
+use holdfast_core::keys::{KeyReads, RenewKey, SweepKey};
 use holdfast_core::log::{Applied, Command, Proposal, Sweep, apply, apply_blank};
 use holdfast_core::tables::clock::Stamp;
 use holdfast_core::tables::{CHECKSUM_EVERY, CHECKSUMS_KEPT, MemState, Position, ProgressRecord, Txn, View};

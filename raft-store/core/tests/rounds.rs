@@ -8,12 +8,12 @@ use holdfast_core::backends::BackendReads;
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::drones::{FromDrone, Renew};
 use holdfast_core::entry::{Outcome, Refusal, Wakeup};
-use holdfast_core::keys::KeyReads;
+use holdfast_core::keys::page_number;
 use holdfast_core::keys::{
-    ROUNDS_PER_DRONE_MAX, RenewKey, RenewOutcome, RenewRound, RenewedKey, SWEEP_EXPIRED_ROUNDS_MAX, Tally,
+    KeyReads, ROUNDS_PER_DRONE_MAX, RenewKey, RenewOutcome, RenewRound, RenewedKey, SWEEP_EXPIRED_ROUNDS_MAX,
+    Tally,
 };
-use holdfast_core::log::SweepReads;
-use holdfast_core::log::{Command, RenewalPlan, apply};
+use holdfast_core::log::{Command, RenewalPlan, SweepReads, apply};
 use holdfast_core::tables::{Position, ReadState, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
@@ -433,7 +433,7 @@ fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
     assert!(commands.len() > 1);
     for command in commands {
         let FromDrone::RenewAndJoin(renew) = command else { panic!("{command:?}") };
-        pages.extend(renew.keys.iter().map(|key| row_keys::page_number(&key.id)));
+        pages.extend(renew.keys.iter().map(|key| page_number(&key.id)));
     }
     assert!(pages.len() == asked.len() && pages.is_sorted());
     // By name, and then with two rounds.

@@ -42,21 +42,16 @@ use crate::format_level::assert_layouts_agree;
 use crate::machine_commands;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
-use holdfast_core::backends::Launch;
-use holdfast_core::backends::{ActionReads, DroneReads};
+use holdfast_core::backends::{ActionReads, DroneReads, Launch};
 use holdfast_core::drones::{ActivityReport, FromDrone, Listed, Renew, ReportStates, StateReport};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{Lock, LockToken, RenewKey, SweepKey, Withdrawal};
+use holdfast_core::kept::{KeptReads, StartQueue};
+use holdfast_core::keys::{KeyReads, Lock, LockToken, RenewKey, SweepKey, Withdrawal};
 use holdfast_core::log::{Command, Proposal, Sweep};
-use holdfast_core::proxies::ProxyReads;
-use holdfast_core::proxies::{CertificateRequest, ProxyAddresses};
+use holdfast_core::proxies::{CertificateRequest, ProxyAddresses, ProxyReads};
 use holdfast_core::starts::Starter;
 use holdfast_core::tables::clock::Stamp;
 use holdfast_core::tables::row_keys;
-use holdfast_core::templates::Template;
-use holdfast_core::templates::TemplateReads;
+use holdfast_core::templates::{Template, TemplateReads};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,

@@ -7,11 +7,9 @@ use crate::common::templates::{
     template, try_template,
 };
 use crate::common::{idempotent, key, stamp};
-use holdfast_core::access::KEY_REVOCATION_KEEP_MS;
-use holdfast_core::access::RevocationReads;
+use holdfast_core::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
+use holdfast_core::kept::{KeptReads, StartQueue};
 use holdfast_core::log::{Command, Sweep};
 use holdfast_core::starts::Starter;
 use holdfast_core::templates::VersionReads;

@@ -3,9 +3,9 @@
 use crate::common::fleet::Fleet;
 use crate::common::templates::{put, template};
 use crate::common::tls::{add_host, command, enable, failed, issued, lease, order, remove_host, step};
-use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::{
-    FailureKind, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS, OrderStep, TLS_REVIEW_HOSTS_MAX, TlsCommand,
+    CertificateReads, FailureKind, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS, OrderStep,
+    TLS_REVIEW_HOSTS_MAX, TlsCommand,
 };
 use holdfast_core::entry::Outcome;
 use holdfast_core::log::Command;

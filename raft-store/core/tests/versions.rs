@@ -10,8 +10,9 @@ use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::FilesAction;
 use holdfast_core::log::Command;
 use holdfast_core::templates::VersionState::{Failed, OnTrial, Released, Withdrawn};
-use holdfast_core::templates::{TEMPLATE_VERSIONS_MAX, Template, Trial, VersionState};
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{
+    TEMPLATE_VERSIONS_MAX, Template, TemplateReads, Trial, VersionReads, VersionState,
+};
 use holdfast_types::files::FilesChange;
 use holdfast_types::{DroneCondition, TerminationReason};
 

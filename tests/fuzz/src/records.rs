@@ -18,9 +18,8 @@ use holdfast_core::proxies::{AddressesRecord, CertificateRecord, ProxiesRecord};
 use holdfast_core::tables::codec::encode;
 use holdfast_core::tables::{
     ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord, RestoreOrigin,
-    RestoredRecord, SuccessorsRecord,
+    RestoredRecord, SuccessorsRecord, WallClockRecord, format_level, row_keys,
 };
-use holdfast_core::tables::{WallClockRecord, format_level, row_keys};
 use holdfast_core::templates::{TemplateCounts, TemplateRecord, TemplateVersion, Trial};
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::{WireLogId, WireStoredMembership, WireVote};

@@ -18,13 +18,11 @@ use holdfast_api::http::{
 };
 use holdfast_api::names::{check_cluster, check_drone_name};
 use holdfast_api::schemas::ClusterName;
-use holdfast_core::backends::DroneReads;
-use holdfast_core::backends::{Demand, DroneRecord, is_eligible};
+use holdfast_core::backends::{Demand, DroneReads, DroneRecord, is_eligible};
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::files::FileReads;
 use holdfast_core::log::Command;
-use holdfast_core::proxies::ProxyReads;
-use holdfast_core::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord};
+use holdfast_core::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
 use holdfast_core::tables::{ReadState, View};
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;

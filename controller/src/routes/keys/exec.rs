@@ -23,8 +23,7 @@ use holdfast_api::exec::{
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{integer, text};
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_core::backends::{BackendReads, DroneReads};
-use holdfast_core::backends::{BackendRecord, Demand, DroneRecord};
+use holdfast_core::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
 use holdfast_core::keys::KeyReads;
 use holdfast_core::tables::codec::FORMAT_LEVEL_EXEC_OPTIONS;
 use holdfast_raft_store::ReadPoint;

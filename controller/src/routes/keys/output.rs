@@ -19,10 +19,8 @@ use holdfast_api::output::{
 };
 use holdfast_api::schemas::{Name, Namespace, integer};
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::access::KEY_REVOCATION_KEEP_MS;
-use holdfast_core::access::RevocationReads;
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
+use holdfast_core::backends::{BackendReads, DroneReads, DroneRecord};
 use holdfast_core::keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
 use std::collections::BTreeMap;

@@ -24,10 +24,8 @@ use holdfast_api::templates::{
 use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_core::access::issuer_id;
 use holdfast_core::backends::BackendReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::KeyRules;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::KeyRecord;
+use holdfast_core::kept::{KeptReads, KeyRules};
+use holdfast_core::keys::{KeyReads, KeyRecord};
 use holdfast_core::log::Command;
 use holdfast_core::tables::StateError;
 use holdfast_core::templates::TemplateReads;

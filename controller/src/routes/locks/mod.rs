@@ -24,8 +24,7 @@ use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, ReleaseLock, STOPPED_
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{Lock, LockToken, RenewOutcome, Withdrawal};
+use holdfast_core::keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
 use holdfast_core::log::Command;
 use holdfast_core::tables::ClusterRecord;
 use holdfast_core::tables::codec::FORMAT_LEVEL_CLAIMS;

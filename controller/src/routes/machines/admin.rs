@@ -16,8 +16,7 @@ use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, J
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::{matching, of_type};
 use holdfast_core::log::Command;
-use holdfast_core::machines::MachineCommand;
-use holdfast_core::machines::MachineReads;
+use holdfast_core::machines::{MachineCommand, MachineReads};
 use holdfast_joining::JoinToken;
 use utoipa::openapi::Type;
 

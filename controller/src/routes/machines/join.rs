@@ -17,8 +17,7 @@ use holdfast_api::machines::{
     ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
 use holdfast_core::entry::Refusal;
-use holdfast_core::machines::MachineReads;
-use holdfast_core::machines::{Admission, Join, MachineCommand};
+use holdfast_core::machines::{Admission, Join, MachineCommand, MachineReads};
 use holdfast_joining::{machine_token, program_token};
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -19,8 +19,7 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{
     CertificateRequest, Joined, MachineReport, MachineStatus, ReportReceipt, SignedCertificate,
 };
-use holdfast_core::machines::MachineReads;
-use holdfast_core::machines::MachineRecord;
+use holdfast_core::machines::{MachineReads, MachineRecord};
 use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_raft_store::ReadPoint;
 use holdfast_tls::authority::PublicKey;

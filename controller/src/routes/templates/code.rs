@@ -17,12 +17,10 @@ use holdfast_api::templates::TemplateConfig;
 use holdfast_api::time::WallTime;
 use holdfast_core::backends::DroneRecord;
 use holdfast_core::entry::Refusal;
-use holdfast_core::files::CodeAction;
-use holdfast_core::files::{CodeReads, FileReads};
+use holdfast_core::files::{CodeAction, CodeReads, FileReads};
 use holdfast_core::tables::codec::FORMAT_LEVEL_CODE;
 use holdfast_core::tables::{ReadState, View};
-use holdfast_core::templates::Template;
-use holdfast_core::templates::TemplateReads;
+use holdfast_core::templates::{Template, TemplateReads};
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -4,8 +4,7 @@ use crate::app::App;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
 use crate::http::responses::scan;
-use holdfast_core::backends::DroneReads;
-use holdfast_core::backends::DroneRecord;
+use holdfast_core::backends::{DroneReads, DroneRecord};
 use holdfast_core::templates::Template;
 use holdfast_raft_store::ReadPoint;
 

@@ -23,8 +23,7 @@ use holdfast_api::templates::TemplateInfo;
 use holdfast_core::entry::{Outcome, Refusal};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_VERSIONS;
-use holdfast_core::templates::{TemplateReads, VersionReads};
-use holdfast_core::templates::{TemplateVersion, VersionState};
+use holdfast_core::templates::{TemplateReads, TemplateVersion, VersionReads, VersionState};
 
 const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
 

@@ -5,15 +5,15 @@ use super::limits::{
 };
 use super::records::KeyRevocation;
 use super::revocation_reads::RevocationReads;
-use crate::entry::{Applier, Outcome, Refusal, SWEEP_RECORDS_MAX, count_down, take_due};
+use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, take_due};
 use crate::keys::KeyReads;
 use crate::tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
-use crate::tables::{StateError, Table, damaged, row_keys};
+use crate::tables::{StateError, Table, count_down, damaged, row_keys};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn revoke_key_tokens(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     user: Option<&str>,
@@ -37,7 +37,7 @@ pub(crate) fn revoke_key_tokens(
 }
 
 /// Marks the revocation that this entry has written as that of a deletion, which hides the key's output.
-pub(crate) fn remember_deletion(cx: &mut Applier, namespace: &str, name: &str) -> Result<(), StateError> {
+pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     let row = row_keys::key_revocation(namespace, name, None, None);
     let revocation = cx.view().key_revocation(&row)?;
     if cx.format_level >= FORMAT_LEVEL_KEY_OUTPUT
@@ -50,7 +50,7 @@ pub(crate) fn remember_deletion(cx: &mut Applier, namespace: &str, name: &str) -
 }
 
 /// Counts a new revocation, or returns why there is no room for it.
-fn take_revocation_quota(cx: &mut Applier, issuer: Option<&str>) -> Result<Option<Refusal>, StateError> {
+fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<Option<Refusal>, StateError> {
     let full = |whose: &str, max: u64| {
         Ok(Some(Refusal::Full(format!("the number of revocations{whose} in 31 days ({max})"))))
     };
@@ -74,7 +74,7 @@ fn take_revocation_quota(cx: &mut Applier, issuer: Option<&str>) -> Result<Optio
     Ok(None)
 }
 
-fn return_revocation_quota(cx: &mut Applier, issuer: Option<&str>) -> Result<(), StateError> {
+fn return_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<(), StateError> {
     let mut counts = cx.view().template_counts()?;
     if let Some(issuer) = issuer {
         let mut own = cx.view().issuer_revocations(issuer)?;
@@ -88,7 +88,7 @@ fn return_revocation_quota(cx: &mut Applier, issuer: Option<&str>) -> Result<(),
     Ok(())
 }
 
-fn put_issuer_revocations(cx: &mut Applier, issuer: &str, count: u64) {
+fn put_issuer_revocations(cx: &mut Context, issuer: &str, count: u64) {
     match count {
         0 => cx.txn.delete(Table::IssuerRevocations, issuer.into()),
         _ => cx.txn.put(Table::IssuerRevocations, issuer.into(), count.to_be_bytes().into()),
@@ -96,13 +96,13 @@ fn put_issuer_revocations(cx: &mut Applier, issuer: &str, count: u64) {
 }
 
 /// Stores a revocation, and remembers it for the full time from now on.
-fn put_key_revocation(cx: &mut Applier, row: Vec<u8>, revocation: KeyRevocation) {
+fn put_key_revocation(cx: &mut Context, row: Vec<u8>, revocation: KeyRevocation) {
     let forget_at_ms = cx.now_ms.saturating_add(KEY_REVOCATION_KEEP_MS);
     cx.txn.put(Table::KeyRevocationEnds, row_keys::timed(forget_at_ms, &row), Vec::new());
     cx.txn.put(Table::KeyRevocations, row, cx.encode(&KeyRevocation { forget_at_ms, ..revocation }));
 }
 
-pub(crate) fn sweep_key_revocations(cx: &mut Applier) -> Result<(), StateError> {
+pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> {
     for row in take_due(cx, Table::KeyRevocationEnds, cx.now_ms, SWEEP_RECORDS_MAX)? {
         let mut parts = row.split('\0');
         let (Some(namespace), Some(name), Some(revocation)) =

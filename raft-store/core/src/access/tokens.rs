@@ -3,13 +3,13 @@
 use super::limits::ACCESS_TOKENS_MAX;
 use super::reads::AccessReads;
 use super::records::AccessTokenRecord;
-use crate::entry::{Applier, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, count_down, take_due, wake};
+use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, take_due, wake};
 use crate::tables::codec::FORMAT_LEVEL_TOKEN_NAMES;
-use crate::tables::{StateError, Table, row_keys};
+use crate::tables::{StateError, Table, count_down, row_keys};
 use holdfast_types::{AccessGrant, AccessRole};
 
 pub(crate) fn create_access_token(
-    cx: &mut Applier,
+    cx: &mut Context,
     digest: &str,
     name: &str,
     grant: &AccessGrant,
@@ -39,7 +39,7 @@ pub(crate) fn create_access_token(
 
 /// Adds a token whose name and digest are unused. The first one after the level was raised, or after a restore, indexes all.
 pub(crate) fn put_access_token(
-    cx: &mut Applier,
+    cx: &mut Context,
     digest: &str,
     token: &AccessTokenRecord,
 ) -> Result<(), StateError> {
@@ -62,7 +62,7 @@ pub(crate) fn put_access_token(
     Ok(())
 }
 
-fn delete_access_token(cx: &mut Applier, digest: &str, token: &AccessTokenRecord) -> Result<(), StateError> {
+fn delete_access_token(cx: &mut Context, digest: &str, token: &AccessTokenRecord) -> Result<(), StateError> {
     if let Some(at_ms) = token.expires_at_ms {
         cx.txn.delete(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()));
     }
@@ -76,11 +76,11 @@ fn delete_access_token(cx: &mut Applier, digest: &str, token: &AccessTokenRecord
     Ok(())
 }
 
-fn put_access_token_count(cx: &mut Applier, count: u64) {
+fn put_access_token_count(cx: &mut Context, count: u64) {
     cx.txn.put(Table::Meta, row_keys::ACCESS_TOKEN_COUNT.to_vec(), count.to_be_bytes().to_vec());
 }
 
-pub(crate) fn revoke_access_token(cx: &mut Applier, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn revoke_access_token(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
     let Some((digest, token)) = cx.view().access_token_named(name)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
     };
@@ -95,7 +95,7 @@ pub(crate) fn revoke_access_token(cx: &mut Applier, name: &str) -> Result<Outcom
 
 /// Revokes all tokens that match, or none.
 pub(crate) fn revoke_access_tokens(
-    cx: &mut Applier,
+    cx: &mut Context,
     matches: impl Fn(&AccessTokenRecord) -> bool,
 ) -> Result<Result<(), Refusal>, StateError> {
     let known = cx.view().access_tokens()?.into_iter();
@@ -112,7 +112,7 @@ pub(crate) fn revoke_access_tokens(
     Ok(Ok(()))
 }
 
-pub(crate) fn sweep_access_tokens(cx: &mut Applier) -> Result<(), StateError> {
+pub(crate) fn sweep_access_tokens(cx: &mut Context) -> Result<(), StateError> {
     for digest in take_due(cx, Table::AccessTokenEnds, cx.now_ms, SWEEP_RECORDS_MAX)? {
         if let Some(token) = cx.view().access_token(&digest)? {
             delete_access_token(cx, &digest, &token)?;

@@ -7,13 +7,13 @@ use super::rules::{change_alarm, ring_alarms, wake_key};
 use super::unsaved::{cancel_unsaved_alarm, settle_unsaved_alarm};
 use super::writes::replace_alarm;
 use crate::backends::BackendReads;
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::kept::{KeptReads, drop_keep};
 use crate::tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-pub(crate) fn apply_alarm(cx: &mut Applier, command: &AlarmCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Outcome, StateError> {
     match command {
         AlarmCommand::Wake { key, template, at_ms } => {
             let rules = cx.view().key_rules(&key.namespace, &key.name)?;
@@ -53,7 +53,7 @@ pub(crate) fn apply_alarm(cx: &mut Applier, command: &AlarmCommand) -> Result<Ou
 
 /// Also deletes an alarm that has rung or may ring again, which would go on restarting the key.
 pub(crate) fn unkeep_key(
-    cx: &mut Applier,
+    cx: &mut Context,
     KeyConfig { namespace, name, .. }: &KeyConfig,
 ) -> Result<Outcome, StateError> {
     let was_unsaved = cancel_unsaved_alarm(cx, namespace, name, |_| true)?;

@@ -20,7 +20,7 @@ use super::records::{AlarmCounts, AlarmRecord};
 use super::unsaved::await_save;
 use super::writes::{TimeEntry, has_lasting_alarms, put_alarm_counts, replace_alarm};
 use crate::backends::{BackendReads, BackendRecord, back_off_ms, backend_changed, put_backend};
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::kept::{Due, Keep, change_rules};
 use crate::keys::{KeyReads, KeyRecord};
 use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
@@ -32,7 +32,7 @@ use holdfast_types::planted::{Bug, planted};
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 pub(super) fn wake_key(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     template: &str,
     at_ms: u64,
@@ -54,7 +54,7 @@ pub(super) fn wake_key(
 
 /// Sets or deletes the alarm for the backend that holds the key.
 pub(super) fn change_alarm(
-    cx: &mut Applier,
+    cx: &mut Context,
     id: &str,
     backend: &BackendRecord,
     sequence: u64,
@@ -115,7 +115,7 @@ pub(super) fn change_alarm(
 /// Builds a waiting alarm, unless the key may not have one. `known_at` is a log index at which the caller
 /// knew the template; one created later is a different template with the same name.
 fn new_alarm(
-    cx: &Applier,
+    cx: &Context,
     key: &KeyConfig,
     template: &str,
     at_ms: u64,
@@ -144,7 +144,7 @@ fn new_alarm(
 }
 
 /// Templates get equal shares of the entry, so that one with a burst of alarms delays no other.
-pub(super) fn ring_alarms(cx: &mut Applier, wall_ms: u64) -> Result<Outcome, StateError> {
+pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
     let mut due = Vec::new();
     let mut next_at_ms = Vec::new();
     for (row, cursor) in cx.txn.scan(Table::AlarmCursors, &[], None, CURSORS_PER_ENTRY_MAX)? {
@@ -188,7 +188,7 @@ pub(super) fn ring_alarms(cx: &mut Applier, wall_ms: u64) -> Result<Outcome, Sta
     Ok(Outcome::Updated(has_changed))
 }
 
-fn ring_alarm(cx: &mut Applier, namespace: String, name: String) -> Result<(), StateError> {
+fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), StateError> {
     let alarm = cx.view().stored_alarm(&namespace, &name)?;
     let alarm = alarm.ok_or_else(|| damaged("an entry of alarm_times has no alarm"))?;
     let key = KeyConfig { namespace, name, tag: alarm.tag.clone() };
@@ -224,13 +224,13 @@ fn ring_alarm(cx: &mut Applier, namespace: String, name: String) -> Result<(), S
 }
 
 /// Whether a key has an alarm of this template that has rung.
-pub(crate) fn has_rung(cx: &Applier, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
+pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&key.namespace, &key.name)?;
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
 /// Whether a due alarm keeps this backend from idling out. One that it has passed over needs a successor.
-pub(crate) fn is_awake_for_alarm(cx: &Applier, backend: &BackendRecord) -> Result<bool, StateError> {
+pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
     Ok(alarm.is_some_and(|alarm| {
         alarm.rung_index.is_some()
@@ -240,7 +240,7 @@ pub(crate) fn is_awake_for_alarm(cx: &Applier, backend: &BackendRecord) -> Resul
 }
 
 /// Ends the alarm of an ended backend that started after it rang and exited with 0 of its own accord.
-pub(crate) fn finish_alarm(cx: &mut Applier, ended: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
     let KeyConfig { namespace, name, .. } = &ended.key;
     let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
     if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {

@@ -13,14 +13,14 @@ use super::reads::{AlarmReads, AlarmResults};
 use super::records::{AlarmRecord, UnsavedAlarm};
 use super::writes::{has_lasting_alarms, put_alarm_counts, replace_alarm};
 use crate::backends::{BackendReads, BackendRecord, put_backend};
-use crate::entry::{Applier, count_down};
+use crate::entry::Context;
 use crate::keys::{KeyReads, KeyRecord};
-use crate::tables::{ReadState, StateError, Table, row_keys};
+use crate::tables::{ReadState, StateError, Table, count_down, row_keys};
 use crate::templates::TemplateReads;
 use holdfast_types::planted::{Bug, planted};
 
 /// Remembers that a backend has ended its alarm for `at_ms`. Returns false if no save must be awaited.
-pub(super) fn await_save(cx: &mut Applier, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
+pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
     if !has_lasting_alarms(cx) || planted(Bug::AlarmEndsUnsaved) {
         return Ok(false);
     }
@@ -50,7 +50,7 @@ pub(super) fn await_save(cx: &mut Applier, backend: &BackendRecord, at_ms: u64) 
 
 /// Does [`crate::alarms::AlarmCommand::Settle`]. Returns whether an unsaved alarm has stopped waiting.
 pub(crate) fn settle_unsaved_alarm(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     saved_index: Option<u64>,
@@ -67,7 +67,7 @@ pub(crate) fn settle_unsaved_alarm(
 }
 
 /// The limits of alarms do not apply, since this one was accepted before.
-fn set_again(cx: &mut Applier, namespace: &str, name: &str, unsaved: UnsavedAlarm) -> Result<(), StateError> {
+fn set_again(cx: &mut Context, namespace: &str, name: &str, unsaved: UnsavedAlarm) -> Result<(), StateError> {
     let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
     let index = cx.at.index;
     let alarm = match cx.view().alarm(namespace, name)? {
@@ -84,7 +84,7 @@ fn set_again(cx: &mut Applier, namespace: &str, name: &str, unsaved: UnsavedAlar
 
 /// Cancels the key's unsaved alarm, if the caller `may_use` its template. Returns whether there was one.
 pub(crate) fn cancel_unsaved_alarm(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     may_use: impl Fn(&String) -> bool,
@@ -104,7 +104,7 @@ pub(crate) fn cancel_unsaved_alarm(
 }
 
 fn put_unsaved_alarm(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     new: Option<&UnsavedAlarm>,

@@ -3,11 +3,11 @@
 use super::reads::AlarmReads;
 use super::records::{AlarmCounts, AlarmRecord};
 use crate::backends::{BackendReads, put_backend};
-use crate::entry::{Applier, Outcome, count_down};
+use crate::entry::{Context, Outcome};
 use crate::kept::{KeptReads, drop_keep};
 use crate::keys::{KeyReads, KeyRecord};
 use crate::tables::codec::FORMAT_LEVEL_LASTING_ALARMS;
-use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
+use crate::tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
 /// The parts of an entry of `alarm_times`.
 pub(super) struct TimeEntry<'a> {
@@ -29,14 +29,14 @@ impl<'a> TimeEntry<'a> {
     }
 }
 
-pub(super) fn has_lasting_alarms(cx: &Applier) -> bool {
+pub(super) fn has_lasting_alarms(cx: &Context) -> bool {
     cx.format_level >= FORMAT_LEVEL_LASTING_ALARMS
 }
 
 /// Writes or deletes an alarm, with its index and counts. Unless the new one is due too, the key stops
 /// being kept by the old one.
 pub(crate) fn replace_alarm(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     new: Option<AlarmRecord>,
@@ -81,12 +81,12 @@ pub(crate) fn replace_alarm(
     Ok(Outcome::Updated(true))
 }
 
-pub(super) fn put_alarm_counts(cx: &mut Applier, counts: &AlarmCounts) {
+pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
     cx.txn.put(Table::Meta, row_keys::ALARM_COUNTS.to_vec(), cx.encode(counts));
 }
 
 /// The holder's idle limit counts from now.
-fn end_keep_by_alarm(cx: &mut Applier, namespace: &str, name: &str) -> Result<(), StateError> {
+fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     if !cx.view().key_rules(namespace, name)?.is_by_alarm {
         return Ok(());
     }
@@ -102,7 +102,7 @@ fn end_keep_by_alarm(cx: &mut Applier, namespace: &str, name: &str) -> Result<()
 }
 
 /// Makes the next `Ring` find this entry of `alarm_times`.
-fn lower_cursor(cx: &mut Applier, entry: Vec<u8>, counts: &mut AlarmCounts) -> Result<(), StateError> {
+fn lower_cursor(cx: &mut Context, entry: Vec<u8>, counts: &mut AlarmCounts) -> Result<(), StateError> {
     let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&entry)?;
     counts.next_at_ms = Some(counts.next_at_ms.unwrap_or(u64::MAX).min(at_ms));
     let row = row_keys::template_version(template, template_id);
@@ -113,7 +113,7 @@ fn lower_cursor(cx: &mut Applier, entry: Vec<u8>, counts: &mut AlarmCounts) -> R
 }
 
 /// Has the leader delete the alarms of a template that was deleted.
-pub(crate) fn void_alarms(cx: &mut Applier, template: &str, template_id: u64) -> Result<(), StateError> {
+pub(crate) fn void_alarms(cx: &mut Context, template: &str, template_id: u64) -> Result<(), StateError> {
     let mut counts = cx.view().alarm_counts()?;
     if counts.alarms > 0 {
         lower_cursor(

@@ -1,5 +1,5 @@
 //! Actions are the orders that drones get: to start or to end a backend. Here they are queued and acknowledged;
-//! [`crate::backends::ActionReads::due_actions`] reads those that are due.
+//! `ActionReads::due_actions` reads those that are due.
 //!
 //! An action is kept until the drone has acknowledged it. Its place is the log index of its entry with a number within it, so
 //! a drone gets actions in the order of the log, and a `Terminate` never overtakes the `Spawn` of its backend.
@@ -11,13 +11,13 @@ use super::records::{BackendRecord, Revocation};
 use super::writes::{
     backend_changed, delete_action, drone_of_session, next_terminate_key, put_action, put_backend,
 };
-use crate::entry::{Applier, Outcome, Refusal, SPAWN_SUB, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB, Wakeup, wake};
 use crate::tables::codec::{FORMAT_LEVEL_TENANTS, decode};
 use crate::tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
 pub(crate) fn ack_actions(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     session: &str,
     action_ids: &[String],
@@ -34,7 +34,7 @@ pub(crate) fn ack_actions(
 }
 
 pub(crate) fn terminate(
-    cx: &mut Applier,
+    cx: &mut Context,
     backend_id: &str,
     kind: TerminationKind,
     reason: TerminationReason,
@@ -48,7 +48,7 @@ pub(crate) fn terminate(
 /// Asks for the end of a backend, unless it has ended. If as hard an end was asked for before, the drone gets that order
 /// again. Returns whether an order was queued: one that is still queued is enough.
 pub(crate) fn ask_end(
-    cx: &mut Applier,
+    cx: &mut Context,
     backend_id: &str,
     mut backend: BackendRecord,
     kind: TerminationKind,
@@ -83,7 +83,7 @@ pub(crate) fn ask_end(
 }
 
 /// Cancels the order to end an idle backend. Returns whether there was one. The caller writes the record.
-pub(crate) fn take_back_idle_end(cx: &mut Applier, backend: &mut BackendRecord) -> Result<bool, StateError> {
+pub(crate) fn take_back_idle_end(cx: &mut Context, backend: &mut BackendRecord) -> Result<bool, StateError> {
     if !std::mem::take(&mut backend.ends_as_idle) {
         return Ok(false);
     }
@@ -97,7 +97,7 @@ pub(crate) fn take_back_idle_end(cx: &mut Applier, backend: &mut BackendRecord) 
 /// Queues a `Terminate` instead of a softer one, and returns `false` if one as hard is queued already. The caller writes
 /// the record.
 pub(crate) fn queue_terminate(
-    cx: &mut Applier,
+    cx: &mut Context,
     backend_id: &str,
     backend: &mut BackendRecord,
     kind: TerminationKind,
@@ -120,7 +120,7 @@ pub(crate) fn queue_terminate(
     Ok(true)
 }
 
-pub(crate) fn delete_actions_of(cx: &mut Applier, backend: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn delete_actions_of(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
     match backend.terminate_action {
         Some(row_key) => delete_action(cx, backend.drone.id, row_key),
@@ -128,7 +128,7 @@ pub(crate) fn delete_actions_of(cx: &mut Applier, backend: &BackendRecord) -> Re
     }
 }
 
-pub(crate) fn revoke_tokens(cx: &mut Applier, backend_id: &str, user: &str) -> Result<Outcome, StateError> {
+pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> Result<Outcome, StateError> {
     let Some(mut backend) = cx.view().backend(backend_id)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
     };

@@ -12,9 +12,9 @@ use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
 use super::reads::BackendReads;
 use super::records::{BackendRecord, SubdomainRecord};
 use super::writes::forget_supplied_ids;
-use crate::entry::{Applier, Refusal, SWEEP_RECORDS_MAX, count_down};
+use crate::entry::{Context, Refusal, SWEEP_RECORDS_MAX};
 use crate::tables::codec::FORMAT_LEVEL_TENANTS;
-use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
+use crate::tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
 fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
@@ -23,7 +23,7 @@ fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
 /// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
 /// a subdomain between them.
 pub(crate) fn check_subdomain(
-    cx: &Applier,
+    cx: &Context,
     namespace: &str,
     spawn: &Spawn,
     is_confined: bool,
@@ -37,7 +37,7 @@ pub(crate) fn check_subdomain(
 
 /// Adds a backend to the index of its namespace, and counts it for its subdomain.
 pub(crate) fn index_backend(
-    cx: &mut Applier,
+    cx: &mut Context,
     id: &str,
     backend: &BackendRecord,
     is_confined: bool,
@@ -73,7 +73,7 @@ pub(crate) fn index_backend(
 }
 
 /// Undoes [`index_backend`] for a backend whose record is being deleted.
-pub(crate) fn unindex_backend(cx: &mut Applier, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());
     }
@@ -95,7 +95,7 @@ pub(crate) fn unindex_backend(cx: &mut Applier, id: &str, backend: &BackendRecor
     Ok(())
 }
 
-fn index_unless_indexed(cx: &mut Applier, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+fn index_unless_indexed(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     match cx.txn.get(Table::NamespaceBackends, &row_keys::pair(&backend.key.namespace, id))? {
         Some(_) => Ok(()),
         None => index_backend(cx, id, backend, false),
@@ -103,7 +103,7 @@ fn index_unless_indexed(cx: &mut Applier, id: &str, backend: &BackendRecord) -> 
 }
 
 /// Indexes the next backends after this id, and records where to continue. A restored state may be indexed in part or whole.
-pub(crate) fn backfill(cx: &mut Applier, after: Option<&str>) -> Result<(), StateError> {
+pub(crate) fn backfill(cx: &mut Context, after: Option<&str>) -> Result<(), StateError> {
     let (backends, next) = cx.view().backends("", after, SWEEP_RECORDS_MAX)?;
     for (id, backend) in &backends {
         index_unless_indexed(cx, id, backend)?;

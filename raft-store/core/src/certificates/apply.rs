@@ -5,10 +5,10 @@ use super::names::{configure_acme, install_certificate, review_hosts, set_accoun
 use super::orders::{lease_order, order_step};
 use super::reads::CertificateReads;
 use super::records::AcmeConfig;
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::StateError;
 
-pub(crate) fn apply_tls(cx: &mut Applier, command: &TlsCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_tls(cx: &mut Context, command: &TlsCommand) -> Result<Outcome, StateError> {
     match command {
         TlsCommand::Configure(acme) => configure_acme(cx, acme.clone()),
         TlsCommand::Rename(names) => {

@@ -1,4 +1,4 @@
-//! Commands about the certificates that proxies serve. Times are those of [`crate::certificates::CertificateReads::tls_time_ms`].
+//! Commands about the certificates that proxies serve. Times are those of `CertificateReads::tls_time_ms`.
 
 use super::records::{AcmeAccount, AcmeConfig, FailureKind, PendingOrder, Validity};
 use bincode::{Decode, Encode};

@@ -8,9 +8,9 @@ use super::records::{
     AcmeAccount, AcmeConfig, OrderProgress, TlsDue, TlsName, TlsPems, TlsSettings, Validity,
     covering_wildcard,
 };
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, count_down, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::hosts::HostReads;
-use crate::tables::{StateError, Table, WEEK_MS, row_keys};
+use crate::tables::{StateError, Table, WEEK_MS, count_down, row_keys};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 
@@ -18,16 +18,16 @@ pub(super) fn too_large() -> Outcome {
     Outcome::Refused(Refusal::Full("the size of a certificate or of its order".to_owned()))
 }
 
-pub(super) fn tls_now_ms(cx: &Applier) -> Result<u64, StateError> {
+pub(super) fn tls_now_ms(cx: &Context) -> Result<u64, StateError> {
     cx.view().tls_time_ms(cx.now_ms)
 }
 
-fn put_tls_settings(cx: &mut Applier, settings: &TlsSettings) {
+fn put_tls_settings(cx: &mut Context, settings: &TlsSettings) {
     cx.txn.put(Table::Meta, row_keys::TLS.to_vec(), cx.encode(settings));
     wake(cx, Wakeup::Tls);
 }
 
-pub(super) fn configure_acme(cx: &mut Applier, acme: Option<AcmeConfig>) -> Result<Outcome, StateError> {
+pub(super) fn configure_acme(cx: &mut Context, acme: Option<AcmeConfig>) -> Result<Outcome, StateError> {
     if acme.as_ref().is_some_and(|acme| acme.names.len() > CERTIFICATE_NAMES_MAX) {
         return Ok(Outcome::Refused(Refusal::Full("the number of the cluster's names".to_owned())));
     }
@@ -44,7 +44,7 @@ pub(super) fn configure_acme(cx: &mut Applier, acme: Option<AcmeConfig>) -> Resu
     Ok(Outcome::Updated(is_new))
 }
 
-pub(super) fn review_hosts(cx: &mut Applier) -> Result<Outcome, StateError> {
+pub(super) fn review_hosts(cx: &mut Context) -> Result<Outcome, StateError> {
     let mut settings = cx.view().tls_settings()?;
     let Some(after) = settings.review_after.take() else { return Ok(Outcome::Updated(false)) };
     let hosts = cx.view().hosts(&after, TLS_REVIEW_HOSTS_MAX)?;
@@ -58,7 +58,7 @@ pub(super) fn review_hosts(cx: &mut Applier) -> Result<Outcome, StateError> {
 }
 
 pub(super) fn set_account(
-    cx: &mut Applier,
+    cx: &mut Context,
     previous: Option<&String>,
     account: &AcmeAccount,
 ) -> Result<Outcome, StateError> {
@@ -76,7 +76,7 @@ pub(super) fn set_account(
 }
 
 pub(super) fn install_certificate(
-    cx: &mut Applier,
+    cx: &mut Context,
     names: &BTreeSet<String>,
     pem: &SecretText,
     validity: Validity,
@@ -101,7 +101,7 @@ pub(super) fn install_certificate(
 
 /// Returns whether that has changed anything.
 pub(super) fn set_own(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     own: Option<(SecretText, Validity)>,
 ) -> Result<bool, StateError> {
@@ -126,12 +126,12 @@ pub(super) fn set_own(
 
 /// Follows a change of the host names or of the settings. It writes nothing in a cluster that has never
 /// had certificates, and so nothing below [`crate::tables::codec::FORMAT_LEVEL_TLS`].
-pub(crate) fn reschedule_tls_name(cx: &mut Applier, name: &str) -> Result<(), StateError> {
+pub(crate) fn reschedule_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
     put_tls_name(cx, name, load_tls_name(cx, name)?)
 }
 
 /// As [`reschedule_tls_name`], and ends a back-off. The limits on orders still apply.
-pub(crate) fn retry_tls_name(cx: &mut Applier, name: &str) -> Result<(), StateError> {
+pub(crate) fn retry_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
     let mut record = load_tls_name(cx, name)?;
     let progress = &mut record.progress;
     if progress.failure.is_some() && progress.lease.is_none() {
@@ -142,7 +142,7 @@ pub(crate) fn retry_tls_name(cx: &mut Applier, name: &str) -> Result<(), StateEr
 }
 
 /// The name's record or a new one, without what has lapsed.
-pub(super) fn load_tls_name(cx: &Applier, name: &str) -> Result<TlsName, StateError> {
+pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateError> {
     let now_ms = tls_now_ms(cx)?;
     let mut record = cx.view().tls_name(name)?.unwrap_or_default();
     if let Some(AcmeConfig { directory, .. }) = cx.view().tls_settings()?.acme
@@ -163,7 +163,7 @@ pub(super) fn load_tls_name(cx: &Applier, name: &str) -> Result<TlsName, StateEr
 }
 
 /// When the next lease of this name can be taken. `None` if the cluster orders nothing for it.
-pub(super) fn order_time_ms(cx: &Applier, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
+pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     let view = cx.view();
     if !view.is_ordered(&view.tls_settings()?, name)? {
         return Ok(None);
@@ -180,7 +180,7 @@ pub(super) fn order_time_ms(cx: &Applier, name: &str, record: &TlsName) -> Resul
 }
 
 /// When a name that is served must be looked at next. `None` if it is not to be served.
-fn served_due_ms(cx: &Applier, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
+fn served_due_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     if let Some(at_ms) = order_time_ms(cx, name, record)? {
         return Ok(Some(at_ms));
     }
@@ -194,7 +194,7 @@ fn served_due_ms(cx: &Applier, name: &str, record: &TlsName) -> Result<Option<u6
 }
 
 /// Stores a record under its next time, retires it, or deletes it.
-pub(super) fn put_tls_name(cx: &mut Applier, name: &str, mut record: TlsName) -> Result<(), StateError> {
+pub(super) fn put_tls_name(cx: &mut Context, name: &str, mut record: TlsName) -> Result<(), StateError> {
     let now_ms = tls_now_ms(cx)?;
     if let Some(host) = cx.view().host(name)? {
         record.namespace = Some(host.key.namespace);
@@ -227,7 +227,7 @@ pub(super) fn put_tls_name(cx: &mut Applier, name: &str, mut record: TlsName) ->
     Ok(())
 }
 
-fn forget_tls_name(cx: &mut Applier, name: &str, revision: u64) -> Result<(), StateError> {
+fn forget_tls_name(cx: &mut Context, name: &str, revision: u64) -> Result<(), StateError> {
     cx.txn.delete(Table::TlsNames, name.as_bytes().to_vec());
     if revision > 0 {
         cx.txn.delete(Table::TlsPems, revision.to_be_bytes().into());
@@ -240,7 +240,7 @@ fn forget_tls_name(cx: &mut Applier, name: &str, revision: u64) -> Result<(), St
 
 /// Gives the name's certificates a new revision. The caller must store `record`.
 pub(super) fn change_pems(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     record: &mut TlsName,
     change: impl FnOnce(&mut TlsPems),

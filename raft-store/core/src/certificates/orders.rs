@@ -8,7 +8,7 @@ use super::limits::{
 use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
 use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
@@ -93,7 +93,7 @@ impl OrderProgress {
 }
 
 pub(super) fn lease_order(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     controller: u64,
     id: u64,
@@ -117,7 +117,7 @@ pub(super) fn lease_order(
 
 /// A lease that has expired still counts until another is granted, so a slow holder loses no work.
 pub(super) fn order_step(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     id: u64,
     step: &OrderStep,
@@ -169,7 +169,7 @@ pub(super) fn order_step(
 
 /// Counts a new order, or ends the lease. Returns whether the order may be made.
 fn begin_order(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     record: &mut TlsName,
     lease: OrderLease,
@@ -190,7 +190,7 @@ fn begin_order(
     Ok(true)
 }
 
-fn count_orders(cx: &mut Applier, record: &TlsName, change: i64) -> Result<(), StateError> {
+fn count_orders(cx: &mut Context, record: &TlsName, change: i64) -> Result<(), StateError> {
     let now_ms = tls_now_ms(cx)?;
     if let Some(row) = count_row(record, now_ms) {
         let count = cx.view().tls_orders(&row)?.saturating_add_signed(change);
@@ -203,7 +203,7 @@ fn count_orders(cx: &mut Applier, record: &TlsName, change: i64) -> Result<(), S
     Ok(())
 }
 
-fn reached_limit(cx: &Applier, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
+fn reached_limit(cx: &Context, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
     let OrderProgress { directory, attempts, .. } = &record.progress;
     let issuances = record.issuances.iter().filter(|(by, _)| by == directory).map(|(_, until)| *until);
     let (until_ms, reason) = if issuances.clone().count() >= CERTIFICATES_PER_WEEK_MAX {

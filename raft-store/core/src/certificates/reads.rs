@@ -9,7 +9,7 @@ use easy_ext::ext;
 use holdfast_types::time::ClusterTime;
 use std::collections::BTreeMap;
 
-/// Most due names among which [`crate::certificates::CertificateReads::due_tls_names`] chooses.
+/// Most due names among which `CertificateReads::due_tls_names` chooses.
 const DUE_READ_MAX: usize = 100_000;
 
 #[ext(CertificateReads)]

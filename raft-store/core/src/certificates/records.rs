@@ -1,5 +1,5 @@
 //! The certificates that proxies serve, and their orders. Times are those of
-//! [`crate::certificates::CertificateReads::tls_time_ms`], because a certificate also expires while cluster time stands still.
+//! `CertificateReads::tls_time_ms`, because a certificate also expires while cluster time stands still.
 
 use crate::tables::WEEK_MS;
 use crate::tables::codec::OneVersion;

@@ -5,13 +5,13 @@
 //! answer to an acquisition.
 
 use super::checksums::show_values;
-use crate::entry::{Applier, Outcome, Refusal, put_checksums};
+use crate::entry::{Context, Outcome, Refusal, put_checksums};
 use crate::tables::{
     AcceptedChecksum, CHECKSUM_SPLIT_VALUES_MAX, ChecksumSplit, ChecksumsRecord, StateError,
 };
 
 pub(crate) fn note_checksum_split(
-    cx: &mut Applier,
+    cx: &mut Context,
     index: u64,
     values: &[(u64, u64)],
 ) -> Result<Outcome, StateError> {
@@ -40,7 +40,7 @@ pub(crate) fn note_checksum_split(
     Ok(Outcome::Updated(changed))
 }
 
-pub(crate) fn accept_checksum(cx: &mut Applier, index: u64, value: u64) -> Result<Outcome, StateError> {
+pub(crate) fn accept_checksum(cx: &mut Context, index: u64, value: u64) -> Result<Outcome, StateError> {
     let refused = |why: String| Ok(Outcome::Refused(Refusal::Checksum(why)));
     let Some(split) = &cx.checksums.split else {
         return match cx.checksums.accepted {

@@ -3,12 +3,12 @@
 use super::commands::FormCluster;
 use super::format_level::set_format_level;
 use crate::access::{FIRST_ACCESS_TOKEN, create_access_token};
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, put_cluster, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, put_cluster, wake};
 use crate::tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::tables::{ClusterRecord, StateError, Table, row_keys};
 use holdfast_types::AccessGrant;
 
-pub(crate) fn form_cluster(cx: &mut Applier, form: &FormCluster) -> Result<Outcome, StateError> {
+pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outcome, StateError> {
     if cx.cluster.is_some() {
         return Ok(Outcome::Formed(false));
     }
@@ -48,7 +48,7 @@ pub(crate) fn form_cluster(cx: &mut Applier, form: &FormCluster) -> Result<Outco
     Ok(Outcome::Formed(true))
 }
 
-pub(crate) fn raise_max_ttl(cx: &mut Applier, max_ttl_ms: u64) -> Result<Outcome, StateError> {
+pub(crate) fn raise_max_ttl(cx: &mut Context, max_ttl_ms: u64) -> Result<Outcome, StateError> {
     let cluster = cx.cluster()?.clone();
     let ceiling_ms = cluster.ceiling_ms();
     if max_ttl_ms == ceiling_ms {

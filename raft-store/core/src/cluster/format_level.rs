@@ -1,12 +1,12 @@
 //! The format level in force ([`crate::tables::codec`]).
 
 use crate::backends::backfill;
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::tables::codec::{FORMAT_LEVEL_TENANTS, check_level};
 use crate::tables::{StateError, Table, row_keys};
 
 /// Puts a level in force. What this entry writes from here on has its layouts.
-pub(super) fn set_format_level(cx: &mut Applier, level: u32) -> Result<(), StateError> {
+pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), StateError> {
     check_level(level, || format!("the log sets the format level {level}"))?;
     cx.txn.put(Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
     // A restored state may lack the index whatever its level.
@@ -19,7 +19,7 @@ pub(super) fn set_format_level(cx: &mut Applier, level: u32) -> Result<(), State
 }
 
 /// The members may have changed since they were asked, so those of this point in the log decide.
-pub(crate) fn raise_format_level(cx: &mut Applier, level: u32, asked: &[u64]) -> Result<Outcome, StateError> {
+pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) -> Result<Outcome, StateError> {
     let refused = |why| Ok(Outcome::Refused(Refusal::FormatLevel(why)));
     if level <= cx.format_level {
         return match cx.format_level {

@@ -1,11 +1,11 @@
 //! Stops and resumes a cluster that a restore has superseded ([`crate::tables::SuccessorsRecord`]).
 
 use super::commands::SuccessorCommand;
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::{StateError, Table, row_keys};
 
 /// Answers whether the record has changed.
-pub(crate) fn apply_successor(cx: &mut Applier, command: &SuccessorCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> Result<Outcome, StateError> {
     let before = cx.view().successors()?;
     let mut record = before.clone();
     match command {

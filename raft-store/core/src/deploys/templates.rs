@@ -1,15 +1,15 @@
 //! Storing a template, rolling it back, and deleting it.
 
 use crate::alarms::void_alarms;
-use crate::entry::{Applier, Outcome, Refusal, count_down};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::files::{check_code, end_code_upload};
-use crate::tables::{StateError, Table};
+use crate::tables::{StateError, Table, count_down};
 use crate::templates::{
     TEMPLATES_MAX, Template, TemplateReads, TemplateRecord, TemplateVersion, VersionReads, VersionState,
     add_version, delete_versions, put_counts, put_version,
 };
 
-pub(crate) fn put_template(cx: &mut Applier, name: &str, template: &Template) -> Result<Outcome, StateError> {
+pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> Result<Outcome, StateError> {
     if let Some(refusal) = check_code(cx, name, template)? {
         return Ok(Outcome::Refused(refusal));
     }
@@ -31,7 +31,7 @@ pub(crate) fn put_template(cx: &mut Applier, name: &str, template: &Template) ->
     Ok(Outcome::Stored { version, kept_keys })
 }
 
-pub(crate) fn delete_template(cx: &mut Applier, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
     let Some(known) = cx.view().template(name)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
     };
@@ -49,7 +49,7 @@ pub(crate) fn delete_template(cx: &mut Applier, name: &str) -> Result<Outcome, S
 }
 
 pub(crate) fn roll_back(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     from: u64,
     to: u64,

@@ -3,7 +3,7 @@
 //! A trial is decided here, so it ends safely even if the command that began it is interrupted.
 
 use crate::backends::{BackendRecord, DroneRecord};
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::files::{FileReads, check_code};
 use crate::kept::{end_back_off, is_kept};
 use crate::starts::Need;
@@ -20,7 +20,7 @@ const STRIKES_PER_FAILURE: u32 = 2;
 const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
 
 pub(crate) fn try_template(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     template: &Template,
     key: Option<KeyConfig>,
@@ -42,7 +42,7 @@ pub(crate) fn try_template(
 }
 
 pub(crate) fn end_trial(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     version: u64,
     releases: bool,
@@ -59,7 +59,7 @@ pub(crate) fn end_trial(
 
 /// Judges a backend that has just terminated, if it was trying a version.
 pub(crate) fn judge_trial(
-    cx: &mut Applier,
+    cx: &mut Context,
     id: &str,
     backend: &BackendRecord,
     drone: &DroneRecord,

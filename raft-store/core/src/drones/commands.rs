@@ -55,7 +55,7 @@ impl FromDrone {
         }
     }
 
-    /// The command's share of [`crate::keys::BATCH_ITEMS_MAX`]: its keys, reports or ids, plus one.
+    /// The command's share of [`crate::drones::BATCH_ITEMS_MAX`]: its keys, reports or ids, plus one.
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),

@@ -1,31 +1,67 @@
-//! The end of a backend.
+//! The end of a backend, and what follows when a key becomes free.
 
+use crate::alarms::finish_alarm;
 use crate::backends::{
-    BackendReads, BackendRecord, DroneReads, SUPPLIED_ID_KEEP_MS, backend_changed, delete_action,
+    BackendReads, BackendRecord, DroneReads, Presence, SUPPLIED_ID_KEEP_MS, backend_changed, delete_action,
     index_terminated, put_backend, put_drone, queue_terminate,
 };
 use crate::deploys::judge_trial;
-use crate::entry::{Applier, SPAWN_SUB, count_down, ensure};
+use crate::entry::{Context, PlatformState, SPAWN_SUB};
 use crate::files::count_code_backend;
-use crate::keys::{KeyRecord, free_key};
+use crate::kept::{KeptReads, schedule_restart};
+use crate::keys::{BackendLease, KeyRecord, Platform};
 use crate::starts::start_has_worked;
-use crate::tables::{StateError, Table, row_keys};
+use crate::tables::codec::FORMAT_LEVEL_PLACEMENT;
+use crate::tables::{StateError, Table, count_down, ensure, row_keys};
 use holdfast_types::planted::{Bug, planted};
-use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 
-/// Frees a backend's key and records the backend as lost. If the drone returns, it is told to kill it.
-pub(crate) fn end_lost(
-    cx: &mut Applier,
-    id: &str,
+impl Platform for PlatformState {
+    fn reserved_by(cx: &Context, key: &KeyConfig) -> Result<Option<String>, StateError> {
+        let keep = cx.view().key_rules(&key.namespace, &key.name)?.keep;
+        Ok(keep.map(|keep| format!("template {}", keep.template)))
+    }
+
+    fn backend_lease(cx: &Context, id: &str) -> Result<Option<BackendLease>, StateError> {
+        Ok(cx.view().backend(id)?.map(|backend| BackendLease {
+            renewed_by: (backend.drone.presence != Presence::Leaving).then_some(backend.drone.id),
+            own_ttl_ms: backend.ttl_ms,
+            key: backend.key,
+        }))
+    }
+
+    fn key_freed(cx: &mut Context, namespace: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
+        prepare_next_start(cx, namespace, name, key, None)?;
+        key.backend_id().map_or(Ok(()), |id| end_lost(cx, id, name, key))
+    }
+}
+
+/// Follows the release of a key. `ended` is the backend whose reported end has freed it.
+pub(super) fn prepare_next_start(
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     key: &KeyRecord,
+    ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
+    if cx.format_level >= FORMAT_LEVEL_PLACEMENT
+        && let Some(id) = key.backend_id()
+    {
+        cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+    }
+    if let Some(ended) = ended {
+        finish_alarm(cx, ended)?;
+    }
+    schedule_restart(cx, namespace, name, key, ended)
+}
+
+/// Records a backend as lost, whose key was freed without its report. If the drone returns, it is told to kill it.
+fn end_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
     let mut backend = cx.view().known_backend(id)?;
     ensure(backend.token == key.token, || {
         format!("key {name:?} has token {} and its backend {}", key.token, backend.token)
     })?;
-    free_key(cx, namespace, name, key, None)?;
+
     if backend.state().status() != BackendStatus::Terminated {
         let lost = BackendState::lost(backend.state().status());
         record_state(cx, id, &mut backend, lost)?;
@@ -44,7 +80,7 @@ pub(crate) fn end_lost(
 /// Records a later state of a backend. The caller writes the record, and calls [`index_terminated`] once the key of a
 /// terminated backend is free.
 pub(super) fn record_state(
-    cx: &mut Applier,
+    cx: &mut Context,
     id: &str,
     backend: &mut BackendRecord,
     state: BackendState,

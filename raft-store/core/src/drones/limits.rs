@@ -1,6 +1,5 @@
 //! Bounds of drones' commands and records. Times are cluster time.
 
-use crate::keys::BATCH_ITEMS_MAX;
 use crate::tables::DAY_MS;
 
 /// How long the record of a silent drone without backends is kept.
@@ -40,4 +39,7 @@ pub const LISTED_PER_ENTRY_MAX: usize = 1024;
 pub const DIGESTED_BACKENDS_MAX: u64 = 65_536;
 /// With more pending actions, a registration does not search them for spawns that its drone has missed.
 pub const RESUME_ACTIONS_MAX: usize = 16;
+/// Most items (`FromDrone::items`) in one batch. Apply checks this bound; the bounds of each kind tell proposers how
+/// much to put into one command, so that each fits.
+pub const BATCH_ITEMS_MAX: usize = 8192;
 const _: () = assert!(RENEWALS_PER_ENTRY_MAX < BATCH_ITEMS_MAX && ACKS_PER_ENTRY_MAX < BATCH_ITEMS_MAX);

@@ -8,14 +8,14 @@ use crate::backends::{
     actions_changed, backend_changed, delete_action, delete_actions_of, drone_of_session, mark_leaving,
     put_action, put_backend, put_drone, queue_terminate, take_back_idle_end,
 };
-use crate::entry::{Applier, Outcome, SPAWN_SUB};
+use crate::entry::{Context, Outcome, SPAWN_SUB};
 use crate::files::CodeReads;
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
-pub(crate) fn apply_listed(cx: &mut Applier, listed: &Listed) -> Result<Outcome, StateError> {
+pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome, StateError> {
     let drone_id = listed.drone_id;
     let drone = drone_of_session(cx, drone_id, &listed.session)?;
     // A retry after the list took effect would mistake backends started since then for missing ones.
@@ -66,7 +66,7 @@ pub(crate) fn apply_listed(cx: &mut Applier, listed: &Listed) -> Result<Outcome,
 /// Handles a backend that is absent from its drone's disk: the spawn is sent again, or the backend is
 /// marked as leaving. The key stays held.
 fn handle_absent(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     drone: &DroneRecord,
     id: &str,
@@ -104,7 +104,7 @@ fn handle_absent(
 
 /// Redirects a spawn that was not delivered to the drone's present incarnation. Returns whether it could.
 fn spawn_again(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     drone: &DroneRecord,
     id: &str,

@@ -13,16 +13,16 @@
 //! incarnation would adopt the remaining backends.
 
 use super::commands::RegisterDrone;
-use super::ends::end_lost;
 use super::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
 use crate::backends::{BackendReads, DroneReads, DroneRecord, LostDroneRecord, put_drone};
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, PlatformState, Refusal, Wakeup, wake};
 use crate::files::{Departure, stop_awaiting};
-use crate::keys::KeyReads;
+use crate::keys::Platform;
+use crate::keys::{KeyReads, release};
 use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
 
 pub(crate) fn declare_drone_lost(
-    cx: &mut Applier,
+    cx: &mut Context,
     cluster: &str,
     name: &str,
     incarnation: &str,
@@ -63,13 +63,14 @@ pub(crate) fn declare_drone_lost(
         let of = cx.view().known_backend(&id)?.key;
         let key = cx.view().key(&of.namespace, &of.name)?.filter(|key| key.backend_id() == Some(&id));
         let key = key.ok_or_else(|| damaged(format!("the live backend {id} holds no key")))?;
-        end_lost(cx, &id, &of.namespace, &of.name, &key)?;
+        release(cx, &of.namespace, &of.name, &key)?;
+        PlatformState::key_freed(cx, &of.namespace, &of.name, &key)?;
     }
     let remaining = cx.view().known_drone(drone_id)?.backend_count;
     Ok(Outcome::Drained { updated, remaining })
 }
 
-pub(crate) fn undo_drone_lost(cx: &mut Applier, cluster: &str, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> Result<Outcome, StateError> {
     let Some(mut lost) = cx.view().lost_drone(cluster, name)? else {
         return Ok(match cx.view().drone_by_name(cluster, name)? {
             Some(_) => Outcome::Updated(false),
@@ -85,7 +86,7 @@ pub(crate) fn undo_drone_lost(cx: &mut Applier, cluster: &str, name: &str) -> Re
 
 /// Why a drone can't register under a name that was declared lost. `old` is that name's current record.
 pub(super) fn refuse_lost(
-    cx: &Applier,
+    cx: &Context,
     register: &RegisterDrone,
     old: Option<&DroneRecord>,
 ) -> Result<Option<Refusal>, StateError> {
@@ -99,7 +100,7 @@ pub(super) fn refuse_lost(
 }
 
 fn put_lost_drone(
-    cx: &mut Applier,
+    cx: &mut Context,
     cluster: &str,
     name: &str,
     lost: &LostDroneRecord,

@@ -17,7 +17,6 @@ pub use commands::{
 pub use limits::*;
 pub use listing::{Differences, Listing};
 
-pub(crate) use ends::end_lost;
 pub(crate) use listed::apply_listed;
 pub(crate) use lost::{declare_drone_lost, undo_drone_lost};
 pub(crate) use registration::{drain_drone, note_stopping, record_heartbeats, register_drone};

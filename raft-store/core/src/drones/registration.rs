@@ -8,14 +8,14 @@ use crate::backends::{
     HEARD_REINDEX_MS, HeartbeatRecord, PendingAction, Presence, SpawnTarget, actions_changed,
     backend_changed, delete_action, index_drone, put_action, put_backend, put_drone,
 };
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::files::{Departure, stop_awaiting};
 use crate::tables::codec::decode;
 use crate::tables::{ReadState, StateError, Table, damaged, each_row, row_keys};
 use holdfast_types::BackendsDigest;
 use holdfast_types::planted::{Bug, planted};
 
-pub(crate) fn register_drone(cx: &mut Applier, register: &RegisterDrone) -> Result<Outcome, StateError> {
+pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Result<Outcome, StateError> {
     let (drone_id, old) = match cx.view().drone_by_name(&register.cluster, &register.name)? {
         Some((drone_id, drone)) if drone.session.id == register.session => {
             return Ok(Outcome::Registered { drone_id });
@@ -99,7 +99,7 @@ pub(crate) fn register_drone(cx: &mut Applier, register: &RegisterDrone) -> Resu
 /// Whether the drone's digest lacks only its latest spawns, and those can still be sent. A list would change nothing about
 /// them. Connects continue while a drone looks for a controller, so after a change of leader this is common.
 fn lacks_only_spawns(
-    cx: &Applier,
+    cx: &Context,
     drone_id: i32,
     drone: &DroneRecord,
     offered: BackendsDigest,
@@ -121,7 +121,7 @@ fn lacks_only_spawns(
 /// A Plane drone has opened another session, and gets the spawns that it did not acknowledge a second time, unchanged:
 /// their deadlines are times of its machine's wall clock. It may then start a backend twice, so that is recorded before
 /// the spawn is sent. A spawn that may not be repeated is deleted; the drone may have received it all the same.
-fn repeat_spawns(cx: &mut Applier, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
+fn repeat_spawns(cx: &mut Context, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);
     let end = row_keys::after_drone(drone_id);
@@ -157,7 +157,7 @@ fn repeat_spawns(cx: &mut Applier, drone_id: i32, register: &RegisterDrone) -> R
 }
 
 fn may_repeat(
-    cx: &Applier,
+    cx: &Context,
     record: &ActionRecord,
     backend: &BackendRecord,
     register: &RegisterDrone,
@@ -174,7 +174,7 @@ fn may_repeat(
         && cx.view().is_to_start(&record.backend_id, backend)?)
 }
 
-pub(crate) fn record_heartbeats(cx: &mut Applier, items: &[HeartbeatItem]) -> Result<Outcome, StateError> {
+pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Result<Outcome, StateError> {
     if items.len() > HEARTBEATS_PER_ENTRY_MAX {
         return Ok(Outcome::Refused(Refusal::Full("the number of heartbeats in one entry".to_owned())));
     }
@@ -204,7 +204,7 @@ pub(crate) fn record_heartbeats(cx: &mut Applier, items: &[HeartbeatItem]) -> Re
 }
 
 pub(crate) fn drain_drone(
-    cx: &mut Applier,
+    cx: &mut Context,
     cluster: &str,
     name: &str,
     draining: bool,
@@ -229,7 +229,7 @@ pub(crate) fn drain_drone(
     Ok(Outcome::Drained { updated, remaining: drone.backend_count })
 }
 
-pub(crate) fn note_stopping(cx: &mut Applier, drone_id: i32, session: &str) -> Result<Outcome, StateError> {
+pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> Result<Outcome, StateError> {
     if let Some(mut drone) = cx.view().drone(drone_id)?
         && drone.session.id == session
         && !drone.stopping

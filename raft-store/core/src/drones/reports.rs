@@ -6,18 +6,18 @@
 //! process may run. And `lost` says only that the drone does not know the backend, which the spawn may still reach.
 
 use super::commands::{ReportStates, StateReport};
-use super::ends::record_state;
+use super::ends::{prepare_next_start, record_state};
 use crate::backends::{
     BackendReads, BackendRecord, DroneRecord, Presence, backend_changed, delete_action, delete_actions_of,
     drone_of_session, index_backend_end, index_terminated, mark_leaving, put_backend, queue_terminate,
 };
-use crate::entry::{Applier, Outcome, ReportOutcome, SPAWN_SUB};
-use crate::keys::{KeyReads, free_key};
+use crate::entry::{Context, Outcome, ReportOutcome, SPAWN_SUB};
+use crate::keys::{KeyReads, release};
 use crate::tables::{StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
-pub(crate) fn report_states(cx: &mut Applier, report: &ReportStates) -> Result<Outcome, StateError> {
+pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<Outcome, StateError> {
     let Some(drone) = drone_of_session(cx, report.drone_id, &report.session)? else {
         return Ok(Outcome::Reported(Vec::new()));
     };
@@ -44,7 +44,7 @@ pub(crate) fn report_states(cx: &mut Applier, report: &ReportStates) -> Result<O
 
 /// Also returns whether the record has changed. The caller writes it.
 fn report_one(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     drone: &DroneRecord,
     report: &StateReport,
@@ -98,7 +98,7 @@ fn report_one(
 
 /// Frees the key of a terminated backend, if that is certain.
 pub(super) fn release_key_of(
-    cx: &mut Applier,
+    cx: &mut Context,
     id: &str,
     backend: &mut BackendRecord,
 ) -> Result<(), StateError> {
@@ -114,7 +114,8 @@ pub(super) fn release_key_of(
         && key.backend_id() == Some(id)
         && key.token == backend.token
     {
-        free_key(cx, namespace, name, &key, Some(backend))?;
+        release(cx, namespace, name, &key)?;
+        prepare_next_start(cx, namespace, name, &key, Some(backend))?;
         if backend.failed_to_start() {
             cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
             backend.failed_starts = backend.failed_starts.saturating_add(1);

@@ -4,12 +4,12 @@ use super::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS};
 use crate::backends::{
     BackendReads, DroneReads, delete_actions_of, drone_of, index_drone, put_drone, unindex_backend,
 };
-use crate::entry::{Applier, SWEEP_RECORDS_MAX, take_due};
+use crate::entry::{Context, SWEEP_RECORDS_MAX, take_due};
 use crate::files::FileReads;
 use crate::tables::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::tables::{ReadState, StateError, Table, row_keys};
 
-pub(crate) fn sweep_terminated(cx: &mut Applier) -> Result<(), StateError> {
+pub(crate) fn sweep_terminated(cx: &mut Context) -> Result<(), StateError> {
     let Some(until_ms) = cx.now_ms.checked_sub(cx.cluster()?.terminated_keep_ms) else {
         return Ok(());
     };
@@ -30,7 +30,7 @@ pub(crate) fn sweep_terminated(cx: &mut Applier) -> Result<(), StateError> {
 
 /// Deletes the records of drones that have been silent for long and have neither backends nor unsaved files. The others are
 /// looked at again a day later.
-pub(crate) fn sweep_drones(cx: &mut Applier) -> Result<(), StateError> {
+pub(crate) fn sweep_drones(cx: &mut Context) -> Result<(), StateError> {
     let Some(until_ms) = cx.now_ms.checked_sub(DRONE_KEEP_MS) else { return Ok(()) };
     let end = row_keys::after_time(until_ms);
     for (entry, _) in cx.txn.scan(Table::DronesHeard, &[], Some(&end), SWEEP_RECORDS_MAX)? {

@@ -18,7 +18,7 @@ use crate::backends::{
     ActivityRecord, BackendReads, DroneReads, ask_end, backend_changed, drone_of, put_backend,
     queue_terminate, take_back_idle_end,
 };
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
 use holdfast_types::{TerminationKind, TerminationReason};
 
@@ -28,7 +28,7 @@ const REASON: TerminationReason = TerminationReason::Swept;
 /// No backend is ended as idle while its alarm is due. Its drone reports it again after the idle limit, but no sooner than this.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
-pub(crate) fn enforce_time_limits(cx: &mut Applier) -> Result<Outcome, StateError> {
+pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateError> {
     let until = row_keys::after_time(cx.now_ms);
     for (entry, _) in cx.txn.scan(Table::BackendEnds, &[], Some(&until), ENDS_PER_ENTRY_MAX)? {
         let id = name_of(Table::BackendEnds, &entry)?;
@@ -40,7 +40,7 @@ pub(crate) fn enforce_time_limits(cx: &mut Applier) -> Result<Outcome, StateErro
 }
 
 /// Asks the remaining backends of drones past their drain deadline to end.
-fn end_drained(cx: &mut Applier, until: &[u8]) -> Result<(), StateError> {
+fn end_drained(cx: &mut Context, until: &[u8]) -> Result<(), StateError> {
     let mut room = DRAIN_ENDS_PER_ENTRY_MAX;
     for (entry, cursor) in cx.txn.scan(Table::DrainEnds, &[], Some(until), DRAINS_PER_ENTRY_MAX)? {
         let drone_id = drone_of(Table::DrainEnds, &entry)?;
@@ -64,7 +64,7 @@ fn end_drained(cx: &mut Applier, until: &[u8]) -> Result<(), StateError> {
 }
 
 pub(crate) fn record_activity(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     incarnation: &str,
     activity_id: i64,
@@ -85,7 +85,7 @@ pub(crate) fn record_activity(
 /// Records a notice about one backend, and ends it if it has been idle for too long. Otherwise returns after how many
 /// milliseconds it will have been.
 fn activity_of_one(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     incarnation: &str,
     activity_id: i64,

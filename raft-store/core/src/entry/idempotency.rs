@@ -1,11 +1,11 @@
 //! The recorded responses to requests with an `Idempotency-Key`.
 
-use super::applier::{Applier, count_down, take_due};
+use super::context::{Context, take_due};
 use super::limits::SWEEP_RECORDS_MAX;
 use super::outcome::Outcome;
 use crate::keys::IDEMPOTENCY_KEEP_MS;
 use crate::tables::codec::OneVersion;
-use crate::tables::{ReadState, StateError, Table, View, row_keys};
+use crate::tables::{ReadState, StateError, Table, View, count_down, row_keys};
 use bincode::{Decode, Encode};
 use easy_ext::ext;
 
@@ -38,7 +38,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-pub(crate) fn forget_response(cx: &mut Applier, key: &str) -> Result<(), StateError> {
+pub(crate) fn forget_response(cx: &mut Context, key: &str) -> Result<(), StateError> {
     let Some(record) = cx.view().idempotency(key)? else { return Ok(()) };
     cx.txn.delete(Table::IdempotencyExpiry, row_keys::timed(record.expires_at_ms, key.as_bytes()));
     cx.txn.delete(Table::Idempotency, key.as_bytes().to_vec());
@@ -46,7 +46,7 @@ pub(crate) fn forget_response(cx: &mut Applier, key: &str) -> Result<(), StateEr
 }
 
 pub(crate) fn remember_response(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &str,
     body_digest: [u8; 16],
     outcome: &Outcome,
@@ -62,7 +62,7 @@ pub(crate) fn remember_response(
     Ok(())
 }
 
-pub(crate) fn sweep_idempotency(cx: &mut Applier) -> Result<(), StateError> {
+pub(crate) fn sweep_idempotency(cx: &mut Context) -> Result<(), StateError> {
     for key in take_due(cx, Table::IdempotencyExpiry, cx.now_ms, SWEEP_RECORDS_MAX)? {
         cx.txn.delete(Table::Idempotency, key.into_bytes());
         count_down(&mut cx.progress.idempotency_records, "idempotency records")?;

@@ -1,6 +1,6 @@
 //! What all features share: the entry that is being applied, its outcome, and whom it wakes.
 
-mod applier;
+mod context;
 mod extensible;
 mod idempotency;
 mod limits;
@@ -12,8 +12,6 @@ pub use limits::*;
 pub use outcome::{Holder, Outcome, Refusal, ReportOutcome};
 pub use wakeup::Wakeup;
 
-pub(crate) use applier::{
-    Applier, SPAWN_SUB, count_down, ensure, put_checksums, put_cluster, take_due, wake,
-};
+pub(crate) use context::{Context, PlatformState, SPAWN_SUB, put_checksums, put_cluster, take_due, wake};
 pub(crate) use extensible::{Extensible, decode_optional, encode_with_mask, extensible, is_set, mask_of};
 pub(crate) use idempotency::{forget_response, record_name, remember_response, sweep_idempotency};

@@ -1,6 +1,6 @@
 //! What applying an entry answers.
 
-use crate::keys::RenewOutcome;
+use crate::keys::{Grant, KeyRefusal, RenewOutcome};
 use bincode::{Decode, Encode};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
@@ -272,5 +272,32 @@ impl ReportOutcome {
     /// Whether the session has to order the end of the backend, if it lives.
     pub fn is_foreign(self) -> bool {
         matches!(self, Self::NotHolder | Self::Unknown)
+    }
+}
+
+impl From<KeyRefusal> for Refusal {
+    fn from(refusal: KeyRefusal) -> Self {
+        match refusal {
+            KeyRefusal::Held { holder } => Self::Held { holder },
+            KeyRefusal::NotHolder => Self::NotHolder,
+            KeyRefusal::RenewalPrevented => Self::RenewalPrevented,
+            KeyRefusal::Stopped => Self::Stopped,
+            KeyRefusal::NoSuchKey => Self::NoSuchKey,
+            KeyRefusal::NotExpired => Self::NotExpired,
+            KeyRefusal::Lease(problem) => Self::Lease(problem),
+            KeyRefusal::TooManyKeys => Self::Full("the number of held keys".to_owned()),
+            KeyRefusal::Restored { wait_ms } => Self::Restored { wait_ms },
+            KeyRefusal::ChecksumsDiffer { index } => Self::ChecksumsDiffer { index },
+            KeyRefusal::Superseded { by } => Self::Superseded { by },
+        }
+    }
+}
+
+impl From<Result<Grant, KeyRefusal>> for Outcome {
+    fn from(result: Result<Grant, KeyRefusal>) -> Self {
+        match result {
+            Ok(Grant { token, lease }) => Self::Locked { token, lease },
+            Err(refusal) => Self::Refused(refusal.into()),
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! What an entry has changed, for those who wait for it.
 
-use crate::keys::Renewal;
+use crate::keys::{KeyNotice, Renewal};
 
 /// What changed, for the sessions and requests that wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -40,4 +40,14 @@ pub enum Wakeup {
     Formed,
     /// A snapshot replaced the whole state. No entry causes this one.
     Everything,
+}
+
+impl From<KeyNotice> for Wakeup {
+    fn from(notice: KeyNotice) -> Self {
+        match notice {
+            KeyNotice::Freed { namespace, name } => Self::KeyFreed { namespace, name },
+            KeyNotice::Event => Self::KeyEvents,
+            KeyNotice::Renewed(renewal) => Self::Renewed(renewal),
+        }
+    }
 }

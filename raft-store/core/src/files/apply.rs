@@ -12,12 +12,12 @@ use super::reads::FileReads;
 use super::reserve::reserve_key;
 use super::stores::{await_again, note_if_late, own_store};
 use super::writes::put_store;
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::StateError;
 use holdfast_types::files::{ReplicaId, Verdict};
 
 pub(crate) fn apply_replicas(
-    cx: &mut Applier,
+    cx: &mut Context,
     command: &ReplicasCommand,
     on_change: OnChange,
 ) -> Result<Outcome, StateError> {
@@ -56,7 +56,7 @@ pub(crate) fn apply_replicas(
 
 /// `replicas` have confirmed the save that the command names.
 pub(crate) fn apply_files(
-    cx: &mut Applier,
+    cx: &mut Context,
     FilesCommand { store: url, epoch, action }: &FilesCommand,
     replicas: &[ReplicaId],
     on_change: OnChange,

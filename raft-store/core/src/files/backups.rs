@@ -1,7 +1,7 @@
 //! The age and result of backups, by the wall clock: cluster time stands still while the cluster is down.
 
 use super::limits::BACKUP_TARGETS_MAX;
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::codec::OneVersion;
 use crate::tables::{ReadState, StateError, Table, View, row_keys};
 use bincode::{Decode, Encode};
@@ -78,7 +78,7 @@ pub impl<R: ReadState> View<R> {
 }
 
 pub(crate) fn record_backup(
-    cx: &mut Applier,
+    cx: &mut Context,
     target: &str,
     wall_ms: u64,
     change: &BackupChange,

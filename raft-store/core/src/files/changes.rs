@@ -8,7 +8,7 @@ use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::undo::UndoReads;
 use super::writes::{bytes, put_files, put_store};
 use crate::backends::{BackendReads, DroneReads};
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::keys::{KeyChange, KeyHolder, KeyReads, record_event};
 use crate::tables::StateError;
 use crate::tables::codec::FORMAT_LEVEL_PAGED_SAVES;
@@ -18,10 +18,10 @@ use holdfast_types::files::{
 };
 
 /// Called as soon as the record of a key's files has changed, so that an alarm can wait for a save.
-pub(crate) type OnChange = fn(&mut Applier, &KeyConfig) -> Result<(), StateError>;
+pub(crate) type OnChange = fn(&mut Context, &KeyConfig) -> Result<(), StateError>;
 
 pub(super) fn change_files(
-    cx: &mut Applier,
+    cx: &mut Context,
     (url, mut store): (&str, FilesStoreRecord),
     key: &KeyConfig,
     drone: Option<&(i32, String)>,
@@ -82,7 +82,7 @@ pub(super) fn change_files(
 }
 
 fn change_context(
-    cx: &Applier,
+    cx: &Context,
     store: &FilesStoreRecord,
     key: &KeyConfig,
     drone: Option<&(i32, String)>,

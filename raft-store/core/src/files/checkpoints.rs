@@ -15,7 +15,7 @@ use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::writes::put_files;
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::keys::acquisition_blocker;
 use crate::tables::StateError;
 use holdfast_types::KeyConfig;
@@ -79,7 +79,7 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
 }
 
 pub(super) fn apply_checkpoint(
-    cx: &mut Applier,
+    cx: &mut Context,
     url: &str,
     store: FilesStoreRecord,
     key: &KeyConfig,
@@ -124,7 +124,7 @@ pub(super) fn apply_checkpoint(
             }
         }
         CheckpointAction::Pause => {
-            if let Some(refusal) = acquisition_blocker(cx)? {
+            if let Some(refusal) = acquisition_blocker(cx)?.map(Refusal::from) {
                 return Ok(Outcome::Refused(refusal));
             }
             record.checkpoints.pause = Some(Pause { token: cx.at.index, until_ms });
@@ -153,7 +153,7 @@ pub(super) fn apply_checkpoint(
 }
 
 /// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
-pub(super) fn schedule_collection(cx: &Applier, record: &mut FilesRecord) {
+pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     if !is_built_in(cx, &record.store)
         && let Some(anchor) = record.head_id()
     {
@@ -163,7 +163,7 @@ pub(super) fn schedule_collection(cx: &Applier, record: &mut FilesRecord) {
 }
 
 /// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
-pub(super) fn announce_checkpoints(cx: &mut Applier, key: &KeyConfig, url: &str) -> Result<(), StateError> {
+pub(super) fn announce_checkpoints(cx: &mut Context, key: &KeyConfig, url: &str) -> Result<(), StateError> {
     if is_built_in(cx, url)
         && let Some(required) = cx.view().required_save(key)?
     {

@@ -17,8 +17,8 @@ use super::reads::FileReads;
 use super::records::FilesStoreRecord;
 use super::writes::put_files;
 use crate::backends::BackendRecord;
-use crate::entry::{Applier, Outcome, Refusal, count_down};
-use crate::tables::{StateError, Table, row_keys};
+use crate::entry::{Context, Outcome, Refusal};
+use crate::tables::{StateError, Table, count_down, row_keys};
 use crate::templates::Template;
 use holdfast_types::BackendStatus;
 use holdfast_types::files::{
@@ -26,7 +26,7 @@ use holdfast_types::files::{
 };
 
 pub(super) fn apply_code(
-    cx: &mut Applier,
+    cx: &mut Context,
     url: &str,
     store: FilesStoreRecord,
     template: &str,
@@ -73,11 +73,11 @@ pub(super) fn apply_code(
     Ok(Outcome::Files(Verdict::Done, Box::new(record)))
 }
 
-fn pause_for(cx: &Applier, token: u64, for_ms: u64) -> Pause {
+fn pause_for(cx: &Context, token: u64, for_ms: u64) -> Pause {
     Pause { token, until_ms: cx.now_ms.saturating_add(for_ms) }
 }
 
-fn release_code(cx: &mut Applier, template: &str, record: &mut FilesRecord) -> Result<(), StateError> {
+fn release_code(cx: &mut Context, template: &str, record: &mut FilesRecord) -> Result<(), StateError> {
     let needed = cx.view().needed_code(template, record, cx.now_ms)?;
     if needed != record.checkpoints.saves {
         record.checkpoints.saves = needed;
@@ -93,7 +93,7 @@ fn release_code(cx: &mut Applier, template: &str, record: &mut FilesRecord) -> R
 
 /// Refuses a new version whose code is not pinned for this template.
 pub(crate) fn check_code(
-    cx: &Applier,
+    cx: &Context,
     name: &str,
     template: &Template,
 ) -> Result<Option<Refusal>, StateError> {
@@ -103,7 +103,7 @@ pub(crate) fn check_code(
 }
 
 /// Fences any upload for a template that is being deleted, so that its code need not wait for one.
-pub(crate) fn end_code_upload(cx: &mut Applier, template: &str) -> Result<(), StateError> {
+pub(crate) fn end_code_upload(cx: &mut Context, template: &str) -> Result<(), StateError> {
     let key = code_key(template);
     let Some(stored) = cx.view().files(&key)? else { return Ok(()) };
     let mut record = stored.clone();
@@ -113,7 +113,7 @@ pub(crate) fn end_code_upload(cx: &mut Applier, template: &str) -> Result<(), St
 }
 
 /// Updates the number of backends with its code, for one that has just been scheduled or has terminated.
-pub(crate) fn count_code_backend(cx: &mut Applier, backend: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn count_code_backend(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some((template, id)) = backend.template_name().zip(backend.code) else { return Ok(()) };
     let mut count = cx.view().code_backends(template, id)?;
     if backend.state().status() == BackendStatus::Terminated {

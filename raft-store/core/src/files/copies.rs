@@ -2,7 +2,7 @@
 
 use super::copy_reads::CopyReads;
 use super::records::{ReplicasRecord, RequiredSave};
-use crate::entry::Applier;
+use crate::entry::Context;
 use crate::tables::codec::{FORMAT_LEVEL_COPIES, encode};
 use crate::tables::{StateError, Table, Txn, View, row_keys};
 use holdfast_types::KeyConfig;
@@ -26,17 +26,17 @@ pub(crate) fn set_voters(
     Ok(())
 }
 
-pub(super) fn put_replicas(cx: &mut Applier, record: &ReplicasRecord) {
+pub(super) fn put_replicas(cx: &mut Context, record: &ReplicasRecord) {
     cx.txn.put(Table::Meta, row_keys::COPIES.to_vec(), encode(record));
 }
 
-pub(super) fn is_built_in(cx: &Applier, url: &str) -> bool {
+pub(super) fn is_built_in(cx: &Context, url: &str) -> bool {
     url == CLUSTER_STORE && cx.format_level >= FORMAT_LEVEL_COPIES
 }
 
 /// Whether these replicas may vouch for a save. Nothing has to be vouched for without one.
 pub(super) fn is_confirmed(
-    cx: &Applier,
+    cx: &Context,
     save: Option<Save>,
     replicas: &[ReplicaId],
 ) -> Result<bool, StateError> {
@@ -45,7 +45,7 @@ pub(super) fn is_confirmed(
 
 /// Replaces what is required of a key, and moves it to the end of the log that the replicas follow.
 pub(super) fn require_save(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     required: RequiredSave,
 ) -> Result<(), StateError> {
@@ -63,7 +63,7 @@ pub(super) fn require_save(
 /// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes
 /// nothing, if the change must not be applied.
 pub(super) fn require_head(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     change: &FilesChange,
     record: &mut FilesRecord,

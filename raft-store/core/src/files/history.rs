@@ -3,7 +3,7 @@
 use super::limits::ASKED_SAVE_KEPT_MS;
 use super::records::RESERVED_BY;
 use crate::backends::BackendReads;
-use crate::entry::Applier;
+use crate::entry::Context;
 use crate::keys::{KeyHolder, KeyReads};
 use crate::tables::StateError;
 use crate::tables::codec::FORMAT_LEVEL_CHECKPOINTS;
@@ -17,12 +17,12 @@ pub(super) fn is_unnamed(name: &str, save: &Save) -> bool {
 }
 
 /// Cluster time is behind the time of day, by which saves are dated.
-pub(super) fn time_of_day_ms(cx: &Applier) -> Result<u64, StateError> {
+pub(super) fn time_of_day_ms(cx: &Context) -> Result<u64, StateError> {
     let now = cx.view().wall_clock()?.leaders_time(ClusterTime::from_ms(cx.now_ms));
     Ok(now.map_or(cx.now_ms, WallTime::wall_ms))
 }
 
-pub(super) fn is_reserved(cx: &Applier, key: &KeyConfig) -> Result<bool, StateError> {
+pub(super) fn is_reserved(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
     let held = cx.view().key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > cx.now_ms);
     Ok(held
         .is_some_and(|held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)))
@@ -30,7 +30,7 @@ pub(super) fn is_reserved(cx: &Applier, key: &KeyConfig) -> Result<bool, StateEr
 
 /// Adds what a change that has yielded `record` means for its checkpoints.
 pub(super) fn update_checkpoints(
-    cx: &Applier,
+    cx: &Context,
     key: &KeyConfig,
     change: &FilesChange,
     record: &mut FilesRecord,

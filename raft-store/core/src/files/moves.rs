@@ -5,7 +5,7 @@ use super::copy_reads::CopyReads;
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RequiredSave};
 use super::writes::{bytes, put_files, put_store};
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::keys::KeyReads;
 use crate::tables::StateError;
 use crate::tables::codec::FORMAT_LEVEL_UNSAVED_MOVES;
@@ -14,7 +14,7 @@ use holdfast_types::files::{CLUSTER_STORE, FilesRecord, ReplicaId, Save, Verdict
 
 /// After a take-over the record may be missing, or have an earlier head than the store.
 pub(super) fn move_files(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     from: &str,
     head: Option<Save>,
@@ -74,7 +74,7 @@ pub(super) fn move_files(
 }
 
 pub(super) fn adopt(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     save: Option<Save>,
     may_have_lost: bool,

@@ -2,7 +2,7 @@
 
 use super::reads::FileReads;
 use super::records::RESERVED_BY;
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::kept::{KeptReads, kept_key_started};
 use crate::keys::{KeyHolder, KeyReads, acquisition_blocker, hold};
 use crate::tables::StateError;
@@ -11,7 +11,7 @@ use holdfast_types::KeyConfig;
 
 /// Whether a restore may take a kept key. A pause is part of the key's record in that store, so a key
 /// without one needs none.
-fn yields_to_restore(cx: &Applier, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
+fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
     }
@@ -20,7 +20,7 @@ fn yields_to_restore(cx: &Applier, url: &str, key: &KeyConfig) -> Result<bool, S
 }
 
 /// As a lock, for which a kept key must be suspended or paused.
-pub(super) fn reserve_key(cx: &mut Applier, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
+pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
     let mut held = cx.view().key(&key.namespace, &key.name)?;
     let rules = cx.view().key_rules(&key.namespace, &key.name)?;
     let holder = match held.take_if(|held| held.expires_at_ms > cx.now_ms).map(|held| held.holder) {
@@ -28,7 +28,9 @@ pub(super) fn reserve_key(cx: &mut Applier, url: &str, key: &KeyConfig) -> Resul
         None if rules.is_suspended || yields_to_restore(cx, url, key)? => None,
         None => rules.keep.map(|keep| format!("template {}", keep.template)),
     };
-    if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(acquisition_blocker(cx)?) {
+    if let Some(refusal) =
+        holder.map(|holder| Refusal::Held { holder }).or(acquisition_blocker(cx)?.map(Refusal::from))
+    {
         return Ok(Outcome::Refused(refusal));
     }
     let lease = cx.cluster()?.lease;

@@ -5,7 +5,7 @@ use super::reads::FileReads;
 use super::records::FilesStoreRecord;
 use super::writes::put_store;
 use crate::backends::DroneRecord;
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::tables::StateError;
 use crate::tables::codec::FORMAT_LEVEL_LATE_HOMES;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ pub(crate) enum Departure {
 }
 
 pub(super) fn own_store(
-    cx: &mut Applier,
+    cx: &mut Context,
     url: &str,
     epoch: u64,
     awaited: &[String],
@@ -46,7 +46,7 @@ pub(super) fn own_store(
     Ok(Outcome::Updated(true))
 }
 
-pub(super) fn note_if_late(cx: &Applier, store: &mut FilesStoreRecord) {
+pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
     if cx.format_level >= FORMAT_LEVEL_LATE_HOMES && store.is_settled(cx.now_ms) {
         store.late_index = cx.at.index;
     }
@@ -54,7 +54,7 @@ pub(super) fn note_if_late(cx: &Applier, store: &mut FilesStoreRecord) {
 
 /// Handles a repeated take-over, which accepts newly known drones and gives up those that are gone.
 pub(super) fn await_again(
-    cx: &mut Applier,
+    cx: &mut Context,
     url: &str,
     mut store: FilesStoreRecord,
     awaited: &[String],
@@ -74,7 +74,7 @@ pub(super) fn await_again(
 }
 
 /// Stops waiting for a drone's data directory to bring files from an earlier epoch.
-pub(crate) fn stop_awaiting(cx: &mut Applier, drone: &DroneRecord, why: Departure) -> Result<(), StateError> {
+pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departure) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_LATE_HOMES {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_MAX};
 use super::reads::FileReads;
 use super::records::Undo;
 use crate::backends::{BackendReads, BackendRecord};
-use crate::entry::Applier;
+use crate::entry::Context;
 use crate::keys::KeyReads;
 use crate::tables::codec::{FORMAT_LEVEL_UNDO, decode};
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
@@ -128,7 +128,7 @@ pub impl<R: ReadState> View<R> {
 /// How to undo the writes of the trial backend that this entry starts. `None` if it has no files, if they
 /// have no complete save, or if it will count as ready from its start.
 pub(crate) fn undo_for(
-    cx: &Applier,
+    cx: &Context,
     key: &KeyConfig,
     backend_id: &str,
     Template { launch, .. }: &Template,
@@ -149,7 +149,7 @@ pub(crate) fn undo_for(
 }
 
 /// Also deletes the rows that have become void.
-pub(crate) fn put_undo(cx: &mut Applier, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
+pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
     let mut others = 0;
     for (other, earlier) in cx.view().undos()? {
         if cx.view().undo_subject(&other, &earlier)?.is_some() {

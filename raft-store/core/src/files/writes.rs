@@ -1,7 +1,7 @@
 //! Writes of the records of files and stores, with their indexes.
 
 use super::records::FilesStoreRecord;
-use crate::entry::Applier;
+use crate::entry::Context;
 use crate::tables::{Table, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::FilesRecord;
@@ -20,12 +20,12 @@ pub(super) fn bytes(record: &FilesRecord) -> u64 {
     record.head.map_or(0, |head| head.bytes)
 }
 
-pub(super) fn put_store(cx: &mut Applier, url: &str, store: &FilesStoreRecord) {
+pub(super) fn put_store(cx: &mut Context, url: &str, store: &FilesStoreRecord) {
     cx.txn.put(Table::FilesStores, url.into(), cx.encode(store));
 }
 
 pub(super) fn put_files(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     stored: Option<&FilesRecord>,
     record: &FilesRecord,

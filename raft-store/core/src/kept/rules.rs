@@ -9,20 +9,20 @@ use crate::backends::{
     BackendReads, BackendRecord, START_FAILS_MS, back_off_ms, backend_changed, put_backend,
     take_back_idle_end,
 };
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, count_down, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::keys::{KeyReads, KeyRecord};
-use crate::tables::{StateError, Table, damaged, row_keys};
+use crate::tables::{StateError, Table, count_down, damaged, row_keys};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_types::KeyConfig;
 
 /// Whether an operator keeps the key.
-pub(crate) fn is_kept(cx: &Applier, key: &KeyConfig) -> Result<bool, StateError> {
+pub(crate) fn is_kept(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
     Ok(cx.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
 }
 
 /// Changes the rules of a key, with their index and counts. Answers whether they differ now.
 pub(crate) fn change_rules(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     change: impl FnOnce(&mut KeyRules),
@@ -76,7 +76,7 @@ pub(crate) fn change_rules(
 }
 
 /// Whatever holds the key now keeps it until it ends.
-pub(crate) fn keep_key(cx: &mut Applier, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
+pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
     if cx.view().template_in(&key.namespace, template)?.is_none() {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
     }
@@ -106,7 +106,7 @@ pub(crate) fn keep_key(cx: &mut Applier, key: &KeyConfig, template: &str) -> Res
     Ok(outcome)
 }
 
-pub(crate) fn drop_keep(cx: &mut Applier, namespace: &str, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Outcome, StateError> {
     if cx.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
         // For programs that wait for it.
         wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
@@ -116,7 +116,7 @@ pub(crate) fn drop_keep(cx: &mut Applier, namespace: &str, name: &str) -> Result
 
 /// Suspends or resumes the starts of a key. `None` if it is not a key that starts itself: nothing then outlasts its holder.
 pub(crate) fn suspend(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     held: Option<&KeyRecord>,
@@ -135,7 +135,7 @@ pub(crate) fn suspend(
 }
 
 /// Makes a free key due at once, if it is kept with this template.
-pub(crate) fn end_back_off(cx: &mut Applier, key: &KeyConfig, template: &str) -> Result<(), StateError> {
+pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<(), StateError> {
     let hurry = |rules: &mut KeyRules| {
         if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
             keep.due = keep.due.map(|_| Due::default());
@@ -147,7 +147,7 @@ pub(crate) fn end_back_off(cx: &mut Applier, key: &KeyConfig, template: &str) ->
 /// Has a free kept key that its template does not serve wait for the next version, so that the leader stops proposing it and
 /// gets to the keys behind it. Returns whether that is a change.
 pub(crate) fn await_next_version(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     template: &str,
 ) -> Result<bool, StateError> {
@@ -164,7 +164,7 @@ pub(crate) fn await_next_version(
     Ok(change_rules(cx, &key.namespace, &key.name, defer)? == Outcome::Updated(true))
 }
 
-pub(crate) fn kept_key_started(cx: &mut Applier, key: &KeyConfig, version: u64) -> Result<(), StateError> {
+pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {
     let started = |rules: &mut KeyRules| {
         if let Some(keep) = &mut rules.keep
             && keep.due.take().is_some_and(|due| due.version != version)
@@ -177,7 +177,7 @@ pub(crate) fn kept_key_started(cx: &mut Applier, key: &KeyConfig, version: u64) 
 
 /// Schedules the next start of a key that has become free, if it is kept. `ended` is its backend, if the drone reported the end.
 pub(crate) fn schedule_restart(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     key: &KeyRecord,

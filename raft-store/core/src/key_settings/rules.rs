@@ -10,7 +10,7 @@ use crate::access::{remember_deletion, revoke_key_tokens};
 use crate::alarms::{AlarmReads, cancel_unsaved_alarm, replace_alarm};
 use crate::backends::terminate;
 use crate::certificates::{reschedule_tls_name, retry_tls_name};
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::hosts::{HostReads, HostRecord};
 use crate::kept::{KEY_RULES_MAX, KeptReads, change_rules, drop_keep};
 use crate::keys::{KeyHolder, KeyReads};
@@ -32,7 +32,7 @@ fn excess(settings: &KeySettings) -> Option<Refusal> {
 }
 
 pub(crate) fn apply_key_settings(
-    cx: &mut Applier,
+    cx: &mut Context,
     command: &KeySettingsCommand,
 ) -> Result<Outcome, StateError> {
     match command {
@@ -58,7 +58,7 @@ pub(crate) fn apply_key_settings(
 
 /// Changes a key's settings within their limits, and deletes the rows of the host names that it loses.
 fn change_settings(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     change: impl FnOnce(&mut KeySettings),
@@ -105,7 +105,7 @@ fn change_settings(
     Ok(Outcome::Updated(true))
 }
 
-fn add_host(cx: &mut Applier, host: &str, record: &HostRecord) -> Result<Outcome, StateError> {
+fn add_host(cx: &mut Context, host: &str, record: &HostRecord) -> Result<Outcome, StateError> {
     let HostRecord { key, template, .. } = record;
     if cx.view().template_in(&key.namespace, template)?.is_none() {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.clone())));
@@ -124,7 +124,7 @@ fn add_host(cx: &mut Applier, host: &str, record: &HostRecord) -> Result<Outcome
 }
 
 fn delete_key_and_starts(
-    cx: &mut Applier,
+    cx: &mut Context,
     namespace: &str,
     name: &str,
     is_last: bool,

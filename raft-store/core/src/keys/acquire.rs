@@ -1,33 +1,22 @@
-//! Acquisition.
+//! Acquisition: a free or expired key gets a holder, and the entry's index as its fencing token.
 
+use super::context::EntryContext;
 use super::events::{KeyChange, record_event};
 use super::index::{index_key, put_key};
 use super::limits::TOKEN_MAX;
+use super::outcome::KeyRefusal;
+use super::platform::Platform;
 use super::record::{Claim, KeyHolder, KeyRecord};
-use super::release::end_expired;
-use crate::entry::{Applier, Refusal, ensure};
-use crate::tables::StateError;
+use super::release::expire;
+use crate::tables::{StateError, ensure};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Why no free key can be acquired now, whichever it is.
-pub(crate) fn acquisition_blocker(cx: &Applier) -> Result<Option<Refusal>, StateError> {
-    if let Some(by) = &cx.superseded_by {
-        return Ok(Some(Refusal::Superseded { by: by.clone() }));
-    }
-    if let Some(split) = &cx.checksums.split {
-        // On some replica the key may be held (invariant 6).
-        return Ok(Some(Refusal::ChecksumsDiffer { index: split.index }));
-    }
-    // The backup cannot know who got the key after it was made (invariant 1).
-    let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
-    let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
-    Ok(quarantine.map(|wait_ms| Refusal::Restored { wait_ms }))
-}
-
 /// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
-pub(crate) fn hold(
-    cx: &mut Applier,
+///
+/// The caller has checked [`acquisition_blocker`]. A key that has not expired stops the replica.
+pub fn hold(
+    cx: &mut EntryContext<impl Platform>,
     key: &KeyConfig,
     expired: Option<KeyRecord>,
     holder: KeyHolder,
@@ -40,7 +29,7 @@ pub(crate) fn hold(
         ensure(expired.token < token, || {
             format!("token {} of key {:?} is followed by {token}", expired.token, key.name)
         })?;
-        end_expired(cx, &key.namespace, &key.name, &expired)?;
+        expire(cx, &key.namespace, &key.name, &expired)?;
     }
     let expires_at_ms = cx.now_ms.saturating_add(expiry_ms);
     let change = KeyChange::Acquired { tag: key.tag.clone(), holder: holder.clone() };
@@ -62,4 +51,19 @@ pub(crate) fn hold(
     index_key(cx, &key.namespace, &key.name, &record);
     cx.progress.keys_held += 1;
     Ok(token)
+}
+
+/// Why no free key can be acquired now, whichever it is.
+pub fn acquisition_blocker(cx: &EntryContext<impl Platform>) -> Result<Option<KeyRefusal>, StateError> {
+    if let Some(by) = &cx.superseded_by {
+        return Ok(Some(KeyRefusal::Superseded { by: by.clone() }));
+    }
+    if let Some(split) = &cx.checksums.split {
+        // On some replica the key may be held (invariant 6).
+        return Ok(Some(KeyRefusal::ChecksumsDiffer { index: split.index }));
+    }
+    // The backup cannot know who got the key after it was made (invariant 1).
+    let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
+    let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
+    Ok(quarantine.map(|wait_ms| KeyRefusal::Restored { wait_ms }))
 }

@@ -1,4 +1,4 @@
-//! The commands that renew many keys at once.
+//! What requests say about keys. These types are a part of the log's format.
 
 use super::renewer::Renewer;
 use bincode::{Decode, Encode};
@@ -44,9 +44,7 @@ pub struct SweepKey {
     pub token: u64,
 }
 
-/// Renews all members of a [round](crate::keys::Round) but those that leave it (`renewal`). The
-/// outcome is `Renewed`, with one item for all of them. It is `Updated(false)`, and nothing changes, if the
-/// round has expired or has other members than the proposer saw.
+/// Renews all members of a [`crate::keys::Round`] but those that leave it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewRound {
     pub own_ttl_ms: Option<u64>,
@@ -84,13 +82,13 @@ impl<'a> From<&'a LockClient> for Renewer<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum RenewStep {
     Round(RenewRound),
-    /// The outcome is `Renewed`, with an item for each key.
+
     ByName(Vec<RenewKey>),
 }
 
 impl RenewStep {
-    /// How much of an entry it takes ([`crate::keys::BATCH_ITEMS_MAX`]).
-    pub(crate) fn items(&self) -> usize {
+    /// How much of an entry it takes (`BATCH_ITEMS_MAX`).
+    pub fn items(&self) -> usize {
         1 + match self {
             Self::Round(round) => round.leave.len(),
             Self::ByName(keys) => keys.len(),

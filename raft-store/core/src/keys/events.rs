@@ -4,8 +4,10 @@
 //! read while entries are applied may replace a row between two reads. So each read looks afterwards how far the numbers are,
 //! and by that whether its rows were still the right ones.
 
+use super::context::EntryContext;
+use super::outcome::KeyNotice;
+use super::platform::Platform;
 use super::record::KeyHolder;
-use crate::entry::{Applier, Wakeup, wake};
 use crate::tables::codec::OneVersion;
 use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use bincode::{Decode, Encode};
@@ -82,8 +84,8 @@ pub impl<R: ReadState> View<R> {
 }
 
 /// Records a change of who holds a key, for those who watch.
-pub(crate) fn record_event(
-    cx: &mut Applier,
+pub fn record_event(
+    cx: &mut EntryContext<impl Platform>,
     namespace: &str,
     name: &str,
     token: u64,
@@ -91,7 +93,7 @@ pub(crate) fn record_event(
 ) -> Result<(), StateError> {
     let kept = cx.cluster()?.key_events_kept;
     let record = KeyEventRecord {
-        at: (cx.at.index, cx.next_key_event),
+        at: (cx.at.index, cx.next_event),
         time_ms: cx.now_ms,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
@@ -99,9 +101,9 @@ pub(crate) fn record_event(
         change,
     };
     cx.txn.put(Table::KeyEvents, row_keys::key_event(cx.progress.key_events, kept), cx.encode(&record));
-    cx.next_key_event += 1;
+    cx.next_event += 1;
     cx.progress.key_events += 1;
-    wake(cx, Wakeup::KeyEvents);
+    cx.notices.push(KeyNotice::Event);
     Ok(())
 }
 

@@ -1,16 +1,23 @@
-//! The rows of a key.
+//! Writes of a key's own row, and of the index by which sweeps find it.
 
-use super::outcome::{Renewal, RenewedKey};
+use super::context::EntryContext;
+use super::outcome::{KeyNotice, Renewal, RenewedKey};
+use super::platform::Platform;
 use super::record::KeyRecord;
-use crate::entry::{Applier, Wakeup, wake};
 use crate::tables::{Table, row_keys};
 
-pub(super) fn put_key(cx: &mut Applier, namespace: &str, name: &str, record: &KeyRecord) {
+pub(super) fn put_key(cx: &mut EntryContext<impl Platform>, namespace: &str, name: &str, record: &KeyRecord) {
     cx.txn.put(Table::Keys, row_keys::pair(namespace, name), cx.encode(record));
 }
 
 /// Renews a key that is in no page. To write only one record, it leaves the expiry index stale.
-pub(super) fn extend_key(cx: &mut Applier, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
+pub(super) fn extend_key(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    mut key: KeyRecord,
+    expiry_ms: u64,
+) {
     key.expires_at_ms = key.expires_at_ms.max(cx.now_ms.saturating_add(expiry_ms));
     let token = key.token;
     let named = || RenewedKey::Named { namespace: namespace.to_owned(), name: name.to_owned(), token };
@@ -18,14 +25,23 @@ pub(super) fn extend_key(cx: &mut Applier, namespace: &str, name: &str, mut key:
     put_key(cx, namespace, name, &key);
 }
 
-pub(super) fn tell_renewal(cx: &mut Applier, key: impl FnOnce() -> RenewedKey, expires_at_ms: u64) {
+pub(super) fn tell_renewal(
+    cx: &mut EntryContext<impl Platform>,
+    key: impl FnOnce() -> RenewedKey,
+    expires_at_ms: u64,
+) {
     if cx.txn.tells_renewals() {
-        wake(cx, Wakeup::Renewed(Renewal { key: key(), at_ms: cx.now_ms, expires_at_ms }));
+        cx.notices.push(KeyNotice::Renewed(Renewal { key: key(), at_ms: cx.now_ms, expires_at_ms }));
     }
 }
 
 /// Adds a key to the expiry index, under its `indexed_at_ms`.
-pub(super) fn index_key(cx: &mut Applier, namespace: &str, name: &str, record: &KeyRecord) {
+pub(super) fn index_key(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    record: &KeyRecord,
+) {
     let at = row_keys::timed(record.indexed_at_ms, &row_keys::pair(namespace, name));
     cx.txn.put(Table::KeyExpiry, at, record.token.to_be_bytes().to_vec());
 }

@@ -1,10 +1,7 @@
-//! Bounds of keys.
+//! Bounds of keys. They are constants, not settings, because replicas must agree on them. Times are cluster time.
 
 /// How long the answer to a request with an `Idempotency-Key` is kept.
 pub const IDEMPOTENCY_KEEP_MS: u64 = 10 * 60 * 1000;
-/// Past this many idempotency records, only requests that cannot be repeated without one get one: connects with a generated key,
-/// whose records are no more than the backends that started. Format level 1 refuses those, and locks, instead.
-pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 /// No program acquires a key while so many are held: twice as many as a cluster was measured with. Backends still do. They are
 /// bounded by what drones can run, and no program may keep them from starting.
 pub const KEYS_HELD_FOR_LOCK_MAX: u64 = 2_000_000;
@@ -17,7 +14,6 @@ pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 pub const LEASES_PER_PAGE_MAX: usize = 256;
 /// Most bytes of ids in a page, which is rewritten whenever a key in it is freed. Only lock names reach this.
 pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
-const _: () = assert!(LEASES_PER_PAGE_MAX * holdfast_types::limits::NAME_BYTES_MAX <= PAGE_ID_BYTES_MAX);
 /// Most rounds of one drone or client. Keys of further ttls are renewed by name.
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
 /// Most drones and clients whose rounds one sweep entry looks at.
@@ -26,9 +22,10 @@ pub const SWEEP_ROUNDS_MAX: usize = 256;
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most pages that one sweep entry reads.
 pub const SWEEP_PAGES_MAX: usize = 256;
-const _: () = assert!(LEASES_PER_PAGE_MAX <= SWEEP_KEYS_MAX, "a sweep frees whole pages");
 /// Most keys that one sweep entry names, and most that it frees of pages.
 pub const SWEEP_KEYS_MAX: usize = 512;
-/// Most items (`FromDrone::items`) in one batch. Apply checks this bound; the five below tell proposers how
-/// much to put into one command, so that each fits.
-pub const BATCH_ITEMS_MAX: usize = 8192;
+/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more
+/// rows. With fewer, each release and each single renewal writes more bytes.
+pub const PAGES_PER_DRONE: u8 = 16;
+const _: () = assert!(LEASES_PER_PAGE_MAX * holdfast_types::limits::NAME_BYTES_MAX <= PAGE_ID_BYTES_MAX);
+const _: () = assert!(LEASES_PER_PAGE_MAX <= SWEEP_KEYS_MAX, "a sweep frees whole pages");

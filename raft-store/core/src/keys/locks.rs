@@ -4,74 +4,70 @@
 //! moment when it sent the request, and ends what relies on the key by itself.
 
 use super::acquire::{acquisition_blocker, hold};
-use super::commands::{Lock, LockClient, LockToken, RenewStep};
-use super::index::{extend_key, tell_renewal};
-use super::limits::{BATCH_ITEMS_MAX, KEYS_HELD_FOR_LOCK_MAX};
-use super::outcome::RenewedKey;
+use super::commands::{Lock, LockToken};
+use super::context::EntryContext;
+use super::index::{extend_key, put_key, tell_renewal};
+use super::limits::KEYS_HELD_FOR_LOCK_MAX;
+use super::outcome::{Grant, KeyRefusal, KeyResult, RenewedKey};
 use super::pages::change_lease;
+use super::platform::Platform;
 use super::reads::KeyReads;
 use super::record::{Claim, KeyHolder, KeyRecord};
 use super::release::free_key;
-use super::renew::{RenewMode, put_renewability, renew_keys};
-use super::rounds::renew_round;
-use crate::entry::{Applier, Outcome, Refusal};
-use crate::kept::KeptReads;
+use super::renew::put_renewability;
 use crate::tables::StateError;
+use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
 /// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
-pub(crate) fn acquire_lock(
-    cx: &mut Applier,
+pub fn acquire_lock<P: Platform>(
+    cx: &mut EntryContext<P>,
     Lock { key, holder, expiry_ms }: &Lock,
     claim: Option<Claim>,
-) -> Result<Outcome, StateError> {
-    let refused = |refusal| Ok(Outcome::Refused(refusal));
+) -> KeyResult<Grant> {
     let mut held = cx.view().key(&key.namespace, &key.name)?;
     if let Some(record) =
         held.take_if(|record| planted(Bug::LockIgnoresHolder) && record.backend_id().is_none())
     {
-        free_key(cx, &key.namespace, &key.name, &record, None)?;
+        free_key(cx, &key.namespace, &key.name, &record)?;
     }
     if let Some(record) = held.take_if(|record| record.expires_at_ms > cx.now_ms) {
-        let holder = match record.holder {
-            KeyHolder::Backend { id, .. } => id,
-            KeyHolder::Program { name, .. } => name,
-        };
-        return refused(Refusal::Held { holder });
+        let (KeyHolder::Backend { id: holder, .. } | KeyHolder::Program { name: holder, .. }) = record.holder;
+        return Ok(Err(KeyRefusal::Held { holder }));
     }
-    if let Some(keep) = cx.view().key_rules(&key.namespace, &key.name)?.keep {
-        return refused(Refusal::Held { holder: format!("template {}", keep.template) });
+    if let Some(holder) = P::reserved_by(cx, key)? {
+        return Ok(Err(KeyRefusal::Held { holder }));
     }
     let lease = match cx.cluster()?.lock_lease(*expiry_ms, cx.format_level) {
         Ok(lease) => lease,
-        Err(error) => return refused(Refusal::Lease(error.to_string())),
+        Err(error) => return Ok(Err(KeyRefusal::Lease(error.to_string()))),
     };
     if let Some(refusal) = acquisition_blocker(cx)? {
-        return refused(refusal);
+        return Ok(Err(refusal));
     }
     if cx.progress.keys_held >= KEYS_HELD_FOR_LOCK_MAX {
-        return refused(Refusal::Full("the number of held keys".to_owned()));
+        return Ok(Err(KeyRefusal::TooManyKeys));
     }
     let holder = KeyHolder::Program { name: holder.clone(), expiry_ms: lease.expiry_ms };
-    Ok(Outcome::Locked { token: hold(cx, key, held, holder, lease.expiry_ms, claim)?, lease })
+    let token = hold(cx, key, held, holder, lease.expiry_ms, claim)?;
+    Ok(Ok(Grant { token, lease }))
 }
 
-/// Keeps invariant 4.
-pub(crate) fn renew_lock(cx: &mut Applier, held: &LockToken) -> Result<Outcome, StateError> {
-    let refused = |refusal| Ok(Outcome::Refused(refusal));
-    let Some((mut key, expiry_ms)) = find_lock(cx, held)? else { return refused(Refusal::NotHolder) };
+/// Extends a lock by its ttl, and keeps its token. Keeps invariant 4.
+pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> KeyResult<Grant> {
+    let Some((mut key, expiry_ms)) = find_lock(cx, held)? else { return Ok(Err(KeyRefusal::NotHolder)) };
     if key.expires_at_ms <= cx.now_ms {
-        return refused(Refusal::NotHolder);
+        return Ok(Err(KeyRefusal::NotHolder));
     }
     if key.is_stopped {
-        return refused(Refusal::Stopped);
+        return Ok(Err(KeyRefusal::Stopped));
     }
     if !key.allow_renew || cx.superseded_by.is_some() {
-        return refused(Refusal::RenewalPrevented);
+        return Ok(Err(KeyRefusal::RenewalPrevented));
     }
     let lease = match cx.cluster()?.lock_lease(Some(expiry_ms), cx.format_level) {
         Ok(lease) => lease,
-        Err(error) => return refused(Refusal::Lease(error.to_string())),
+        Err(error) => return Ok(Err(KeyRefusal::Lease(error.to_string()))),
     };
     let &LockToken { ref namespace, ref name, token } = held;
     if let Some((renewer, id)) = key.paged(namespace, name) {
@@ -83,49 +79,44 @@ pub(crate) fn renew_lock(cx: &mut Applier, held: &LockToken) -> Result<Outcome, 
         key.mark_received();
         extend_key(cx, namespace, name, key, expiry_ms);
     }
-    Ok(Outcome::Locked { token, lease })
+    Ok(Ok(Grant { token, lease }))
 }
 
-pub(crate) fn renew_locks(
-    cx: &mut Applier,
-    client: &LockClient,
-    steps: &[RenewStep],
-) -> Result<Outcome, StateError> {
-    if steps.iter().map(RenewStep::items).sum::<usize>() > BATCH_ITEMS_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
-    }
-    let outcomes = steps.iter().map(|step| match step {
-        RenewStep::Round(round) => renew_round(cx, client.into(), round),
-        RenewStep::ByName(keys) => renew_keys(cx, client.into(), keys, RenewMode::JoinRounds),
-    });
-    Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
+/// Returns whether the token held the key until now.
+pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
+    let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
+    free_key(cx, &held.namespace, &held.name, &key)?;
+    Ok(true)
 }
 
-/// Answers whether the token held the key until now.
-pub(crate) fn unlock(cx: &mut Applier, held: &LockToken) -> Result<Outcome, StateError> {
-    let Some((key, _)) = find_lock(cx, held)? else { return Ok(Outcome::Updated(false)) };
-    free_key(cx, &held.namespace, &held.name, &key, None)?;
-    Ok(Outcome::Updated(true))
-}
-
-/// Answers whether the token holds the key. It frees nothing: the program may be at work until it learns of
-/// the stop, or until its lease ends (invariant 1).
-pub(crate) fn stop_lock(cx: &mut Applier, held: &LockToken) -> Result<Outcome, StateError> {
-    let Some((key, _)) = find_lock(cx, held)? else { return Ok(Outcome::Updated(false)) };
+/// Refuses all further renewals, and returns whether the token holds the key. It frees nothing: the program may be at
+/// work until it learns of the stop, or until its lease ends (invariant 1).
+pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
+    let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     if planted(Bug::StopFreesTheKey) {
         return unlock(cx, held);
     }
-    put_renewability(
-        cx,
-        &held.namespace,
-        &held.name,
-        &KeyRecord { allow_renew: false, is_stopped: true, ..key },
-    )?;
-    Ok(Outcome::Updated(true))
+    let stopped = KeyRecord { allow_renew: false, is_stopped: true, ..key };
+    put_renewability(cx, &held.namespace, &held.name, &stopped)?;
+    Ok(true)
+}
+
+/// Records that the holder releases this lock by itself, so that an operator should not.
+pub fn mark_managed(
+    cx: &mut EntryContext<impl Platform>,
+    KeyConfig { namespace, name, .. }: &KeyConfig,
+) -> Result<(), StateError> {
+    if let Some(key) = cx.view().key_row(namespace, name)? {
+        put_key(cx, namespace, name, &KeyRecord { is_managed: true, ..key });
+    }
+    Ok(())
 }
 
 /// The key and its expiry, if a program has it under this token. A backend's key is freed only when the backend has ended.
-fn find_lock(cx: &Applier, held: &LockToken) -> Result<Option<(KeyRecord, u64)>, StateError> {
+fn find_lock(
+    cx: &EntryContext<impl Platform>,
+    held: &LockToken,
+) -> Result<Option<(KeyRecord, u64)>, StateError> {
     let key = cx.view().key(&held.namespace, &held.name)?.filter(|key| key.token == held.token);
     Ok(key.and_then(|key| match key.holder {
         KeyHolder::Program { expiry_ms, .. } => Some((key, expiry_ms)),

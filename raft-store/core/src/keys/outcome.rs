@@ -1,7 +1,63 @@
-//! What becomes of renewals.
+//! What the rules return, and what they tell those who wait.
 
+use crate::tables::StateError;
 use bincode::{Decode, Encode};
 use holdfast_types::LeaseConfig;
+
+/// The outer error stops the replica. The inner one is the response to the request, and nothing has changed.
+pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
+
+/// A program holds the key under this lease, which counts from the moment when it sent its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    pub token: u64,
+    pub lease: LeaseConfig,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyRefusal {
+    /// `holder` is the backend's id, what the program calls itself, or who has reserved the key.
+    Held {
+        holder: String,
+    },
+    /// The token does not hold the key, or no longer does.
+    NotHolder,
+    RenewalPrevented,
+    /// The holder was told to stop.
+    Stopped,
+    NoSuchKey,
+    /// Only an expired key can be revoked.
+    NotExpired,
+    /// The ttl breaks the rule of the timeline, as this text says.
+    Lease(String),
+    /// See [`crate::keys::KEYS_HELD_FOR_LOCK_MAX`].
+    TooManyKeys,
+    /// The cluster was restored from a backup, and holders of the old one may be at work for this long.
+    Restored {
+        wait_ms: u64,
+    },
+    /// The replicas' states differ at this log index.
+    ChecksumsDiffer {
+        index: u64,
+    },
+    /// This cluster was restored in the place of ours.
+    Superseded {
+        by: String,
+    },
+}
+
+/// What an entry has changed, for those who wait for a key or watch it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyNotice {
+    Freed {
+        namespace: String,
+        name: String,
+    },
+    /// There is a new [`crate::keys::KeyEventRecord`].
+    Event,
+    /// See [`crate::tables::Txn::tell_renewals`].
+    Renewed(Renewal),
+}
 
 /// What an entry did that metrics count and its outcome does not say.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -106,8 +106,8 @@ impl Encode for PagedId {
 }
 
 /// Only from bytes in memory, as [`crate::tables::codec`] decodes.
-impl<Context> Decode<Context> for PagedId {
-    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+impl<C> Decode<C> for PagedId {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let length = usize::decode(decoder)?;
         decoder.claim_bytes_read(length)?;
         let bytes =

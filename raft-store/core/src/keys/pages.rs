@@ -1,4 +1,4 @@
-//! What keeps a [`LeasePage`] in step with keys and backends, and its sweep.
+//! What keeps a [`LeasePage`] in step with keys and backends.
 //!
 //! ```text
 //!   acquired ──▶ expiry in `keys` ──first renewal──▶ in its page, renewable ◀──renewal is granted──┐
@@ -10,22 +10,19 @@
 //! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages. One
 //! that had only members of rounds is never due, so it is deleted with its last lease.
 
-use super::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
+use super::context::EntryContext;
 use super::page_record::{LeasePage, PagedLease, Renewable};
+use super::platform::Platform;
 use super::reads::KeyReads;
 use super::record::KeyRecord;
-use super::release::end_expired;
 use super::renewer::Renewer;
 use super::rounds::{leave_round, store_rounds};
-use crate::backends::BackendReads;
-use crate::entry::Applier;
 use crate::tables::codec::FORMAT_LEVEL_OWN_LEASES;
-use crate::tables::{ReadState, StateError, Table, damaged, row_keys};
-use holdfast_types::planted::{Bug, planted};
+use crate::tables::{StateError, Table, row_keys};
 
 /// Takes a key out of its page or out of the expiry index, whichever has it.
 pub(super) fn unindex_key(
-    cx: &mut Applier,
+    cx: &mut EntryContext<impl Platform>,
     namespace: &str,
     name: &str,
     key: &KeyRecord,
@@ -43,8 +40,8 @@ pub(super) fn unindex_key(
 }
 
 /// Has the next renewal of a key decided by its records. Whatever forbids a renewal must call this.
-pub(crate) fn invalidate_renewability(
-    cx: &mut Applier,
+pub fn invalidate_renewability(
+    cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
     id: &str,
 ) -> Result<(), StateError> {
@@ -53,7 +50,7 @@ pub(crate) fn invalidate_renewability(
 
 /// Takes a lease out of its round and changes it, if a page has it.
 pub(super) fn change_lease(
-    cx: &mut Applier,
+    cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
     id: &str,
     change: impl FnOnce(&mut Vec<PagedLease>, usize),
@@ -72,7 +69,7 @@ pub(super) fn change_lease(
 }
 
 /// Writes a page, and reindexes it if it is due sooner than its entry says.
-pub(super) fn store_page(cx: &mut Applier, row_key: Vec<u8>, mut page: LeasePage) {
+pub(super) fn store_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
     if page.leases.is_empty() && page.indexed_at_ms == Some(LeasePage::NEVER) {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(LeasePage::NEVER, &row_key));
         return cx.txn.delete(Table::LeasePages, row_key);
@@ -84,71 +81,27 @@ pub(super) fn store_page(cx: &mut Applier, row_key: Vec<u8>, mut page: LeasePage
     put_page(cx, row_key, &page);
 }
 
-pub(super) fn store_new_page(cx: &mut Applier, row_key: Vec<u8>, mut page: LeasePage) {
+pub(super) fn store_new_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
     let due_at_ms = page.due_at_ms();
     index_page(cx, &row_key, &mut page, due_at_ms);
     put_page(cx, row_key, &page);
 }
 
-fn put_page(cx: &mut Applier, row_key: Vec<u8>, page: &LeasePage) {
+pub(super) fn put_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, page: &LeasePage) {
     cx.txn.put(Table::LeasePages, row_key, cx.encode(page));
 }
 
 /// Indexes a page under `at_ms` instead of the time that it knows. The caller writes the page.
-fn index_page(cx: &mut Applier, row_key: &[u8], page: &mut LeasePage, at_ms: u64) {
+pub(super) fn index_page(
+    cx: &mut EntryContext<impl Platform>,
+    row_key: &[u8],
+    page: &mut LeasePage,
+    at_ms: u64,
+) {
     if cx.format_level >= FORMAT_LEVEL_OWN_LEASES
         && let Some(before_ms) = page.indexed_at_ms.replace(at_ms)
     {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(before_ms, row_key));
     }
     cx.txn.put(Table::PageExpiry, row_keys::timed(at_ms, row_key), Vec::new());
-}
-
-/// Frees the expired keys of the pages that are due, and indexes those pages under their next expiry.
-pub(crate) fn sweep_pages(cx: &mut Applier) -> Result<(), StateError> {
-    let end = row_keys::after_time(cx.now_ms);
-    let mut freed = 0;
-    for (entry, _) in cx.txn.scan(Table::PageExpiry, &[], Some(&end), SWEEP_PAGES_MAX)? {
-        let no_page = || damaged("an entry of page_expiry leads to no page");
-        let (_, row_key) = row_keys::split_timed(&entry).ok_or_else(no_page)?;
-        let page = cx.view().lease_page(row_key)?.ok_or_else(no_page)?;
-        let (expired, held): (Vec<_>, Vec<_>) = page.leases.into_iter().partition(|lease| {
-            (lease.expires_at_ms <= cx.now_ms && !lease.is_in_round()) || planted(Bug::SweepTrustsItsProposer)
-        });
-        freed += expired.len();
-        if freed > SWEEP_KEYS_MAX {
-            break;
-        }
-        let renewer = Renewer::of_page(row_key).ok_or_else(no_page)?;
-        for lease in &expired {
-            end_expired_lease(cx, renewer, lease)?;
-        }
-        let mut page = LeasePage { leases: held, indexed_at_ms: None };
-        if page.leases.is_empty() {
-            cx.txn.delete(Table::LeasePages, row_key.to_vec());
-        } else {
-            let due_at_ms = page.due_at_ms();
-            index_page(cx, row_key, &mut page, due_at_ms);
-            if page.indexed_at_ms.is_some() {
-                put_page(cx, row_key.to_vec(), &page);
-            }
-        }
-        cx.txn.delete(Table::PageExpiry, entry);
-    }
-    Ok(())
-}
-
-fn end_expired_lease(cx: &mut Applier, renewer: Renewer, lease: &PagedLease) -> Result<(), StateError> {
-    let id = lease.id.as_str();
-    let of_backend;
-    let (namespace, name) = match renewer {
-        Renewer::Drone(_) => {
-            of_backend = cx.view().known_backend(id)?.key;
-            (of_backend.namespace.as_str(), of_backend.name.as_str())
-        }
-        Renewer::Client { namespace, .. } => (namespace, id),
-    };
-    let key = cx.view().key(namespace, name)?.filter(|key| key.token == lease.token);
-    let key = key.ok_or_else(|| damaged(format!("{id:?} has a lease and no key")))?;
-    end_expired(cx, namespace, name, &key)
 }

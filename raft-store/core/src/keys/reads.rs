@@ -1,12 +1,13 @@
-//! When keys expire, and what a sweep would find.
+//! Reads of keys, with their present expiry.
 
 use super::commands::SweepKey;
+use super::limits::PAGES_PER_DRONE;
 use super::page_record::{LeasePage, PagedLease, Renewable};
 use super::record::KeyRecord;
 use super::renewer::Renewer;
 use super::round_record::Rounds;
 use crate::tables::codec::decode;
-use crate::tables::{PAGES_PER_DRONE, ReadState, StateError, Table, View, damaged, row_keys};
+use crate::tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use easy_ext::ext;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,50 +1,20 @@
-//! The end of a backend, and of its key.
+//! Release, expiry and revocation: the three ways in which a key becomes free.
 
+use super::context::EntryContext;
 use super::events::{KeyChange, record_event};
+use super::outcome::{KeyNotice, KeyRefusal, KeyResult};
 use super::pages::unindex_key;
+use super::platform::Platform;
 use super::reads::KeyReads;
-use super::record::{KeyHolder, KeyRecord};
-use crate::alarms::finish_alarm;
-use crate::backends::BackendRecord;
-use crate::drones::end_lost;
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, count_down, ensure, wake};
-use crate::kept::schedule_restart;
-use crate::tables::codec::FORMAT_LEVEL_PLACEMENT;
-use crate::tables::{StateError, Table, row_keys};
+use super::record::KeyRecord;
+use crate::tables::{StateError, Table, count_down, ensure, row_keys};
 
-pub(crate) fn revoke_key(cx: &mut Applier, namespace: &str, name: &str) -> Result<Outcome, StateError> {
-    let Some(key) = cx.view().key(namespace, name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchKey));
-    };
-    if key.expires_at_ms > cx.now_ms {
-        return Ok(Outcome::Refused(Refusal::NotExpired));
-    }
-    end_expired(cx, namespace, name, &key)?;
-    Ok(Outcome::Updated(true))
-}
-
-/// Frees an expired key, and records the backend that held it as lost.
-pub(super) fn end_expired(
-    cx: &mut Applier,
+/// Frees a key whose holder has ended or given it up. The caller is the platform, which is therefore not told.
+pub fn release(
+    cx: &mut EntryContext<impl Platform>,
     namespace: &str,
     name: &str,
     key: &KeyRecord,
-) -> Result<(), StateError> {
-    ensure(key.expires_at_ms <= cx.now_ms, || format!("key {name:?} is ended before its expiry"))?;
-    cx.tally.expired_keys += 1;
-    match &key.holder {
-        KeyHolder::Backend { id, .. } => end_lost(cx, id, namespace, name, key),
-        KeyHolder::Program { .. } => free_key(cx, namespace, name, key, None),
-    }
-}
-
-/// `ended` is the backend whose reported end frees the key.
-pub(crate) fn free_key(
-    cx: &mut Applier,
-    namespace: &str,
-    name: &str,
-    key: &KeyRecord,
-    ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let has_expired = key.expires_at_ms <= cx.now_ms;
     let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
@@ -52,12 +22,38 @@ pub(crate) fn free_key(
     cx.txn.delete(Table::Keys, row_keys::pair(namespace, name));
     unindex_key(cx, namespace, name, key)?;
     count_down(&mut cx.progress.keys_held, "held keys")?;
-    wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
-    if cx.format_level >= FORMAT_LEVEL_PLACEMENT
-        && let Some(id) = key.backend_id()
-    {
-        cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+    cx.notices.push(KeyNotice::Freed { namespace: namespace.to_owned(), name: name.to_owned() });
+    Ok(())
+}
+
+/// Frees a key, and tells the platform.
+pub(super) fn free_key<P: Platform>(
+    cx: &mut EntryContext<P>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    release(cx, namespace, name, key)?;
+    P::key_freed(cx, namespace, name, key)
+}
+
+/// Frees a key whose lease has run out. Keeps invariant 3.
+pub(super) fn expire(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    ensure(key.expires_at_ms <= cx.now_ms, || format!("key {name:?} is ended before its expiry"))?;
+    cx.tally.expired_keys += 1;
+    free_key(cx, namespace, name, key)
+}
+
+/// Frees an expired key on request, without waiting for a sweep or the next acquisition.
+pub fn revoke_key(cx: &mut EntryContext<impl Platform>, namespace: &str, name: &str) -> KeyResult<()> {
+    let Some(key) = cx.view().key(namespace, name)? else { return Ok(Err(KeyRefusal::NoSuchKey)) };
+    if key.expires_at_ms > cx.now_ms {
+        return Ok(Err(KeyRefusal::NotExpired));
     }
-    ended.map_or(Ok(()), |ended| finish_alarm(cx, ended))?;
-    schedule_restart(cx, namespace, name, key, ended)
+    expire(cx, namespace, name, &key).map(Ok)
 }

@@ -1,6 +1,8 @@
 //! The owner of pages and rounds, and the keys of their rows.
 
+use super::limits::PAGES_PER_DRONE;
 use crate::tables::row_keys;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// No drone's id begins with this byte.
 const CLIENT_MARK: u8 = 0xff;
@@ -40,7 +42,7 @@ impl<'a> Renewer<'a> {
 
     /// The key of the page that a lease belongs to.
     pub fn page(self, id: &str) -> Vec<u8> {
-        self.numbered_page(row_keys::page_number(id))
+        self.numbered_page(page_number(id))
     }
 
     pub fn of_row(row: &'a [u8]) -> Option<Self> {
@@ -52,4 +54,9 @@ impl<'a> Renewer<'a> {
     pub fn of_page(row: &'a [u8]) -> Option<Self> {
         Self::of_row(row.split_last()?.1)
     }
+}
+
+/// Which of its renewer's pages a lease belongs to.
+pub fn page_number(id: &str) -> u8 {
+    xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
 }

@@ -2,10 +2,8 @@
 //!
 //! ```text
 //!   apply ─▶ formed? ─▶ cluster time ─▶ idempotency ─▶ command ─▶ progress, checksum
-//!                                           │             │
-//!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
-//!                                                            drones · lost drones · proxies · locks · time limits ·
-//!                                                            templates · files · copies · key rules · alarms · sweep · checksums · format level
+//!                                           │
+//!                          recorded answer ◀┘
 //! ```
 //!
 //! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
@@ -15,7 +13,7 @@
 use super::command::{Command, Proposal};
 use super::dispatch::dispatch;
 use super::idempotency::run_once;
-use crate::entry::{Applier, Outcome, Refusal, Wakeup};
+use crate::entry::{Context, Outcome, PlatformState, Refusal, Wakeup};
 use crate::files::set_voters;
 use crate::keys::Tally;
 use crate::tables::clock::Stamp;
@@ -68,7 +66,7 @@ fn apply_if_known(
     if is_formed {
         head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
     }
-    let mut cx = Applier::new(txn, at, stamp.own_term_only, head);
+    let mut cx = Context::begin(txn, at, head, PlatformState::new(stamp));
     let cluster_time_ms = cx.now_ms;
     let outcome = match allowed {
         _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
@@ -79,9 +77,9 @@ fn apply_if_known(
         Some(Proposal { command, idempotency: None }) => dispatch(&mut cx, command)?,
     };
     let replayed = cx.replayed;
-    let (head, wakeups, tally) = cx.finish();
-    seal(txn, at, head);
-    Ok(Applied { outcome, replayed, wakeups, cluster_time_ms, tally })
+    let (PlatformState { mut wakeups, .. }, notices, tally) = cx.finish();
+    wakeups.extend(notices.into_iter().map(Wakeup::from));
+    Ok(Applied { outcome, replayed, wakeups: Vec::from_iter(wakeups), cluster_time_ms, tally })
 }
 
 /// Applies a blank entry, which changes only the running checksum.

@@ -1,6 +1,9 @@
 //! Passes each command to the rule that applies it.
 
 use super::command::Command;
+use super::keys::{
+    apply_allow_renew, apply_claim, apply_managed_claim, apply_round, apply_withdrawal, renew_locks,
+};
 use super::sweep::apply_sweep;
 use crate::access::{create_access_token, revoke_access_token, revoke_key_tokens};
 use crate::alarms::{apply_alarm, settle_unsaved_alarm, unkeep_key};
@@ -11,17 +14,14 @@ use crate::cluster::{
 };
 use crate::deploys::{delete_template, end_trial, put_template, roll_back, try_template};
 use crate::drones::{
-    FromDrone, apply_listed, declare_drone_lost, drain_drone, enforce_time_limits, note_stopping,
-    record_activity, record_heartbeats, register_drone, report_states, undo_drone_lost,
+    BATCH_ITEMS_MAX, FromDrone, apply_listed, declare_drone_lost, drain_drone, enforce_time_limits,
+    note_stopping, record_activity, record_heartbeats, register_drone, report_states, undo_drone_lost,
 };
-use crate::entry::{Applier, Outcome, Refusal};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::files::{apply_files, apply_replicas, record_backup};
 use crate::kept::keep_key;
 use crate::key_settings::apply_key_settings;
-use crate::keys::{
-    BATCH_ITEMS_MAX, RenewMode, acquire_lock, claim_lock, claim_managed, renew_keys, renew_lock, renew_locks,
-    renew_round, revoke_key, set_allow_renew, stop_lock, unlock, withdraw,
-};
+use crate::keys::{RenewMode, acquire_lock, renew_keys, renew_lock, revoke_key, stop_lock, unlock};
 use crate::machines::apply_machine;
 use crate::proxies::{lease_certificate, record_addresses, record_keep_alives, record_proxies};
 use crate::starts::{acquire_for_backend, record_condition, start_template};
@@ -29,7 +29,7 @@ use crate::tables::{StateError, Table, row_keys};
 use holdfast_types::time::{ClusterTime, WallTime};
 use holdfast_types::{KeyConfig, StartCause};
 
-pub(super) fn dispatch(cx: &mut Applier, command: &Command) -> Result<Outcome, StateError> {
+pub(super) fn dispatch(cx: &mut Context, command: &Command) -> Result<Outcome, StateError> {
     match command {
         Command::FormCluster(form) => form_cluster(cx, form),
         Command::Acquire(acquire) => acquire_for_backend(cx, acquire, None, StartCause::Connect),
@@ -49,8 +49,11 @@ pub(super) fn dispatch(cx: &mut Applier, command: &Command) -> Result<Outcome, S
         Command::RevokeKeyTokens { namespace, name, user, issuer, closes } => {
             revoke_key_tokens(cx, namespace, name, user.as_deref(), issuer.as_deref(), *closes)
         }
-        Command::SetAllowRenew { namespace, name, allow } => set_allow_renew(cx, namespace, name, *allow),
-        Command::RevokeKey { namespace, name } => revoke_key(cx, namespace, name),
+        Command::SetAllowRenew { namespace, name, allow } => apply_allow_renew(cx, namespace, name, *allow),
+        Command::RevokeKey { namespace, name } => Ok(match revoke_key(cx, namespace, name)? {
+            Ok(()) => Outcome::Updated(true),
+            Err(refusal) => Outcome::Refused(refusal.into()),
+        }),
         Command::RegisterDrone(register) => register_drone(cx, register),
         Command::Heartbeats(items) => record_heartbeats(cx, items),
         Command::Terminate { backend_id, kind, reason } => terminate(cx, backend_id, *kind, *reason),
@@ -78,14 +81,14 @@ pub(super) fn dispatch(cx: &mut Applier, command: &Command) -> Result<Outcome, S
         Command::KeepAlives(backend_ids) => record_keep_alives(cx, backend_ids),
         Command::Proxies { controller, proxies } => record_proxies(cx, *controller, proxies),
         Command::Certificate { cluster, proxy, request } => lease_certificate(cx, cluster, proxy, request),
-        Command::Lock(lock) => acquire_lock(cx, lock, None),
-        Command::Claim { lock, claim, attempt } => claim_lock(cx, lock, *claim, *attempt),
-        Command::ClaimManaged { lock, claim, attempt } => claim_managed(cx, lock, *claim, *attempt),
-        Command::Withdraw { namespace, name, what } => withdraw(cx, namespace, name, what),
-        Command::RenewLock(held) => renew_lock(cx, held),
+        Command::Lock(lock) => acquire_lock(cx, lock, None).map(Outcome::from),
+        Command::Claim { lock, claim, attempt } => apply_claim(cx, lock, *claim, *attempt),
+        Command::ClaimManaged { lock, claim, attempt } => apply_managed_claim(cx, lock, *claim, *attempt),
+        Command::Withdraw { namespace, name, what } => apply_withdrawal(cx, namespace, name, what),
+        Command::RenewLock(held) => renew_lock(cx, held).map(Outcome::from),
         Command::RenewLocks { client, steps } => renew_locks(cx, client, steps),
-        Command::Unlock(held) => unlock(cx, held),
-        Command::StopLock(held) => stop_lock(cx, held),
+        Command::Unlock(held) => unlock(cx, held).map(Outcome::Updated),
+        Command::StopLock(held) => stop_lock(cx, held).map(Outcome::Updated),
         Command::Successor(command) => apply_successor(cx, command),
         Command::DeclareDroneLost { cluster, drone, incarnation } => {
             declare_drone_lost(cx, cluster, drone, incarnation)
@@ -98,7 +101,7 @@ pub(super) fn dispatch(cx: &mut Applier, command: &Command) -> Result<Outcome, S
     }
 }
 
-fn note_wall_clock(cx: &mut Applier, wall_ms: u64) -> Result<Outcome, StateError> {
+fn note_wall_clock(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
     let mut record = cx.view().wall_clock()?;
     let is_new = record.note(ClusterTime::from_ms(cx.now_ms), WallTime::from_ms(wall_ms));
     if is_new {
@@ -107,16 +110,18 @@ fn note_wall_clock(cx: &mut Applier, wall_ms: u64) -> Result<Outcome, StateError
     Ok(Outcome::Updated(is_new))
 }
 
-fn apply_batch(cx: &mut Applier, commands: &[FromDrone]) -> Result<Outcome, StateError> {
+fn apply_batch(cx: &mut Context, commands: &[FromDrone]) -> Result<Outcome, StateError> {
     if commands.iter().map(FromDrone::items).sum::<usize>() > BATCH_ITEMS_MAX {
         return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
     }
     let outcomes = commands.iter().map(|command| match command {
-        FromDrone::Renew(renew) => renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::RenewOnly),
-        FromDrone::RenewAndJoin(renew) => {
-            renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::JoinRounds)
+        FromDrone::Renew(renew) => {
+            renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::RenewOnly).map(Outcome::Renewed)
         }
-        FromDrone::RenewRound { drone_id, round } => renew_round(cx, (*drone_id).into(), round),
+        FromDrone::RenewAndJoin(renew) => {
+            renew_keys(cx, renew.drone_id.into(), &renew.keys, RenewMode::JoinRounds).map(Outcome::Renewed)
+        }
+        FromDrone::RenewRound { drone_id, round } => apply_round(cx, (*drone_id).into(), round),
         FromDrone::ReportStates(report) => report_states(cx, report),
         FromDrone::AckActions { drone_id, session, action_ids } => {
             ack_actions(cx, *drone_id, session, action_ids)
@@ -130,6 +135,6 @@ fn apply_batch(cx: &mut Applier, commands: &[FromDrone]) -> Result<Outcome, Stat
     Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
 }
 
-fn files_changed(cx: &mut Applier, key: &KeyConfig) -> Result<(), StateError> {
+fn files_changed(cx: &mut Context, key: &KeyConfig) -> Result<(), StateError> {
     settle_unsaved_alarm(cx, &key.namespace, &key.name, None).map(drop)
 }

@@ -7,10 +7,10 @@ use super::dispatch::dispatch;
 use crate::alarms::AlarmCommand;
 use crate::backends::BackendReads;
 use crate::entry::{
-    Applier, Idempotency, IdempotencyReads, IdempotencyRecord, Outcome, Refusal, record_name,
-    remember_response,
+    Context, IDEMPOTENCY_RECORDS_MAX, Idempotency, IdempotencyReads, IdempotencyRecord, Outcome, Refusal,
+    record_name, remember_response,
 };
-use crate::keys::{IDEMPOTENCY_RECORDS_MAX, KeyReads, Lock};
+use crate::keys::{KeyReads, Lock};
 use crate::starts::Starter;
 use crate::tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
 use crate::tables::{ReadState, StateError, View};
@@ -58,7 +58,7 @@ pub impl<R: ReadState> View<R> {
 
 /// Runs a command unless an answer is recorded under its key.
 pub(super) fn run_once(
-    cx: &mut Applier,
+    cx: &mut Context,
     idempotency: &Idempotency,
     command: &Command,
 ) -> Result<Outcome, StateError> {
@@ -91,7 +91,7 @@ pub(super) fn run_once(
 }
 
 /// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
-fn is_still_held(cx: &Applier, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
+fn is_still_held(cx: &Context, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
     let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
         return Ok(true);
     };

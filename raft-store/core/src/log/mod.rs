@@ -5,6 +5,7 @@ mod command;
 mod dispatch;
 mod format;
 mod idempotency;
+mod keys;
 mod released;
 mod renewal;
 mod sweep;

@@ -12,10 +12,11 @@ use super::command::Command;
 use crate::drones::{FromDrone, Renew};
 use crate::entry::Outcome;
 use crate::keys::{
-    KeyReads, LeasePage, LockClient, RenewKey, RenewOutcome, RenewRound, RenewStep, Renewable, Renewer, Round,
+    KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
+    Renewable, Renewer, Round, page_number,
 };
 use crate::tables::codec::FORMAT_LEVEL_ROUNDS;
-use crate::tables::{PAGES_PER_DRONE, ReadState, StateError, View, row_keys};
+use crate::tables::{ReadState, StateError, View};
 
 /// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
@@ -109,7 +110,7 @@ impl<Owner> RenewalPlan<Owner> {
         let mut of_rounds = vec![Vec::new(); rounds.len()];
         let mut others = Vec::new();
         for (position, key) in keys.iter().enumerate() {
-            let page = &mut pages[usize::from(row_keys::page_number(&key.id))];
+            let page = &mut pages[usize::from(page_number(&key.id))];
             page.mark(key, &rounds).map_or(&mut others, |round| &mut of_rounds[round]).push(position);
         }
         for (round, positions) in rounds.iter().zip(of_rounds) {
@@ -128,7 +129,7 @@ impl<Owner> RenewalPlan<Owner> {
 
     /// Adds commands that name these keys, sorted by page so that no command reads and writes all pages.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
-        positions.sort_by_cached_key(|at| row_keys::page_number(&keys[*at].id));
+        positions.sort_by_cached_key(|at| page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
         self.parts.extend(pieces.map(|piece| Part { round: None, positions: piece.to_vec() }));
     }

@@ -1,12 +1,11 @@
-//! Frees expired keys and deletes old records, in bounded batches. Nothing depends on it but memory and those who wait: an
-//! expired key can be acquired without a sweep.
+//! Frees expired keys and deletes old records, in bounded batches.
 
 use super::command::{Command, Sweep};
 use crate::access::{sweep_access_tokens, sweep_key_revocations};
 use crate::backends::{BackendReads, backfill, forget_supplied_ids};
 use crate::drones::{DRONE_KEEP_MS, sweep_drones, sweep_terminated};
-use crate::entry::{Applier, Outcome, SWEEP_RECORDS_MAX, sweep_idempotency};
-use crate::keys::{KeyReads, SWEEP_KEYS_MAX, sweep_key, sweep_pages, sweep_rounds};
+use crate::entry::{Context, Outcome, SWEEP_RECORDS_MAX, sweep_idempotency};
+use crate::keys::{KeyReads, SWEEP_KEYS_MAX, sweep};
 use crate::tables::{ReadState, StateError, Table, View};
 use easy_ext::ext;
 
@@ -44,13 +43,9 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-pub(super) fn apply_sweep(cx: &mut Applier, sweep: &Sweep) -> Result<Outcome, StateError> {
-    for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
-        sweep_key(cx, seen)?;
-    }
-    sweep_rounds(cx)?;
-    sweep_pages(cx)?;
-    if sweep.records {
+pub(super) fn apply_sweep(cx: &mut Context, due: &Sweep) -> Result<Outcome, StateError> {
+    sweep(cx, &due.keys)?;
+    if due.records {
         sweep_terminated(cx)?;
         sweep_idempotency(cx)?;
         forget_supplied_ids(cx, cx.now_ms, SWEEP_RECORDS_MAX)?;

@@ -6,13 +6,13 @@ use super::reads::{Admission, MachineReads};
 use super::records::JoinTokenRecord;
 use crate::access::{AccessReads, AccessTokenRecord, put_access_token, revoke_access_tokens};
 use crate::drones::drain_drone;
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::tables::{StateError, Table};
 use holdfast_types::AccessRole;
 use holdfast_types::machine::{ProgramToken, token_prefix};
 use holdfast_types::planted::{Bug, planted};
 
-pub(crate) fn apply_machine(cx: &mut Applier, command: &MachineCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_machine(cx: &mut Context, command: &MachineCommand) -> Result<Outcome, StateError> {
     match command {
         MachineCommand::CreateJoinToken { digest, name, roles, controllers, expires_in_ms } => {
             let token = JoinTokenRecord {
@@ -31,7 +31,7 @@ pub(crate) fn apply_machine(cx: &mut Applier, command: &MachineCommand) -> Resul
     }
 }
 
-fn create_join_token(cx: &mut Applier, digest: &str, token: &JoinTokenRecord) -> Result<Outcome, StateError> {
+fn create_join_token(cx: &mut Context, digest: &str, token: &JoinTokenRecord) -> Result<Outcome, StateError> {
     let known = cx.view().join_tokens()?.into_iter();
     let (valid, expired): (Vec<_>, Vec<_>) = known.partition(|(_, known)| known.expires_at_ms > cx.now_ms);
     if valid.iter().any(|(other, known)| known.name == token.name || other == digest) {
@@ -47,7 +47,7 @@ fn create_join_token(cx: &mut Applier, digest: &str, token: &JoinTokenRecord) ->
     Ok(Outcome::Updated(true))
 }
 
-fn revoke_join_token(cx: &mut Applier, name: &str) -> Result<Outcome, StateError> {
+fn revoke_join_token(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
     let Some((digest, _)) = cx.view().join_tokens()?.into_iter().find(|(_, token)| token.name == name) else {
         return Ok(Outcome::Refused(Refusal::NoSuchJoinToken(name.to_owned())));
     };
@@ -55,7 +55,7 @@ fn revoke_join_token(cx: &mut Applier, name: &str) -> Result<Outcome, StateError
     Ok(Outcome::Updated(true))
 }
 
-fn join_machine(cx: &mut Applier, join: &Join) -> Result<Outcome, StateError> {
+fn join_machine(cx: &mut Context, join: &Join) -> Result<Outcome, StateError> {
     let (machine, token) = match cx.view().admission(join, cx.now_ms)? {
         Admission::New(machine, token) => (machine, token),
         Admission::Repeated => return Ok(Outcome::Updated(false)),
@@ -85,7 +85,7 @@ fn join_machine(cx: &mut Applier, join: &Join) -> Result<Outcome, StateError> {
     Ok(Outcome::Updated(true))
 }
 
-fn remove_machine(cx: &mut Applier, digest: &str) -> Result<Outcome, StateError> {
+fn remove_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
     if !planted(Bug::RemovalKeepsTokens)
         && let Err(refusal) = revoke_access_tokens(cx, |token| machine.owns(token))?
@@ -97,7 +97,7 @@ fn remove_machine(cx: &mut Applier, digest: &str) -> Result<Outcome, StateError>
 }
 
 /// Only controllers' machines leave rows behind, since no other gets a token that can issue key URLs.
-fn retire_machine(cx: &mut Applier, digest: &str) -> Result<Outcome, StateError> {
+fn retire_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
     let mut issuers = cx.view().access_tokens()?;
     // The key URLs of a token that expires must still end with it.
@@ -113,7 +113,7 @@ fn retire_machine(cx: &mut Applier, digest: &str) -> Result<Outcome, StateError>
     Ok(outcome)
 }
 
-fn revoke_key_urls(cx: &mut Applier, machine: &str) -> Result<Outcome, StateError> {
+fn revoke_key_urls(cx: &mut Context, machine: &str) -> Result<Outcome, StateError> {
     let issuers = cx.view().retired_issuers_of(machine)?;
     for issuer in &issuers {
         cx.txn.delete(Table::RetiredIssuers, issuer.clone());

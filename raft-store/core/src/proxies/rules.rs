@@ -9,14 +9,14 @@ use super::reads::ProxyReads;
 use super::records::{CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
 use crate::backends::{BackendReads, put_backend};
 use crate::certificates::CertificateReads;
-use crate::entry::{Applier, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::tables::{StateError, Table, row_keys};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// Records that backends with an idle limit are in use.
-pub(crate) fn record_keep_alives(cx: &mut Applier, backend_ids: &[String]) -> Result<Outcome, StateError> {
+pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> Result<Outcome, StateError> {
     if backend_ids.len() > KEEP_ALIVES_PER_ENTRY_MAX {
         return Ok(Outcome::Refused(Refusal::Full("the number of keep-alives in one entry".to_owned())));
     }
@@ -32,7 +32,7 @@ pub(crate) fn record_keep_alives(cx: &mut Applier, backend_ids: &[String]) -> Re
 
 /// Records the proxies that a controller serves, and forgets those of controllers that have stopped.
 pub(crate) fn record_proxies(
-    cx: &mut Applier,
+    cx: &mut Context,
     controller: u64,
     proxies: &[ConnectedProxy],
 ) -> Result<Outcome, StateError> {
@@ -53,7 +53,7 @@ pub(crate) fn record_proxies(
 
 /// A proxy that is not named stays on record: it may have another controller, or none for a while.
 pub(crate) fn record_addresses(
-    cx: &mut Applier,
+    cx: &mut Context,
     controller: u64,
     own: &BTreeSet<IpAddr>,
     proxies: &BTreeSet<ProxyAddresses>,
@@ -75,7 +75,7 @@ pub(crate) fn record_addresses(
 /// As Plane does it: a second request within the minute is refused, the holder's too, and the TXT record may be set for
 /// as long as no other proxy has taken over.
 pub(crate) fn lease_certificate(
-    cx: &mut Applier,
+    cx: &mut Context,
     cluster: &str,
     proxy: &str,
     request: &CertificateRequest,
@@ -116,12 +116,12 @@ pub(crate) fn lease_certificate(
     Ok(Outcome::Updated(accepted))
 }
 
-fn put_certificate(cx: &mut Applier, cluster: &str, record: &CertificateRecord) {
+fn put_certificate(cx: &mut Context, cluster: &str, record: &CertificateRecord) {
     cx.txn.put(Table::Certificates, cluster.as_bytes().to_vec(), cx.encode(record));
 }
 
 /// Whether another cluster can have a record. If there are too many, the old ones are deleted.
-fn has_room_for_a_certificate(cx: &mut Applier) -> Result<bool, StateError> {
+fn has_room_for_a_certificate(cx: &mut Context) -> Result<bool, StateError> {
     let records = cx.view().certificates(CERTIFICATES_MAX)?;
     let old =
         |record: &CertificateRecord| cx.now_ms.saturating_sub(record.leased_at_ms) >= CERTIFICATE_KEEP_MS;

@@ -10,7 +10,7 @@ use crate::backends::{
     backend_changed, check_subdomain, forget_supplied_ids, holder_of, index_backend, put_action, put_backend,
     put_drone,
 };
-use crate::entry::{Applier, Outcome, Refusal, SPAWN_SUB};
+use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB};
 use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
 use crate::keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
@@ -20,9 +20,9 @@ use crate::templates::{VersionReads, was_failing};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
-/// `template` is set for a start, which [`crate::starts::StartReads::start_decision`] has allowed.
+/// `template` is set for a start, which `StartReads::start_decision` has allowed.
 pub(crate) fn acquire_for_backend(
-    cx: &mut Applier,
+    cx: &mut Context,
     acquire: &Acquire,
     template: Option<BackendTemplate>,
     cause: StartCause,
@@ -34,7 +34,7 @@ pub(crate) fn acquire_for_backend(
     };
     let refused = |refusal| Ok(Outcome::Refused(refusal));
     let Some(spawn) = &acquire.spawn else { return refused(Refusal::NoSpawnConfig) };
-    if let Some(refusal) = acquisition_blocker(cx)? {
+    if let Some(refusal) = acquisition_blocker(cx)?.map(Refusal::from) {
         return refused(refusal);
     }
     let failed = cx.view().failed_start(key)?;
@@ -108,7 +108,7 @@ pub(crate) fn acquire_for_backend(
 /// Whether a start counts on from a failed one. Another version begins anew, except while a failing key alternates between the
 /// current version and one on trial: it would never back off.
 fn continues_failures(
-    cx: &Applier,
+    cx: &Context,
     failed: &BackendRecord,
     template: Option<&BackendTemplate>,
 ) -> Result<bool, StateError> {
@@ -122,14 +122,14 @@ fn continues_failures(
         .is_some_and(|trial| versions.contains(&Some(trial.version)) && was_failing(failed, trial.version)))
 }
 
-fn backend_id_used(cx: &Applier, id: &str) -> Result<bool, StateError> {
+fn backend_id_used(cx: &Context, id: &str) -> Result<bool, StateError> {
     Ok(cx.txn.get(Table::Backends, id.as_bytes())?.is_some()
         || (cx.progress.supplied_ids > 0 && cx.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some()))
 }
 
 /// Writes everything that belongs to a new holder. `base` has the record's fields that `spawn` lacks.
 fn assign_key(
-    cx: &mut Applier,
+    cx: &mut Context,
     key: &KeyConfig,
     expired: Option<KeyRecord>,
     spawn: &Spawn,

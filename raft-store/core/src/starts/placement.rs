@@ -5,7 +5,7 @@ use super::ranks::{Need, Rank};
 use crate::backends::{
     BackendRecord, Demand, DroneReads, DroneRecord, HeartbeatRecord, Spawn, is_eligible, put_drone,
 };
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::tables::StateError;
 use holdfast_types::DroneCondition;
 
@@ -19,12 +19,12 @@ pub(crate) struct Chosen {
 /// Of the eligible candidates with the best rank, the one with the fewest backends; the earlier one of equals. Below format
 /// level 3 there is no `need`, and all have the same rank.
 pub(super) fn choose_drone(
-    cx: &Applier,
+    cx: &Context,
     spawn: &Spawn,
     demand: &Demand,
     need: Option<&Need>,
 ) -> Result<Option<Chosen>, StateError> {
-    let own_term = cx.own_term_only.then_some(cx.at.term);
+    let own_term = cx.platform.own_term_only.then_some(cx.at.term);
     let mut suitable = Vec::new();
     for &drone_id in spawn.candidates.iter().take(CANDIDATES_MAX) {
         let Some(drone) = cx.view().drone(drone_id)? else { continue };
@@ -40,7 +40,7 @@ pub(super) fn choose_drone(
 }
 
 /// A ready backend proves that its workload works here, so the drones where it just failed were at fault.
-pub(crate) fn start_has_worked(cx: &mut Applier, backend: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn start_has_worked(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;
     let workload = &start.workload;
@@ -60,7 +60,7 @@ pub(crate) fn start_has_worked(cx: &mut Applier, backend: &BackendRecord) -> Res
 }
 
 pub(crate) fn record_condition(
-    cx: &mut Applier,
+    cx: &mut Context,
     drone_id: i32,
     session: &str,
     condition: &DroneCondition,

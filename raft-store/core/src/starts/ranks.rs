@@ -17,7 +17,7 @@ pub struct Need {
     pub namespace: String,
     /// What the backend's record will have.
     pub start: StartRecord,
-    /// Set by [`crate::starts::StartFilesReads::need_files`].
+    /// Set by `StartFilesReads::need_files`.
     pub files: Option<FilesNeed>,
     /// The backend is to run a version that is on trial.
     pub is_trial: bool,
@@ -25,7 +25,7 @@ pub struct Need {
     pub changes_version: bool,
     /// See [`crate::backends::Launch::needs_isolation`].
     pub needs_isolation: bool,
-    /// See [`crate::files::CodeReads::code_store`].
+    /// See `CodeReads::code_store`.
     pub code_store: Option<String>,
 }
 

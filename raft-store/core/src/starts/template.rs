@@ -5,7 +5,7 @@ use super::commands::{Acquire, Start, Starter};
 use super::prospect::{StartDecision, StartReads};
 use crate::alarms::has_rung;
 use crate::backends::{BackendReads, BackendTemplate, Spawn};
-use crate::entry::{Applier, Outcome};
+use crate::entry::{Context, Outcome};
 use crate::files::{put_undo, undo_for};
 use crate::kept::{KeptReads, await_next_version, kept_key_started};
 use crate::key_settings::SettingsReads;
@@ -18,7 +18,7 @@ use holdfast_types::StartCause;
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Fills in the template, and acquires the key as for any other backend.
-pub(crate) fn start_template(cx: &mut Applier, start: &Start) -> Result<Outcome, StateError> {
+pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome, StateError> {
     let Start { key, template: name, .. } = start;
     if start.by == Starter::Leader && await_next_version(cx, key, name)? {
         // This is not a refusal, because a refusal changes nothing.
@@ -87,7 +87,7 @@ pub(crate) fn start_template(cx: &mut Applier, start: &Start) -> Result<Outcome,
 }
 
 /// Below format level 3 drones have no ranks, and the one on which the key has just failed is left out if there is another.
-fn candidate_drones(cx: &Applier, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
+fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
     let mut candidates = candidates.clone();
     if cx.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {
         let keep = cx.view().key_rules(&key.namespace, &key.name)?.keep;

@@ -3,9 +3,6 @@
 pub const HOUR_MS: u64 = 60 * 60 * 1000;
 pub const WEEK_MS: u64 = 7 * 24 * HOUR_MS;
 pub(crate) const DAY_MS: u64 = 24 * HOUR_MS;
-/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more
-/// rows. With fewer, each release and each single renewal writes more bytes.
-pub const PAGES_PER_DRONE: u8 = 16;
 /// Checksums are published at the multiples of this log index. It is small, so that a cluster with few entries compares
 /// soon: an idle leader proposes at most fifteen ticks up to the next multiple. It depends on the index alone: a replica
 /// with a wrong state must not publish at indexes of its own, or it would never be found out.

@@ -29,5 +29,5 @@ pub use wall_clock::WallClockRecord;
 pub(crate) use kv::{each_row, name_of};
 pub(crate) use limits::DAY_MS;
 pub(crate) use running_checksum::seal;
-pub(crate) use state_error::damaged;
+pub(crate) use state_error::{count_down, damaged, ensure};
 pub(crate) use view::text;

@@ -1,8 +1,5 @@
 //! The keys of the rows in each table, made and taken apart.
 
-use super::limits::PAGES_PER_DRONE;
-use xxhash_rust::xxh3::xxh3_64;
-
 pub const FORMAT: &[u8] = b"format";
 /// Index of the entry that raised the format level last, as a `u64`.
 pub const FORMAT_SINCE: &[u8] = b"format_since";
@@ -140,11 +137,6 @@ pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
 pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
     let (_, id) = key.split_first_chunk::<4>()?;
     std::str::from_utf8(id).ok()
-}
-
-/// Which of its renewer's pages a lease belongs to.
-pub fn page_number(id: &str) -> u8 {
-    xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
 }
 
 /// The first key after all that begin with a drone's id.

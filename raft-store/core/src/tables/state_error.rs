@@ -16,3 +16,14 @@ pub enum StateError {
 pub(crate) fn damaged(what: impl Into<String>) -> StateError {
     StateError::Damaged(what.into())
 }
+
+/// Stops the replica if an invariant is broken.
+pub(crate) fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), StateError> {
+    if holds { Ok(()) } else { Err(damaged(otherwise())) }
+}
+
+/// Takes one from a count of records.
+pub(crate) fn count_down(count: &mut u64, what: &str) -> Result<(), StateError> {
+    *count = count.checked_sub(1).ok_or_else(|| damaged(format!("there are fewer than no {what}")))?;
+    Ok(())
+}

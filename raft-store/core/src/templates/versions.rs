@@ -5,17 +5,17 @@ use super::reads::TemplateReads;
 use super::records::{Template, TemplateCounts};
 use super::version_reads::VersionReads;
 use super::version_records::{TemplateVersion, Trial, VersionState};
-use crate::entry::Applier;
+use crate::entry::Context;
 use crate::tables::codec::FORMAT_LEVEL_VERSIONS;
 use crate::tables::{StateError, Table, damaged, row_keys};
 
-pub(crate) fn put_counts(cx: &mut Applier, counts: &TemplateCounts) {
+pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
     cx.txn.put(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), cx.encode(counts));
 }
 
 /// Adds the version of this entry to a template's history, before the template's own record changes.
 pub(crate) fn add_version(
-    cx: &mut Applier,
+    cx: &mut Context,
     name: &str,
     template: &Template,
     state: VersionState,
@@ -45,7 +45,7 @@ pub(crate) fn add_version(
     Ok(())
 }
 
-pub(crate) fn delete_versions(cx: &mut Applier, name: &str) -> Result<(), StateError> {
+pub(crate) fn delete_versions(cx: &mut Context, name: &str) -> Result<(), StateError> {
     if cx.format_level >= FORMAT_LEVEL_VERSIONS {
         for (number, _) in cx.view().template_versions(name)? {
             cx.txn.delete(Table::TemplateVersions, row_keys::template_version(name, number));
@@ -55,16 +55,16 @@ pub(crate) fn delete_versions(cx: &mut Applier, name: &str) -> Result<(), StateE
     Ok(())
 }
 
-pub(crate) fn put_version(cx: &mut Applier, name: &str, number: u64, version: &TemplateVersion) {
+pub(crate) fn put_version(cx: &mut Context, name: &str, number: u64, version: &TemplateVersion) {
     cx.txn.put(Table::TemplateVersions, row_keys::template_version(name, number), cx.encode(version));
 }
 
-pub(crate) fn put_trial(cx: &mut Applier, name: &str, trial: &Trial) {
+pub(crate) fn put_trial(cx: &mut Context, name: &str, trial: &Trial) {
     cx.txn.put(Table::Trials, name.into(), cx.encode(trial));
 }
 
 /// Ends a template's trial, if there is one. A version that is released becomes the current one.
-pub(crate) fn close_trial(cx: &mut Applier, name: &str, state: VersionState) -> Result<(), StateError> {
+pub(crate) fn close_trial(cx: &mut Context, name: &str, state: VersionState) -> Result<(), StateError> {
     let Some(trial) = cx.view().trial(name)? else { return Ok(()) };
     let found = cx.view().template_version(name, trial.version)?.zip(cx.view().template(name)?);
     let (stored, mut record) = found.ok_or_else(|| damaged("a trial has no version"))?;

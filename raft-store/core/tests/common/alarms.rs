@@ -1,10 +1,8 @@
 //! Builders of the commands for alarms, and the invariants of their tables.
 
 use super::key;
-use holdfast_core::alarms::AlarmReads;
-use holdfast_core::alarms::{AlarmCommand, AlarmRecord};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::KeyRules;
+use holdfast_core::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
+use holdfast_core::kept::{KeptReads, KeyRules};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS, decode};
 use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};

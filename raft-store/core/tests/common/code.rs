@@ -2,8 +2,7 @@
 
 use super::files;
 use holdfast_core::backends::{BackendRecord, Launch};
-use holdfast_core::files::CodeReads;
-use holdfast_core::files::{CodeAction, FilesAction};
+use holdfast_core::files::{CodeAction, CodeReads, FilesAction};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::decode;
 use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};

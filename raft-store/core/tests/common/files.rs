@@ -1,8 +1,7 @@
 //! Builders of the commands for keys' files, and the invariants of their tables.
 
 use holdfast_core::backends::Launch;
-use holdfast_core::files::{CopyReads, FileReads};
-use holdfast_core::files::{FilesAction, FilesCommand};
+use holdfast_core::files::{CopyReads, FileReads, FilesAction, FilesCommand};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_FILES;
 use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};

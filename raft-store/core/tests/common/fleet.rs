@@ -5,12 +5,10 @@ use super::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register_from, renew, report, spawn,
     stamp, state_of, tables_agree,
 };
-use holdfast_core::backends::{BackendReads, DroneReads};
-use holdfast_core::backends::{BackendRecord, DroneRecord, Spawn};
+use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord, Spawn};
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
+use holdfast_core::kept::{KeptReads, StartQueue};
 use holdfast_core::log::Command;
 use holdfast_core::templates::{TemplateReads, VersionReads};
 use holdfast_types::{

@@ -9,18 +9,18 @@ pub mod rounds;
 pub mod templates;
 pub mod tls;
 
-use holdfast_core::backends::DroneReads;
 use holdfast_core::backends::{
-    ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneRecord, HEARD_REINDEX_MS, Launch, PendingAction,
-    Presence, Spawn, SubdomainRecord,
+    ActionRecord, BackendRecord, DEMOTIONS_MAX, DroneReads, DroneRecord, HEARD_REINDEX_MS, Launch,
+    PendingAction, Presence, Spawn, SubdomainRecord,
 };
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::drones::{
     Differences, FromDrone, HeartbeatItem, Listing, RegisterDrone, Renew, ReportStates, StateReport,
 };
 use holdfast_core::entry::{Idempotency, IdempotencyRecord, Outcome};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord, LeasePage, RenewKey, Renewable};
+use holdfast_core::keys::{
+    KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyReads, KeyRecord, LeasePage, RenewKey, Renewable,
+};
 use holdfast_core::log::{Applied, Command, Proposal, apply_blank, apply_encoded, apply_membership};
 use holdfast_core::proxies::ConnectedProxy;
 use holdfast_core::starts::Acquire;

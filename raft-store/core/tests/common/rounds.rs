@@ -1,9 +1,7 @@
 //! The invariants of the tables of rounds.
 
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::Presence;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{KeyHolder, LeasePage, ROUNDS_PER_DRONE_MAX, Renewable, Renewer, Rounds};
+use holdfast_core::backends::{BackendReads, Presence};
+use holdfast_core::keys::{KeyHolder, KeyReads, LeasePage, ROUNDS_PER_DRONE_MAX, Renewable, Renewer, Rounds};
 use holdfast_core::tables::codec::{FORMAT_LEVEL_ROUNDS, decode};
 use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,15 +2,15 @@
 
 use super::key;
 use holdfast_core::access::KeyRevocation;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::Launch;
+use holdfast_core::backends::{BackendReads, Launch};
 use holdfast_core::kept::KeyRules;
 use holdfast_core::log::Command;
 use holdfast_core::starts::{Start, Starter};
 use holdfast_core::tables::codec::{FORMAT_LEVEL_VERSIONS, decode};
 use holdfast_core::tables::{MemState, ReadState, Table, View, row_keys};
-use holdfast_core::templates::{TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, VersionState};
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{
+    TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, TemplateReads, VersionReads, VersionState,
+};
 use holdfast_types::network::Egress;
 use holdfast_types::run_options::RunOptions;
 use holdfast_types::{BackendStatus, KeyConfig};

@@ -1,8 +1,7 @@
 //! Builders of the commands for certificates, and the invariants of their tables.
 
-use holdfast_core::certificates::CertificateReads;
 use holdfast_core::certificates::{
-    AcmeAccount, AcmeConfig, FailureKind, OrderStep, PendingOrder, TlsCommand, Validity,
+    AcmeAccount, AcmeConfig, CertificateReads, FailureKind, OrderStep, PendingOrder, TlsCommand, Validity,
 };
 use holdfast_core::hosts::HostRecord;
 use holdfast_core::key_settings::KeySettingsCommand;

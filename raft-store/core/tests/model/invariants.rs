@@ -3,10 +3,8 @@
 use super::sim::{ModelKey, Sim, key_name};
 use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
-use holdfast_core::backends::PendingAction;
-use holdfast_core::backends::{ActionReads, BackendReads, DroneReads};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{KeyHolder, KeyRecord};
+use holdfast_core::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
+use holdfast_core::keys::{KeyHolder, KeyReads, KeyRecord};
 use std::collections::BTreeMap;
 
 /// All of them.

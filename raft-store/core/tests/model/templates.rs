@@ -6,12 +6,10 @@ use crate::common::key;
 use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, start, template, with_egress};
 use holdfast_core::backends::BACK_OFF_MS_MAX;
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
+use holdfast_core::kept::{KeptReads, StartQueue};
 use holdfast_core::log::Command;
 use holdfast_core::starts::Starter;
-use holdfast_core::templates::Template;
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{Template, TemplateReads, VersionReads};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

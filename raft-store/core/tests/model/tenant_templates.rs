@@ -7,19 +7,15 @@ use crate::common::key;
 use crate::common::templates::{
     CONNECT, end_trial, limited_to, placed, put, revocation, roll_back, start, template, try_template,
 };
-use holdfast_core::access::RevocationReads;
-use holdfast_core::access::issuer_id;
+use holdfast_core::access::{RevocationReads, issuer_id};
 use holdfast_core::alarms::AlarmCommand;
 use holdfast_core::backends::BACK_OFF_MS_MAX;
 use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::kept::StartQueue;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::KeyRecord;
+use holdfast_core::kept::{KeptReads, StartQueue};
+use holdfast_core::keys::{KeyReads, KeyRecord};
 use holdfast_core::log::Command;
 use holdfast_core::starts::Starter;
-use holdfast_core::templates::Template;
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_core::templates::{Template, TemplateReads, VersionReads};
 use holdfast_types::{AccessGrant, AccessRole, KeyConfig};
 use proptest::prelude::*;
 use proptest::sample::{Index, select, subsequence};

@@ -5,12 +5,10 @@ use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register_from, report, spawn,
     stamp, state_of, tables_agree,
 };
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::Spawn;
+use holdfast_core::backends::{BackendReads, Spawn};
 use holdfast_core::drones::{FromDrone, Listed};
 use holdfast_core::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
-use holdfast_core::log::SweepReads;
-use holdfast_core::log::{Applied, Command, Proposal};
+use holdfast_core::log::{Applied, Command, Proposal, SweepReads};
 use holdfast_core::tables::{MemState, ReadState, Row, StateError, Table, View};
 use holdfast_types::{BackendStatus, KeyConfig};
 use proptest::prelude::*;

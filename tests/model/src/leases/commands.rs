@@ -1,7 +1,6 @@
 //! The commands that the modelled requests become, and the names that stand in them.
 
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::{Launch, Spawn};
+use holdfast_core::backends::{BackendReads, Launch, Spawn};
 use holdfast_core::cluster::FormCluster;
 use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, RegisterDrone, ReportStates, StateReport};
 use holdfast_core::keys::RenewKey;

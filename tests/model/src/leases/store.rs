@@ -17,12 +17,13 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::backends::{ActionReads, BackendReads, DroneReads};
-use holdfast_core::backends::{ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, PendingAction};
+use holdfast_core::backends::{
+    ActionReads, ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, HeartbeatRecord,
+    PendingAction,
+};
 use holdfast_core::drones::Listing;
 use holdfast_core::entry::Outcome;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{KeyHolder, KeyRecord, LeasePage, RenewOutcome, Rounds};
+use holdfast_core::keys::{KeyHolder, KeyReads, KeyRecord, LeasePage, RenewOutcome, Rounds};
 use holdfast_core::log::{Command, Proposal, apply};
 use holdfast_core::tables::clock::Stamp;
 use holdfast_core::tables::codec::{decode, encode};

@@ -7,8 +7,7 @@ use crate::runtime::{SimRuntime, boot_ms};
 use crate::world::Formation;
 use bytes::Bytes;
 use holdfast_core::cluster::FormCluster;
-use holdfast_core::log::SweepReads;
-use holdfast_core::log::{Command, Proposal};
+use holdfast_core::log::{Command, Proposal, SweepReads};
 use holdfast_core::tables::StateError;
 use holdfast_core::tables::codec::encode_at;
 use holdfast_raft_store::simulated::{

@@ -12,11 +12,9 @@ use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
     DroneList, DronePresence, PlacedStart, Placer, START_INTERVAL, StartLoop, due_starts, passed_trials,
 };
-use holdfast_core::alarms::AlarmCommand;
-use holdfast_core::alarms::AlarmReads;
+use holdfast_core::alarms::{AlarmCommand, AlarmReads};
 use holdfast_core::log::Command;
-use holdfast_core::starts::StartReads;
-use holdfast_core::starts::{StartDecision, Starter};
+use holdfast_core::starts::{StartDecision, StartReads, Starter};
 use holdfast_core::tables::StateError;
 use holdfast_core::templates::TemplateReads;
 use holdfast_raft_store::ProposeError;

@@ -9,8 +9,7 @@ use crate::invariants::observe;
 use crate::runtime::now_ns;
 use holdfast_api::KeyConfig;
 use holdfast_core::alarms::AlarmCommand;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::Launch;
+use holdfast_core::backends::{BackendReads, Launch};
 use holdfast_core::log::Command;
 use holdfast_core::templates::Template;
 

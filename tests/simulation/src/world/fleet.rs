@@ -8,8 +8,7 @@ use crate::invariants::observe;
 use clap::ValueEnum;
 use holdfast_api::files_record::SaveFormat;
 use holdfast_api::{DroneCondition, FilesCondition};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::backends::condition_for_level;
+use holdfast_core::backends::{DroneReads, condition_for_level};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;
 

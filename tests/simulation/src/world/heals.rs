@@ -8,8 +8,7 @@ use super::{MS, SECOND, World};
 use crate::controller::{TERMINATED_KEEP_MS, index_of};
 use crate::invariants::observe;
 use holdfast_api::BackendStatus;
-use holdfast_core::backends::{BACK_OFF_MS_MAX, BackendRecord};
-use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_core::backends::{BACK_OFF_MS_MAX, BackendReads, BackendRecord, DroneReads};
 use holdfast_core::tables::codec::decode;
 use holdfast_core::tables::{MemState, Table};
 

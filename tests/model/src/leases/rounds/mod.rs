@@ -30,8 +30,7 @@ use std::sync::Arc;
 
 use holdfast_core::entry::Outcome;
 use holdfast_core::keys::{RenewOutcome, Renewer, Rounds};
-use holdfast_core::log::Command;
-use holdfast_core::log::SweepReads;
+use holdfast_core::log::{Command, SweepReads};
 use holdfast_types::LeaseConfig;
 use stateright::{Model, Property};
 

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::backends::BackendReads;
-use holdfast_core::backends::Presence;
+use holdfast_core::backends::{BackendReads, Presence};
 use holdfast_core::entry::Outcome;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::keys::{LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
+use holdfast_core::keys::page_number;
+use holdfast_core::keys::{KeyReads, LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
 use holdfast_core::log::Command;
 use holdfast_core::tables::codec::decode;
 use holdfast_core::tables::{MemState, Table, View, row_keys};
@@ -190,7 +189,7 @@ impl Store {
 
 /// Backends whose leases all belong in one page, or each in another.
 fn backends(shares_page: bool) -> impl Iterator<Item = BackendNumber> {
-    let page = |backend: BackendNumber| row_keys::page_number(&backend_id(backend));
+    let page = |backend: BackendNumber| page_number(&backend_id(backend));
     let mut used = BTreeSet::new();
     (0..=BackendNumber::MAX).filter(move |backend| {
         if shares_page { page(*backend) == page(0) } else { used.insert(page(*backend)) }
