@@ -8,10 +8,10 @@ use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::lock::STOPPED_STATUS;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_copies::ReplicaError;
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::tables::StateError;
 use holdfast_raft_store::BackupRefused;
 use holdfast_raft_store::{InitError, MemberError, ProposeError, ReadError};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_tables::StateError;
 use serde_json::json;
 
 /// `Retry-After` of the kinds that it helps to retry, in seconds.

@@ -1,10 +1,10 @@
 //! Records of the state, for the tests of this crate. Each test changes only the fields that it is about.
 
 use holdfast_api::{KeyConfig, StartCause};
-use holdfast_core::backends::{
+use holdfast_state::backends::{
     BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord, Workload,
 };
-use holdfast_core::tables::ClusterRecord;
+use holdfast_tables::ClusterRecord;
 
 /// A cluster with the default lease.
 pub fn cluster() -> ClusterRecord {

@@ -8,8 +8,8 @@
 //! Invariant: a task that takes its [`Subscription`] before it reads the state misses no change after that read. If the
 //! whole state was replaced, every task is woken.
 
-use holdfast_core::entry::Wakeup;
-use holdfast_core::keys::Renewal;
+use holdfast_keys::Renewal;
+use holdfast_state::entry::Wakeup;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 use crate::common::{ADMIN, CLUSTER, Client, Server, TOKENS, process, wait_until};
 use holdfast_api::AccessRole;
 use holdfast_controller::config::Access;
-use holdfast_core::access::AccessReads;
-use holdfast_core::backends::DroneReads;
+use holdfast_state::access::AccessReads;
+use holdfast_state::backends::DroneReads;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, CLUSTER, Drone, Server, process, wait_until};
-use holdfast_core::backends::BackendReads;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
+use holdfast_state::backends::BackendReads;
 use serde_json::{Value, json};
 
 const PAST: &str = "2020-01-01T00:00:00Z";

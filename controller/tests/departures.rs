@@ -1,7 +1,7 @@
 //! Drones that close their sockets or fall silent.
 
 use crate::common::{Drone, Server, process};
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Client, Server, process, wait_until};
 use crate::templates::{Site, question, template};
-use holdfast_core::backends::BackendReads;
+use holdfast_state::backends::BackendReads;
 use serde_json::{Value, json};
 
 const URL: &str = "POST /ctrl/key/url";

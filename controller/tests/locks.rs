@@ -2,7 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Drone, Server, process};
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};

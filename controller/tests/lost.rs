@@ -3,9 +3,9 @@
 use crate::common::{CLUSTER, Drone, Server, process};
 use futures::StreamExt;
 use holdfast_api::drone::{CLOSE_DECLARED_LOST, CLOSE_NAME_TAKEN};
-use holdfast_core::drones::LOST_BACKENDS_PER_ENTRY_MAX;
-use holdfast_core::entry::{Idempotency, IdempotencyReads, Outcome};
-use holdfast_core::log::{Command, Proposal};
+use holdfast_state::drones::LOST_BACKENDS_PER_ENTRY_MAX;
+use holdfast_state::entry::{Idempotency, IdempotencyReads, Outcome};
+use holdfast_state::log::{Command, Proposal};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use crate::common::{CLUSTER, Client, Drone, LOCAL_TIME_MS, Server, process, wait_until};
 use crate::proxies::report;
 use holdfast_api::drone::CLOSE_NAME_TAKEN;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "10.0.0.1:20001";

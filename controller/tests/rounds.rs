@@ -2,7 +2,7 @@
 
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
-use holdfast_core::keys::{KeyReads, Round};
+use holdfast_keys::{KeyReads, Round};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;

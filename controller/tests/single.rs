@@ -2,8 +2,8 @@
 
 use crate::common;
 use crate::common::{Server, process, wait_until};
-use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::ChecksumState;
+use holdfast_state::log::{Command, Proposal};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -310,8 +310,8 @@ async fn an_unacknowledged_spawn_is_sent_again_and_an_acknowledged_one_is_not() 
 
 #[tokio::test]
 async fn an_operator_resumes_a_superseded_cluster() {
-    use holdfast_core::cluster::SuccessorCommand::{Judge, NoteOutage};
-    use holdfast_core::tables::{Outage, RestoreOrigin};
+    use holdfast_state::cluster::SuccessorCommand::{Judge, NoteOutage};
+    use holdfast_tables::{Outage, RestoreOrigin};
     let (server, _drone) = Server::start_with_drone().await;
     assert_eq!(server.post("/ctrl/cluster/format-level", &json!({"level": 6})).await.0.as_u16(), 200);
     let ended_at_ms = server.store.local().now_ms;

@@ -1,7 +1,7 @@
 //! The drone socket's rules: names, sessions, bad frames.
 
 use crate::common::{CLUSTER, Client, Drone, Server, process};
-use holdfast_core::backends::DroneReads;
+use holdfast_state::backends::DroneReads;
 use serde_json::json;
 use std::time::Duration;
 use tokio_tungstenite::tungstenite::Message;

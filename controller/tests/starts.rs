@@ -2,7 +2,7 @@
 
 use crate::common::{CLUSTER, LOCAL_TIME_MS, Server, process};
 use futures::{SinkExt, StreamExt};
-use holdfast_core::backends::BackendReads;
+use holdfast_state::backends::BackendReads;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::net::TcpStream;

@@ -3,7 +3,7 @@
 use crate::access_tokens::{create, filled};
 use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, TOKENS, process, wait_until};
 use holdfast_api::AccessRole;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use reqwest::Method;
 use serde_json::{Value, json};
 

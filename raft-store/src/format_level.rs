@@ -1,4 +1,4 @@
-//! Raising the format level ([`holdfast_core::tables::codec`]).
+//! Raising the format level ([`holdfast_tables::codec`]).
 //!
 //! The leader asks each member which levels it knows, and proposes an entry that names those that know the new one. The
 //! entry takes effect only if no one else is a member then.
@@ -9,7 +9,7 @@ use crate::replica::Replica;
 use crate::transport::client::dial;
 use crate::transport::wire::{Mode, Versions};
 use futures::future::join_all;
-use holdfast_core::log::Command;
+use holdfast_state::log::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A replica: the key state machine of [`holdfast_core`], replicated by openraft over RocksDB.
+//! A replica: the key state machine of [`holdfast_state`], replicated by openraft over RocksDB.
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 //!
@@ -45,7 +45,7 @@
 //! Invariants (numbered as in the design):
 //!
 //! 2. *Tokens grow*: a log index is never used twice; a purged log continues after its purge point.
-//! 3. *No early expiry*: an entry is stamped at append, by the term it is appended in ([`holdfast_core::tables::clock`]). A term
+//! 3. *No early expiry*: an entry is stamped at append, by the term it is appended in ([`holdfast_tables::clock`]). A term
 //!    begins to count from the last stamp that the log still holds, so a truncated entry's stamp is forgotten.
 //! 5. *Acknowledged means durable*: an append is acknowledged after its WAL sync; the state is made durable before the
 //!    log that could rebuild it is purged; snapshots and pointers are renamed into place after they are synced.

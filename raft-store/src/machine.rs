@@ -14,8 +14,8 @@ use crate::state::handle::StateHandle;
 use crate::state::wakeups::Wakeups;
 use crate::system::files::io_error;
 use futures::{Stream, StreamExt};
-use holdfast_core::entry::Wakeup;
-use holdfast_core::tables::{Head, Txn};
+use holdfast_state::entry::Wakeup;
+use holdfast_tables::{Head, Txn};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
@@ -91,7 +91,7 @@ impl Applier {
     fn publish_progress(&self) -> io::Result<()> {
         let (applied, membership) = self.state.applied().map_err(io_error)?;
         self.publish_members(&membership)?;
-        let progress = holdfast_core::tables::View(&self.state).progress().map_err(io_error)?;
+        let progress = holdfast_tables::View(&self.state).progress().map_err(io_error)?;
         self.publish(AppliedTo {
             index: applied.map_or(0, |id: LogId| id.index),
             cluster_time_ms: progress.cluster_time_ms,
@@ -102,7 +102,7 @@ impl Applier {
     /// Call it only while nothing else is applied, so that all records are of one instant. With the used ids of a
     /// later membership, a new member would look removed.
     fn publish_members(&self, membership: &StoredMembership) -> io::Result<()> {
-        let view = holdfast_core::tables::View(&self.state);
+        let view = holdfast_tables::View(&self.state);
         let used = view.member_ids().map_err(io_error)?;
         let format_level = view.format_level().map_err(io_error)?;
         let members = membership.membership().nodes().map(|(id, node)| (*id, node.identity)).collect();

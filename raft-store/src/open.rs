@@ -44,7 +44,7 @@ use crate::transport::opening::Openings;
 use crate::transport::spares::Spares;
 use crate::transport::wire::Request;
 use futures::future::{BoxFuture, join_all};
-use holdfast_core::tables::View;
+use holdfast_tables::View;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ForwardToLeader, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};

@@ -58,7 +58,7 @@ impl Store {
         .await
     }
 
-    /// Has the leader raise the format level ([`holdfast_core::tables::codec`]), if every member knows the new one. Retries while
+    /// Has the leader raise the format level ([`holdfast_tables::codec`]), if every member knows the new one. Retries while
     /// the answer is "not the leader", until `deadline` from now. Returns whether it was lower before.
     pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
         let request = Request::RaiseFormatLevel { level };

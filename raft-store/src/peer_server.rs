@@ -25,8 +25,8 @@ use crate::transport::wire::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt};
-use holdfast_core::log::Proposal;
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_state::log::Proposal;
+use holdfast_tables::codec::{decode, encode};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;

@@ -1,22 +1,22 @@
 //! Backups of running replicas, and new clusters made from them.
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
-use holdfast_core::access::AccessReads;
-use holdfast_core::alarms::{AlarmCommand, AlarmCounts, AlarmReads};
-use holdfast_core::backends::{BackendReads, DroneReads, SubdomainRecord};
-use holdfast_core::certificates::{CertificateReads, TlsCommand, Validity};
-use holdfast_core::drones::{FromDrone, Renew};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::files::{FileReads, FilesAction, FilesCommand};
-use holdfast_core::kept::{KeptReads, StartQueue};
-use holdfast_core::keys::{RenewKey, RenewOutcome};
-use holdfast_core::log::Command;
-use holdfast_core::machines::{Join, MachineCommand, MachineReads};
-use holdfast_core::starts::{Start, Starter};
-use holdfast_core::tables::{CHECKSUM_EVERY, ReadState, Table};
-use holdfast_core::templates::{Template, TemplateCounts, TemplateReads, Trial, VersionReads};
+use holdfast_keys::{RenewKey, RenewOutcome};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
+use holdfast_state::access::AccessReads;
+use holdfast_state::alarms::{AlarmCommand, AlarmCounts, AlarmReads};
+use holdfast_state::backends::{BackendReads, DroneReads, SubdomainRecord};
+use holdfast_state::certificates::{CertificateReads, TlsCommand, Validity};
+use holdfast_state::drones::{FromDrone, Renew};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
+use holdfast_state::kept::{KeptReads, StartQueue};
+use holdfast_state::log::Command;
+use holdfast_state::machines::{Join, MachineCommand, MachineReads};
+use holdfast_state::starts::{Start, Starter};
+use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, VersionReads};
+use holdfast_tables::{CHECKSUM_EVERY, ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
@@ -610,7 +610,7 @@ async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
         save(new.store(1), &file).await;
         new.stop_all().await;
         let subdomain = rows(&file).into_iter().find(|row| row.table == Table::SuppliedIds).unwrap();
-        let record: SubdomainRecord = holdfast_core::tables::codec::decode(&subdomain.value).unwrap();
+        let record: SubdomainRecord = holdfast_tables::codec::decode(&subdomain.value).unwrap();
         assert_eq!((&subdomain.key[..], &*record.namespace, record.backends), (&b"shop.c"[..], "a", 1));
     }
 }

@@ -3,13 +3,13 @@
 
 use crate::common;
 use crate::common::replicas::{self, DEADLINE};
-use holdfast_core::drones::{FromDrone, Renew};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::{KeyReads, RenewKey, RenewOutcome};
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::tables::codec::encode;
-use holdfast_core::tables::{CHECKSUM_EVERY, ChecksumSplit, Table, row_keys};
+use holdfast_keys::{KeyReads, RenewKey, RenewOutcome};
 use holdfast_raft_store::{ChecksumState, ChecksumStatus, MemberError, ProposeError, Store, inspect};
+use holdfast_state::drones::{FromDrone, Renew};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::codec::encode;
+use holdfast_tables::{CHECKSUM_EVERY, ChecksumSplit, Table, row_keys};
 use holdfast_types::LeaseConfig;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;

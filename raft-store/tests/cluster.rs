@@ -2,11 +2,11 @@
 
 use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, hold, propose};
-use holdfast_core::drones::{FromDrone, Renew};
-use holdfast_core::entry::{Holder, Outcome};
-use holdfast_core::keys::{KeyReads, RenewKey, RenewOutcome};
-use holdfast_core::log::{Command, Proposal};
+use holdfast_keys::{KeyReads, RenewKey, RenewOutcome};
 use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig};
+use holdfast_state::drones::{FromDrone, Renew};
+use holdfast_state::entry::{Holder, Outcome};
+use holdfast_state::log::{Command, Proposal};
 use std::time::Duration;
 
 async fn start(snapshot_every: u64) -> Cluster {

@@ -1,11 +1,11 @@
 //! Exports of stopped replicas.
 
 use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, drone, end, hold, register};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::log::Proposal;
-use holdfast_core::tables::Table;
 use holdfast_raft_store::backup_file::{Reader, Row};
 use holdfast_raft_store::{export_state, inspect};
+use holdfast_state::backends::DroneReads;
+use holdfast_state::log::Proposal;
+use holdfast_tables::Table;
 use std::path::Path;
 use std::time::Duration;
 

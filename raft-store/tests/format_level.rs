@@ -1,9 +1,9 @@
 //! The format level of a running cluster.
 
 use crate::common;
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::{MemberChange, MemberError, Store, StoreConfig};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::{Command, Proposal};
 use holdfast_types::LeaseConfig;
 use std::time::Duration;
 use tempfile::TempDir;

@@ -1,8 +1,8 @@
 //! A hand-over that races with a change of the membership.
 
 use crate::common::replicas::{Cluster, DEADLINE, propose};
-use holdfast_core::log::{Command, Proposal};
 use holdfast_raft_store::{MemberChange, MemberError};
+use holdfast_state::log::{Command, Proposal};
 use std::time::{Duration, Instant};
 
 /// Rounds, each with a cluster of its own.

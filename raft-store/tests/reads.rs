@@ -3,9 +3,9 @@
 use crate::common::eventually;
 use crate::common::replicas::{Cluster, DEADLINE, propose};
 use futures::{SinkExt, StreamExt};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::decode;
 use holdfast_raft_store::fuzzed::{Greeting, Hello, Mode, Opening};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::decode;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -3,10 +3,10 @@
 use crate::backups::{options, save};
 use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, propose, register};
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::tables::codec::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_raft_store::MemberChange;
 use holdfast_raft_store::restore::restore;
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::codec::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_tls::authority::{Authority, Issued};
 use holdfast_tls::{PeerFiles, PeerTls};
 use holdfast_types::time::WallTime;

@@ -1,7 +1,7 @@
 //! Damaged and missing files: the replica refuses to start and names the file, or it does no harm.
 
 use crate::support::metric;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, wait_until};
 use holdfast_tests::power::clean_tmpfs_dir;

@@ -9,7 +9,7 @@
 use crate::members::wait_drones;
 use futures::future::join_all;
 use holdfast_api::http::{ConnectResponse, KeyPage};
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect::{self, Inspected};
 use holdfast_tests::harness::{
     Cluster, FileSystem, LONG, PowerCut, Process, copy_dir, files_below, lacks_machines, seed, target_tmp,

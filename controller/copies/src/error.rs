@@ -1,8 +1,8 @@
 //! Why a replica, or a majority of them, has not done what was asked.
 
 use bincode::{Decode, Encode};
-use holdfast_core::tables::StateError;
 use holdfast_files::FilesError;
+use holdfast_tables::StateError;
 
 pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
 

@@ -7,7 +7,7 @@ use crate::error::{ReplicaError, Result};
 use crate::raft::RaftNode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use holdfast_core::files::{CopyReads, RequiredSave};
+use holdfast_state::files::{CopyReads, RequiredSave};
 use holdfast_types::KeyConfig;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;

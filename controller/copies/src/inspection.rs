@@ -5,7 +5,7 @@ use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
 use crate::wire::SizeClass::Small;
 use futures::{StreamExt, TryStreamExt};
-use holdfast_core::files::{CopyReads, RequiredSave};
+use holdfast_state::files::{CopyReads, RequiredSave};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 use std::sync::Arc;

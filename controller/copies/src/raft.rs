@@ -1,11 +1,11 @@
 //! What the store needs of its controller's Raft node.
 
 use async_trait::async_trait;
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{FileReads, UndoReads};
-use holdfast_core::log::Command;
-use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_files::Folder;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{FileReads, UndoReads};
+use holdfast_state::log::Command;
+use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveId};
 use tokio::io::{AsyncRead, AsyncWrite};

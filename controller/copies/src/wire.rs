@@ -1,13 +1,13 @@
 //! The requests and replies between replicas, and their framing.
 //!
 //! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all
-//! little-endian), the message in [`holdfast_core::tables::codec`], and the payload. Variants may only be appended.
+//! little-endian), the message in [`holdfast_tables::codec`], and the payload. Variants may only be appended.
 
 use crate::error::ReplicaError;
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_core::tables::codec::{DECODED_BYTES_MAX, OneVersion, decode, encode};
 use holdfast_files::Folder;
+use holdfast_tables::codec::{DECODED_BYTES_MAX, OneVersion, decode, encode};
 use holdfast_types::files::{DirectoryId, RecordedVoters, SaveId};
 use std::io;
 use std::ops::Range;

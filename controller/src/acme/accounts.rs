@@ -3,7 +3,7 @@
 use super::lease::{AttemptError, propose};
 use crate::app::{App, Consistency};
 use holdfast_acme::{AcmeError, CaAccount, CaTransport};
-use holdfast_core::certificates::{AcmeAccount, AcmeConfig, CertificateReads, TlsCommand};
+use holdfast_state::certificates::{AcmeAccount, AcmeConfig, CertificateReads, TlsCommand};
 use std::sync::OnceLock;
 use std::time::Instant;
 use tokio::sync::Mutex;

@@ -8,10 +8,10 @@ use holdfast_acme::{
 };
 use holdfast_api::key_url::host_name;
 use holdfast_api::machines::connect_host;
-use holdfast_core::certificates::{
+use holdfast_state::certificates::{
     AcmeConfig, CertificateReads, FailureKind, IssuedCertificate, OrderStep, PendingOrder, Validity,
 };
-use holdfast_core::proxies::{AddressesRecord, ProxyReads};
+use holdfast_state::proxies::{AddressesRecord, ProxyReads};
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
 use std::collections::BTreeSet;

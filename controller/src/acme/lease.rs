@@ -3,10 +3,10 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_acme::AcmeError;
-use holdfast_core::certificates::{ORDER_LEASE_MS, OrderStep, TlsCommand};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
-use holdfast_core::tables::StateError;
+use holdfast_state::certificates::{ORDER_LEASE_MS, OrderStep, TlsCommand};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
+use holdfast_tables::StateError;
 use std::time::Duration;
 
 const EXTEND_INTERVAL: Duration = Duration::from_millis(ORDER_LEASE_MS / 3);

@@ -7,7 +7,7 @@ mod lease;
 
 use crate::app::App;
 use accounts::Accounts;
-use holdfast_core::certificates::CertificateReads;
+use holdfast_state::certificates::CertificateReads;
 use holdfast_types::backoff::jittered;
 use lease::NameLease;
 use std::collections::HashMap;

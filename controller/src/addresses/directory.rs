@@ -4,10 +4,10 @@ use holdfast_api::drone::ClusterAddresses;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::network::is_public;
-use holdfast_core::backends::DroneReads;
-use holdfast_core::machines::MachineReads;
-use holdfast_core::proxies::{ProxyAddresses, ProxyReads};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::backends::DroneReads;
+use holdfast_state::machines::MachineReads;
+use holdfast_state::proxies::{ProxyAddresses, ProxyReads};
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

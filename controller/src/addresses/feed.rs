@@ -3,9 +3,9 @@
 use super::directory::AddressDirectory;
 use crate::wakeups::{Topic, Wakeups};
 use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::codec::FORMAT_LEVEL_ISOLATION;
 use holdfast_raft_store::{ReadPoint, Store};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_ISOLATION;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};

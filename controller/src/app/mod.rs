@@ -32,11 +32,11 @@ use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
 use holdfast_copies::BuiltInStore;
-use holdfast_core::entry::Idempotency;
-use holdfast_core::log::Command;
-use holdfast_core::tables::{ClusterRecord, StateError};
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
+use holdfast_state::entry::Idempotency;
+use holdfast_state::log::Command;
+use holdfast_tables::{ClusterRecord, StateError};
 use parking_lot::Mutex;
 use reqwest::redirect::Policy;
 use std::borrow::Cow;
@@ -364,7 +364,7 @@ impl App {
         if self.store.local().view.format_level()? < level
             && self.read(Consistency::Linearizable).await?.view.format_level()? < level
         {
-            return Err(holdfast_core::entry::Refusal::LevelTooLow.into());
+            return Err(holdfast_state::entry::Refusal::LevelTooLow.into());
         }
         Ok(())
     }

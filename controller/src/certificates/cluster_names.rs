@@ -4,8 +4,8 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::key_settings::is_host_name;
 use holdfast_api::key_url::host_name;
-use holdfast_core::certificates::{CertificateReads, TlsCommand};
-use holdfast_core::log::Command;
+use holdfast_state::certificates::{CertificateReads, TlsCommand};
+use holdfast_state::log::Command;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

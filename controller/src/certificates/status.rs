@@ -1,8 +1,8 @@
 //! What listings and the health check show of a certificate.
 
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
-use holdfast_core::certificates::{CertificateReads, TlsName, TlsSettings, Validity, covering_wildcard};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::certificates::{CertificateReads, TlsName, TlsSettings, Validity, covering_wildcard};
+use holdfast_tables::{ReadState, StateError, View};
 
 pub struct CertificateReader<'a, R: ReadState> {
     view: &'a View<R>,

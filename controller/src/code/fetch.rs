@@ -5,7 +5,7 @@ use crate::drones::relayed_jobs::RelayedJob;
 use futures::future::join_all;
 use holdfast_api::backend::message;
 use holdfast_api::code::{Code, CodeFetch, CodeJob, CodeReply};
-use holdfast_core::backends::DroneRecord;
+use holdfast_state::backends::DroneRecord;
 use std::time::Duration;
 
 /// How long a drone may take to report how far it is.

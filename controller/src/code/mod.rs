@@ -9,8 +9,8 @@ use crate::error::Failure;
 use crate::files::confirmed;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::{FilesRecord, Verdict};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{CodeAction, FilesAction, FilesCommand};
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{CodeAction, FilesAction, FilesCommand};
 
 /// The refusal of a write by an upload that is over.
 pub fn fenced() -> Failure {

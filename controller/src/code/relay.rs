@@ -11,7 +11,7 @@ use holdfast_api::code::{
     CODE_OBJECT_BYTES_MAX, CodeJob, CodeReply, CodeResult, LISTED_OBJECTS_MAX, ObjectPiece, PIECE_BYTES_MAX,
 };
 use holdfast_api::files_socket::FilesFailure;
-use holdfast_core::backends::DroneRecord;
+use holdfast_state::backends::DroneRecord;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;

@@ -8,10 +8,10 @@ use crate::files::jobs::StoreDrones;
 use crate::files::status::store_drones;
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
 use holdfast_api::files_socket::FilesJob;
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::files::{CodeAction, CodeReads, FileReads};
-use holdfast_core::tables::{StateError, row_keys};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::DroneRecord;
+use holdfast_state::files::{CodeAction, CodeReads, FileReads};
+use holdfast_tables::{StateError, row_keys};
 use std::time::Duration;
 
 /// Time between two scans of the records.

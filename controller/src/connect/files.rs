@@ -6,10 +6,10 @@ use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesConfig;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::entry::Holder;
-use holdfast_core::files::FileReads;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
+use holdfast_state::backends::BackendReads;
+use holdfast_state::entry::Holder;
+use holdfast_state::files::FileReads;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

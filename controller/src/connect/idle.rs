@@ -3,9 +3,9 @@
 use super::Plan;
 use crate::app::App;
 use crate::error::Failure;
-use holdfast_core::backends::{BackendReads, BackendRecord};
-use holdfast_core::entry::Idempotency;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
+use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::entry::Idempotency;
 use std::time::Duration;
 
 /// Restarting the idle timer only this often per idle limit bounds the log entries for a popular key.

@@ -31,16 +31,16 @@ use crate::wakeups::{Subscription, Topic};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch};
-use holdfast_core::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::log::ReplayReads;
-use holdfast_core::starts::{StartDecision, StartReads, Starter};
-use holdfast_core::tables::codec::{
+use holdfast_keys::KeyReads;
+use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch};
+use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
+use holdfast_state::log::ReplayReads;
+use holdfast_state::starts::{StartDecision, StartReads, Starter};
+use holdfast_tables::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
     FORMAT_LEVEL_VISITOR_PROBES,
 };
-use holdfast_raft_store::ReadPoint;
 use placement::Placement;
 use serde_json::Value;
 use std::time::Duration;

@@ -6,11 +6,11 @@ use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::secrets::{connection_token, ids};
 use crate::starts::{PlacedStart, Placer};
-use holdfast_core::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
-use holdfast_core::log::Command;
-use holdfast_core::starts::{Acquire, NeedReads, Start};
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_state::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
+use holdfast_state::log::Command;
+use holdfast_state::starts::{Acquire, NeedReads, Start};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use serde_json::Value;
 use std::time::Duration;
 

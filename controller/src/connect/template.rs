@@ -9,9 +9,9 @@ use crate::secrets::key_url::KeyToken;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::entry::Refusal;
-use holdfast_core::tables::codec::FORMAT_LEVEL_TEMPLATES;
-use holdfast_core::templates::{TemplateReads, TemplateRecord};
+use holdfast_state::entry::Refusal;
+use holdfast_state::templates::{TemplateReads, TemplateRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_TEMPLATES;
 
 /// Longest `auth` of a key URL, in bytes of JSON: its token becomes a cookie.
 const AUTH_BYTES_MAX: usize = 2048;

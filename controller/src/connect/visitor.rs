@@ -6,9 +6,9 @@ use crate::secrets::{connection_token, ids};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::limits::USER_BYTES_MAX;
 use holdfast_api::names::check_text;
-use holdfast_core::access::issuer_id;
-use holdfast_core::backends::CONNECTION_TOKEN_VALID_MS;
-use holdfast_core::entry::Holder;
+use holdfast_state::access::issuer_id;
+use holdfast_state::backends::CONNECTION_TOKEN_VALID_MS;
+use holdfast_state::entry::Holder;
 use serde_json::{Map, Value};
 
 /// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds some.

@@ -2,7 +2,7 @@
 //! record of it: this only decides which drones a connect prefers, and lets a drone's successor have its name, until missing
 //! heartbeats say the same.
 
-use holdfast_core::entry::Wakeup;
+use holdfast_state::entry::Wakeup;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

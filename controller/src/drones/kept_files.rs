@@ -2,10 +2,10 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
-use holdfast_core::files::FileReads;
-use holdfast_core::kept::{KeptReads, StartQueue};
-use holdfast_core::tables::{ReadState, StateError, View, row_keys};
-use holdfast_core::templates::Template;
+use holdfast_state::files::FileReads;
+use holdfast_state::kept::{KeptReads, StartQueue};
+use holdfast_state::templates::Template;
+use holdfast_tables::{ReadState, StateError, View, row_keys};
 
 /// Most keys of one template that one call examines.
 const EXAMINED_MAX: usize = 1024;
@@ -93,9 +93,9 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
 mod tests {
     use super::*;
     use holdfast_api::files_record::FilesRecord;
-    use holdfast_core::kept::{Keep, KeyRules};
-    use holdfast_core::tables::codec::encode;
-    use holdfast_core::tables::{MemState, Table, Writes};
+    use holdfast_state::kept::{Keep, KeyRules};
+    use holdfast_tables::codec::encode;
+    use holdfast_tables::{MemState, Table, Writes};
 
     #[test]
     fn every_due_key_gets_its_turn_however_many_wait_in_front_of_it() {

@@ -4,9 +4,9 @@
 //! machine would then get the name while the original reloads, and its empty list would end all the original's backends.
 
 use holdfast_api::BackendStatus;
-use holdfast_core::backends::{DroneReads, Presence};
-use holdfast_core::drones::RegisterDrone;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::backends::{DroneReads, Presence};
+use holdfast_state::drones::RegisterDrone;
+use holdfast_tables::{ReadState, StateError, View};
 
 /// The reason for the refusal. It fits a close frame.
 pub const OWNED_ELSEWHERE: &str = "its backends are in another data directory: give this drone another --name, or wait until their keys expire";

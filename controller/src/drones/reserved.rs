@@ -1,6 +1,6 @@
 //! Room on a drone that is set aside for kept keys.
 
-use holdfast_core::backends::DroneRecord;
+use holdfast_state::backends::DroneRecord;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Reserved {

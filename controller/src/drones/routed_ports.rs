@@ -4,8 +4,8 @@
 //! drone remembers its own ports, but not those of the machine, name or data directory that had its address before.
 
 use holdfast_api::drone::RoutedPorts;
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

@@ -12,13 +12,13 @@ use super::shortage::Shortage;
 use holdfast_api::files::FilesConfig;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{KeyConfig, Labels};
-use holdfast_core::backends::{Demand, DroneReads, DroneRecord, is_eligible};
-use holdfast_core::entry::Refusal;
-use holdfast_core::files::CodeReads;
-use holdfast_core::kept::{KeptReads, StartQueue};
-use holdfast_core::starts::{CANDIDATES_MAX, Need, Rank, StartFilesReads, Wanted};
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::TemplateReads;
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::entry::Refusal;
+use holdfast_state::files::CodeReads;
+use holdfast_state::kept::{KeptReads, StartQueue};
+use holdfast_state::starts::{CANDIDATES_MAX, Need, Rank, StartFilesReads, Wanted};
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, StateError, View};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use spread::Mobility;
@@ -395,11 +395,11 @@ mod tests {
     use super::*;
     use crate::test_records::{self, heartbeat};
     use holdfast_api::{DroneCondition, KeyConfig, Offer};
-    use holdfast_core::backends::{Demotion, Workload};
-    use holdfast_core::starts::NeedReads;
-    use holdfast_core::tables::codec::encode;
-    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
-    use holdfast_core::templates::{Template, TemplateRecord};
+    use holdfast_state::backends::{Demotion, Workload};
+    use holdfast_state::starts::NeedReads;
+    use holdfast_state::templates::{Template, TemplateRecord};
+    use holdfast_tables::codec::encode;
+    use holdfast_tables::{MemState, Table, Writes, row_keys};
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -656,7 +656,7 @@ mod tests {
         let template = Template {
             cluster: "c:1".into(),
             labels: labels.clone(),
-            launch: holdfast_core::backends::Launch::from_json(executable.to_string()),
+            launch: holdfast_state::backends::Launch::from_json(executable.to_string()),
             ..Template::default()
         };
         let record = TemplateRecord { template, version: 1, first_version: 1, kept_keys: free_keys.into() };

@@ -3,7 +3,7 @@
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::offer::BackendKind;
-use holdfast_core::entry::Refusal;
+use holdfast_state::entry::Refusal;
 
 /// Ordered by how close a drone comes to fitting. The text completes "no drone can take the backend: ".
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]

@@ -3,9 +3,9 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::time::WallTime;
-use holdfast_core::files::{BackupChange, BackupReads};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_BACKUP_STATUS;
+use holdfast_state::files::{BackupChange, BackupReads};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_BACKUP_STATUS;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -6,10 +6,10 @@ use crate::error::Failure;
 use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{CheckpointAction, FileReads, FilesAction, FilesCommand};
-use holdfast_core::tables::{ReadState, View};
-use holdfast_core::templates::TemplateReads;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{CheckpointAction, FileReads, FilesAction, FilesCommand};
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, View};
 
 fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)

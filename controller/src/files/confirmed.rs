@@ -4,13 +4,13 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{
+use holdfast_raft_store::Answer;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{
     CheckpointAction, CodeAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand,
 };
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_COPIES;
-use holdfast_raft_store::Answer;
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_COPIES;
 use std::time::Duration;
 
 /// How often the confirmations are gathered while the voters or their directories keep changing.

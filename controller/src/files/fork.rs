@@ -11,8 +11,8 @@ use holdfast_api::files_record::{CLUSTER_STORE, FilesRecord, Generation, SaveFor
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::time::WallTime;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::files::{CheckpointAction, FileReads};
 use holdfast_files::{KEEP_MS_DEFAULT, NewSave};
+use holdfast_state::files::{CheckpointAction, FileReads};
 
 pub struct Fork {
     pub from: KeyConfig,

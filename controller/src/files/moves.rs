@@ -8,10 +8,10 @@ use futures::future::join_all;
 use holdfast_api::files_copies::{KeyHead, MoveFiles};
 use holdfast_api::files_record::Verdict;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{FileReads, FilesAction, FilesCommand};
-use holdfast_core::tables::{StateError, View};
 use holdfast_raft_store::StateHandle;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
+use holdfast_tables::{StateError, View};
 
 /// Returns for each key why it has not moved, if so.
 pub async fn move_files(app: &App, request: &MoveFiles) -> Result<Vec<Option<String>>, Failure> {

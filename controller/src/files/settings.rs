@@ -4,7 +4,7 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig};
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
+use holdfast_tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
 use ignore::gitignore::GitignoreBuilder;
 
 /// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name.

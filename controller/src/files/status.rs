@@ -5,12 +5,12 @@ use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
 use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
-use holdfast_core::backends::{BackendReads, DroneReads, DroneRecord};
-use holdfast_core::entry::Refusal;
-use holdfast_core::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
-use holdfast_core::keys::{KeyHolder, KeyReads};
-use holdfast_core::starts::{NeedReads, StartFilesReads, Wanted};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_keys::{KeyHolder, KeyReads};
+use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_state::entry::Refusal;
+use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
+use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most open records that the verdict or a scrape reads, and most unsaved keys counted per drone.

@@ -8,10 +8,10 @@ use crate::app::App;
 use crate::error::Failure;
 use futures::future::join_all;
 use holdfast_api::files_socket::FilesJob;
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::files::{DueUndo, FileReads, UndoReads};
-use holdfast_core::tables::StateError;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::DroneRecord;
+use holdfast_state::files::{DueUndo, FileReads, UndoReads};
+use holdfast_tables::StateError;
 use std::time::Duration;
 use tokio::time::sleep;
 

@@ -12,10 +12,10 @@ use holdfast_api::backoff::Backoff;
 use holdfast_api::files_record::{HomeState, SaveMode, Writes};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::proxy::{SAVE_TIMEOUT_MS_MAX, SaveRequest};
-use holdfast_core::backends::{BackendReads, BackendRecord};
-use holdfast_core::files::FileReads;
-use holdfast_core::tables::StateError;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::files::FileReads;
+use holdfast_tables::StateError;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

@@ -1,7 +1,7 @@
 //! Works out a proxy's addresses from its connection and from what it reports. No IO.
 
 use holdfast_api::network::{MACHINE_ADDRESSES_MAX, is_public};
-use holdfast_core::proxies::ProxyAddresses;
+use holdfast_state::proxies::ProxyAddresses;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 

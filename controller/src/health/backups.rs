@@ -3,7 +3,7 @@
 use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::time::WallTime;
-use holdfast_core::files::BackupsRecord;
+use holdfast_state::files::BackupsRecord;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -69,7 +69,7 @@ pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::files::BackupChange;
+    use holdfast_state::files::BackupChange;
 
     fn problems(record: &BackupsRecord, hours: u64) -> Vec<String> {
         let health = judge(record.clone(), WallTime::from_ms(hours * HOUR_MS));

@@ -2,8 +2,8 @@
 
 use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
 use holdfast_api::lease::HEARTBEAT_MS_MAX;
-use holdfast_core::backends::{Demand, DroneReads, DroneRecord, is_eligible};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Drones that were silent for longer count only while they have backends, in milliseconds.

@@ -8,12 +8,12 @@ use crate::health::key_status::why_not_running;
 use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
-use holdfast_core::alarms::AlarmReads;
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
-use holdfast_core::files::{CodeReads, FileReads};
-use holdfast_core::kept::{KEY_RULES_MAX, Keep, KeptReads};
-use holdfast_core::tables::{ReadState, StateError, View, row_keys};
-use holdfast_core::templates::{Template, TemplateReads, VersionReads};
+use holdfast_state::alarms::AlarmReads;
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
+use holdfast_state::files::{CodeReads, FileReads};
+use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
+use holdfast_state::templates::{Template, TemplateReads, VersionReads};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many failures of a key in a row are no accident.
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::BackendState;
-    use holdfast_core::kept::Due;
+    use holdfast_state::kept::Due;
 
     fn at(now_ms: u64) -> Fleet {
         Fleet { now_ms, ..Fleet::default() }

@@ -6,7 +6,7 @@ use super::{first_of_each_kind, some_of};
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
-use holdfast_core::backends::DroneRecord;
+use holdfast_state::backends::DroneRecord;
 use std::collections::BTreeMap;
 
 /// The drones of one pool, with their states.
@@ -325,7 +325,7 @@ mod tests {
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
     use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
-    use holdfast_core::backends::{Demand, Demotion, Workload};
+    use holdfast_state::backends::{Demand, Demotion, Workload};
 
     const NOW_MS: u64 = 40_000;
 

@@ -6,13 +6,13 @@ use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::alarms::AlarmReads;
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, Presence};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::kept::KeptReads;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::starts::{StartDecision, StartReads, Starter};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_keys::KeyReads;
+use holdfast_state::alarms::AlarmReads;
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, Presence};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::kept::KeptReads;
+use holdfast_state::starts::{StartDecision, StartReads, Starter};
+use holdfast_tables::{ReadState, StateError, View};
 
 /// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
 pub fn why_not_running<R: ReadState>(

@@ -5,11 +5,11 @@ use crate::fleet::machine_reports::MachineReports;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, PEER_PORT};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::machines::{MachineReads, MachineRecord};
-use holdfast_core::tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
-use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::MemberStatus;
+use holdfast_state::backends::DroneReads;
+use holdfast_state::machines::{MachineReads, MachineRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
+use holdfast_tables::{ReadState, StateError, View};
 use std::net::{IpAddr, SocketAddr};
 
 /// A machine has this long after it has joined to start its programs, in milliseconds.

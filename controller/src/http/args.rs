@@ -19,7 +19,7 @@ use futures::StreamExt;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
 use holdfast_api::{ApiErrorKind, FieldError, message, whole_numbers};
-use holdfast_core::entry::Idempotency;
+use holdfast_state::entry::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;

@@ -6,9 +6,9 @@ use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
-use holdfast_core::access::AccessReads;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::templates::Template;
+use holdfast_state::access::AccessReads;
+use holdfast_state::backends::BackendReads;
+use holdfast_state::templates::Template;
 use std::sync::Arc;
 
 /// The holder of an access token; anyone, where the controller does not check access tokens.

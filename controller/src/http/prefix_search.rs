@@ -5,9 +5,9 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
-use holdfast_core::files::FileReads;
-use holdfast_core::keys::{KeyReads, NamedKey};
-use holdfast_core::tables::{ReadState, StateError, View, row_keys};
+use holdfast_keys::{KeyReads, NamedKey};
+use holdfast_state::files::FileReads;
+use holdfast_tables::{ReadState, StateError, View, row_keys};
 
 /// Most short scans for one page. Its cursor continues from there.
 const SCANS_MAX: usize = 250;
@@ -108,9 +108,9 @@ pub fn files_page<R: ReadState>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::keys::{KeyHolder, KeyRecord};
-    use holdfast_core::tables::codec::encode;
-    use holdfast_core::tables::{MemState, Row, Table, Writes};
+    use holdfast_keys::{KeyHolder, KeyRecord};
+    use holdfast_tables::codec::encode;
+    use holdfast_tables::{MemState, Row, Table, Writes};
     use std::cell::Cell;
 
     /// A state that counts the rows of its scans.

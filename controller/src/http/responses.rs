@@ -9,9 +9,9 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
 use holdfast_api::templates::StartedFrom;
-use holdfast_core::backends::BackendRecord;
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
+use holdfast_state::backends::BackendRecord;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 

@@ -1,7 +1,7 @@
 //! Converts stored events and renewals to the events of the API.
 
 use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
-use holdfast_core::keys::{KeyChange, KeyEventRecord, KeyHolder, Renewal};
+use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, Renewal};
 
 /// What a watch can get.
 #[derive(Debug, PartialEq, Eq)]

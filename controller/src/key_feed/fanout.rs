@@ -209,7 +209,7 @@ mod tests {
     use super::*;
     use crate::key_feed::events::key_event;
     use futures::FutureExt;
-    use holdfast_core::keys::{KeyChange, KeyEventRecord};
+    use holdfast_keys::{KeyChange, KeyEventRecord};
 
     const CAPACITY: usize = 100;
 

@@ -1,10 +1,10 @@
-//! The leader's loop that records how far cluster time lags the wall clock ([`holdfast_core::tables::WallClockRecord`]).
+//! The leader's loop that records how far cluster time lags the wall clock ([`holdfast_tables::WallClockRecord`]).
 
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::time::{ClusterTime, WallTime};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_WALL_CLOCK;
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_WALL_CLOCK;
 use std::time::Duration;
 
 /// Time between two comparisons of the clocks. A new leader makes its first at once.

@@ -2,7 +2,7 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
-use holdfast_core::proxies::PROXIES_PER_CONTROLLER_MAX;
+use holdfast_state::proxies::PROXIES_PER_CONTROLLER_MAX;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

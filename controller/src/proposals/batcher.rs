@@ -2,10 +2,10 @@
 
 use super::collector::{self, Collector, Tasks};
 use super::{Proposer, until_known};
-use holdfast_core::drones::FromDrone;
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
 use holdfast_raft_store::{Lane, ProposeError};
+use holdfast_state::drones::FromDrone;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 use prometheus_client::metrics::gauge::Gauge;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -88,7 +88,7 @@ fn answer(awaited: Vec<oneshot::Sender<ProposeResult>>, outcome: ProposeResult) 
 mod tests {
     use super::*;
     use futures::FutureExt;
-    use holdfast_core::drones::Renew;
+    use holdfast_state::drones::Renew;
 
     #[test]
     fn each_command_gets_its_own_outcome_and_all_get_a_failure() {

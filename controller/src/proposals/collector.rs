@@ -90,8 +90,8 @@ impl<T> Entry<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::drones::{BATCH_ITEMS_MAX, HEARTBEATS_PER_ENTRY_MAX};
-    use holdfast_core::proxies::KEEP_ALIVES_PER_ENTRY_MAX;
+    use holdfast_state::drones::{BATCH_ITEMS_MAX, HEARTBEATS_PER_ENTRY_MAX};
+    use holdfast_state::proxies::KEEP_ALIVES_PER_ENTRY_MAX;
 
     const LINGER: Duration = Duration::from_millis(2);
 

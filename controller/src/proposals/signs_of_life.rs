@@ -6,8 +6,8 @@
 use super::collector::Collector;
 use super::{DEADLINE, Proposals, Proposer};
 use holdfast_api::LeaseConfig;
-use holdfast_core::drones::HeartbeatItem;
-use holdfast_core::log::Command;
+use holdfast_state::drones::HeartbeatItem;
+use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::sync::oneshot;
 

@@ -5,7 +5,7 @@
 //! seen change.
 
 use holdfast_api::BackendStatus;
-use holdfast_core::backends::BackendRecord;
+use holdfast_state::backends::BackendRecord;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 

@@ -9,9 +9,9 @@ use holdfast_api::certificates_socket::{
     AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
 };
 use holdfast_api::proxy::MessageToProxy;
-use holdfast_core::certificates::{CertificateReads, TlsPems, TlsSettings};
-use holdfast_core::proxies::ProxyReads;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::certificates::{CertificateReads, TlsPems, TlsSettings};
+use holdfast_state::proxies::ProxyReads;
+use holdfast_tables::{ReadState, StateError, View};
 use std::convert::Infallible;
 use std::time::Instant;
 use tokio::sync::{mpsc, watch};

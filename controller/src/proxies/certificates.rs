@@ -5,9 +5,9 @@ use crate::secrets::ids;
 use crate::websocket::End;
 use holdfast_api::names::check_text;
 use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
-use holdfast_core::proxies::CertificateRequest;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
+use holdfast_state::proxies::CertificateRequest;
 
 /// Longest value of a TXT record, in bytes: one character string of the DNS.
 const TXT_VALUE_BYTES_MAX: usize = 255;

@@ -4,9 +4,9 @@
 
 use super::asking_proxy::AskingProxy;
 use holdfast_api::proxy::TokenHolder;
-use holdfast_core::access::RevocationReads;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::access::RevocationReads;
+use holdfast_state::backends::BackendReads;
+use holdfast_tables::{ReadState, StateError, View};
 
 /// The holders whose connections the proxy must close. This may wait for a disk.
 pub fn revoked<R: ReadState>(

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use holdfast_api::proxy::{MessageFromDns, MessageToDns};
-use holdfast_core::proxies::ProxyReads;
+use holdfast_state::proxies::ProxyReads;
 
 /// Questions that can wait for their answers. A DNS server gives up after some seconds and asks again.
 const QUESTIONS_MAX: usize = 1024;

@@ -19,15 +19,15 @@ use holdfast_api::files_record::SaveMode;
 use holdfast_api::key_url::{Question, Verb, host_name};
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
-use holdfast_core::access::issuer_id;
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::hosts::HostRecord;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::starts::{StartDecision, StartReads};
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::access::issuer_id;
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::hosts::HostRecord;
+use holdfast_state::starts::{StartDecision, StartReads};
+use holdfast_state::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -391,7 +391,7 @@ fn reason(refusal: &Refusal) -> NoRoute {
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::backends::{BackendTemplate, StartRecord};
+    use holdfast_state::backends::{BackendTemplate, StartRecord};
 
     const CURRENT: u64 = 7;
     const ON_TRIAL: u64 = 8;

@@ -25,7 +25,7 @@ use dns::DnsSession;
 use holdfast_api::names::{check_dns_server_name, check_proxy_name};
 use holdfast_api::proxy::{MessageToProxy, ProxyHandshake};
 use holdfast_api::reach::ProgramKind;
-use holdfast_core::proxies::ConnectedProxy;
+use holdfast_state::proxies::ConnectedProxy;
 use session::ProxySession;
 use std::convert::Infallible;
 use std::sync::Arc;

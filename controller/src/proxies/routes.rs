@@ -14,11 +14,11 @@ use crate::websocket::End;
 use holdfast_api::BackendState;
 use holdfast_api::files_record::SaveMode;
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
-use holdfast_core::access::RevocationReads;
-use holdfast_core::backends::{BackendReads, BackendRecord, Presence};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::tables::codec::FORMAT_LEVEL_TENANTS;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_keys::KeyReads;
+use holdfast_state::access::RevocationReads;
+use holdfast_state::backends::{BackendReads, BackendRecord, Presence};
+use holdfast_tables::codec::FORMAT_LEVEL_TENANTS;
+use holdfast_tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::net::SocketAddr;
 
@@ -153,10 +153,10 @@ mod tests {
     use crate::secrets::connection_token::Payload;
     use crate::test_records;
     use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
-    use holdfast_core::backends::Revocation;
-    use holdfast_core::keys::{KeyHolder, KeyRecord};
-    use holdfast_core::tables::codec::encode;
-    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
+    use holdfast_keys::{KeyHolder, KeyRecord};
+    use holdfast_state::backends::Revocation;
+    use holdfast_tables::codec::encode;
+    use holdfast_tables::{MemState, Table, Writes, row_keys};
 
     const NOW_MS: u64 = 5_000;
     const ENDED: Route = Route::Nowhere(NoRoute::Ended);

@@ -33,11 +33,11 @@ use holdfast_api::proxy::{
     ROUTES_AWAITED_MAX, RouteInfo, SaveRequest, TokenHolder,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads};
-use holdfast_core::drones::NAME_HELD_MS;
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::codec::FORMAT_LEVEL_SITES;
 use holdfast_files::{Share, Shares};
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
+use holdfast_state::drones::NAME_HELD_MS;
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_SITES;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,8 +4,8 @@
 
 use axum::response::Response;
 use holdfast_api::{AccessRole, ApiErrorKind, BackendState, BackendStatus, TerminationReason};
-use holdfast_core::keys::RenewOutcome;
-use holdfast_core::log::Command;
+use holdfast_keys::RenewOutcome;
+use holdfast_state::log::Command;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

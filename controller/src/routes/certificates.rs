@@ -18,10 +18,10 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::Name;
 use holdfast_api::time::WallTime;
-use holdfast_core::certificates::{
+use holdfast_state::certificates::{
     AcmeConfig, CERTIFICATE_NAMES_MAX, CertificateReads, PEM_BYTES_MAX, TlsCommand, Validity,
 };
-use holdfast_core::log::Command;
+use holdfast_state::log::Command;
 use holdfast_tls::Bundle;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;

@@ -20,12 +20,12 @@ use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMI
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::entry::Refusal;
-use holdfast_core::hosts::{HostReads, HostRecord};
-use holdfast_core::key_settings::KeySettingsCommand;
-use holdfast_core::log::Command;
-use holdfast_core::templates::{Template, TemplateReads};
+use holdfast_state::backends::DroneReads;
+use holdfast_state::entry::Refusal;
+use holdfast_state::hosts::{HostReads, HostRecord};
+use holdfast_state::key_settings::KeySettingsCommand;
+use holdfast_state::log::Command;
+use holdfast_state::templates::{Template, TemplateReads};
 use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;

@@ -18,15 +18,15 @@ use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{KnownKey, KnownKeyPage};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::FileReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::key_settings::{KeySettingsCommand, SettingsReads};
-use holdfast_core::keys::{KeyHolder, KeyReads};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_KEY_SETTINGS;
-use holdfast_core::tables::{StateError, row_keys};
+use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::FileReads;
+use holdfast_state::kept::KeptReads;
+use holdfast_state::key_settings::{KeySettingsCommand, SettingsReads};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_KEY_SETTINGS;
+use holdfast_tables::{StateError, row_keys};
 
 pub fn routes() -> Vec<Route> {
     vec![

@@ -47,7 +47,7 @@ pub struct Payload {
     /// Shows the backend that a request came through a proxy.
     #[serde(rename = "s")]
     pub secret: String,
-    /// The [`holdfast_core::access::issuer_id`] of the caller's access token. Absent before version 0.4.
+    /// The [`holdfast_state::access::issuer_id`] of the caller's access token. Absent before version 0.4.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Cluster time in milliseconds.

@@ -3,7 +3,7 @@
 use super::connection_token::{KEY_URL, NotIssued, seal, unseal};
 use holdfast_api::KeyConfig;
 use holdfast_api::key_url::{PARAMETER, TOKEN_BYTES_MAX, host_name, label};
-use holdfast_core::starts::Starter;
+use holdfast_state::starts::Starter;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

@@ -3,7 +3,7 @@
 //! It is derived, and not stored, so all controllers agree on it at every format level. The secret in a backend's record would not
 //! do, because the connect that starts the backend is told that one.
 
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
 use sha2::{Digest, Sha256};
 
 /// The secret of the backend with this unique fencing token. `None` until the cluster is formed.

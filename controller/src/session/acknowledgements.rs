@@ -5,10 +5,10 @@ use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
-use holdfast_core::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
-use holdfast_core::entry::Outcome;
-use holdfast_core::tables::row_keys;
 use holdfast_raft_store::ProposeError;
+use holdfast_state::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
+use holdfast_state::entry::Outcome;
+use holdfast_tables::row_keys;
 
 /// Acknowledgements that wait for an entry. If one does not fit, its action is sent again.
 const QUEUED_MAX: usize = 8192;

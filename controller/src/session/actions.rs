@@ -12,10 +12,10 @@ use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{StartCause, TerminationKind, TerminationReason};
-use holdfast_core::backends::{
+use holdfast_link::flow_control::Lane;
+use holdfast_state::backends::{
     ACTIONS_PER_READ_MAX, ActionReads, DroneReads, DueAction, PendingAction, SpawnTarget,
 };
-use holdfast_link::flow_control::Lane;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -319,7 +319,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::LeaseConfig;
-    use holdfast_core::backends::{ActionRecord, Launch};
+    use holdfast_state::backends::{ActionRecord, Launch};
     use serde_json::json;
     use std::convert::Infallible;
 

@@ -13,11 +13,11 @@ use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_ALARMS;
 use holdfast_raft_store::{Answer, ReadPoint};
+use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_ALARMS;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_core::drones::Listing`).
+//! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_state::drones::Listing`).
 //!
 //! The drone gets no action until then. So the routed ports that it has asked for are sent before the first page is compared.
 
@@ -10,10 +10,10 @@ use crate::websocket::End;
 use futures::FutureExt;
 use holdfast_api::drone::{BackendsPage, MessageToDrone, RoutedPorts};
 use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::drones::{FromDrone, Listing};
-use holdfast_core::entry::Outcome;
-use holdfast_core::tables::StateError;
+use holdfast_state::backends::DroneReads;
+use holdfast_state::drones::{FromDrone, Listing};
+use holdfast_state::entry::Outcome;
+use holdfast_tables::StateError;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 

@@ -10,11 +10,11 @@ use holdfast_api::files::check_store;
 use holdfast_api::names::check_text;
 use holdfast_api::network::MACHINE_ADDRESSES_MAX;
 use holdfast_api::{DroneCondition, FieldError};
-use holdfast_core::backends::{DroneReads, condition_for_level};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_raft_store::ProposeError;
+use holdfast_state::backends::{DroneReads, condition_for_level};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use std::time::Duration;
 
 /// How long a proposal may wait for its outcome.

@@ -7,9 +7,9 @@ use crate::websocket::End;
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
-use holdfast_core::entry::Outcome;
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
+use holdfast_state::entry::Outcome;
 use std::time::Instant;
 
 pub struct Drone {

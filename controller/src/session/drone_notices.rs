@@ -9,11 +9,11 @@ use crate::proposals::batcher::{Urgency, within};
 use crate::websocket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
-use holdfast_core::backends::{BackendReads, DroneReads};
-use holdfast_core::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
-use holdfast_core::entry::Outcome;
-use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::ProposeError;
+use holdfast_state::backends::{BackendReads, DroneReads};
+use holdfast_state::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
+use holdfast_state::entry::Outcome;
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -148,9 +148,9 @@ async fn propose(app: App, command: FromDrone, acknowledgement: MessageToDrone) 
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::backends::{BackendLimits, BackendRecord, DroneRecord};
-    use holdfast_core::tables::codec::encode;
-    use holdfast_core::tables::{MemState, Table, Writes, row_keys};
+    use holdfast_state::backends::{BackendLimits, BackendRecord, DroneRecord};
+    use holdfast_tables::codec::encode;
+    use holdfast_tables::{MemState, Table, Writes, row_keys};
 
     fn activity(activity_id: i64, backends: &[(&str, u64)]) -> BackendActivity {
         let item = |(backend, connections): &(&str, u64)| ActivityItem {

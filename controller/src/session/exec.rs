@@ -8,8 +8,8 @@ use holdfast_api::exec::{
     ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecCaller, ExecFailure, ExecQuery, ExecResult,
 };
 use holdfast_api::files_socket::Numbered;
-use holdfast_core::access::AccessReads;
 use holdfast_link::flow_control::{Lane, Outgoing};
+use holdfast_state::access::AccessReads;
 use holdfast_types::PendingRequests;
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -22,7 +22,7 @@
 //!    repetition of a renewal or report that still waits is dropped.
 //! 5. A spawn goes only to the incarnation that it was made for or, for Plane's drones, once to the session.
 //! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
-//!    (`holdfast_core::drones::Listing`).
+//!    (`holdfast_state::drones::Listing`).
 //! 7. What a drone has sent before it closed its socket is recorded, and its next session at this controller waits for that.
 //! 8. The response to a renewal waits for at most one window of other messages, or for one message if the drone takes no parts.
 

@@ -16,12 +16,12 @@ use holdfast_api::drone::{
     MessageToDrone, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse, RenewRefusal,
     RenewedKey,
 };
-use holdfast_core::drones::RENEWALS_PER_ENTRY_MAX;
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{RenewKey, RenewOutcome};
-use holdfast_core::log::RenewalPlan;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_keys::{RenewKey, RenewOutcome};
 use holdfast_raft_store::ProposeError;
+use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::RenewalPlan;
+use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;

@@ -12,11 +12,11 @@ use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
 use holdfast_api::{BackendState, BackendStatus, StartCause};
-use holdfast_core::backends::{BackendReads, BackendRecord};
-use holdfast_core::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
-use holdfast_core::entry::{Outcome, ReportOutcome};
-use holdfast_core::tables::StateError;
 use holdfast_raft_store::ProposeError;
+use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
+use holdfast_state::entry::{Outcome, ReportOutcome};
+use holdfast_tables::StateError;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::{TerminationKind, TerminationReason};
-    use holdfast_core::backends::Presence;
+    use holdfast_state::backends::Presence;
 
     #[test]
     fn an_early_state_waits_unless_its_backend_must_end_or_it_paces_the_leaders_starts() {

@@ -4,11 +4,11 @@ use crate::secrets::{key_url, proxy_secret};
 use crate::settings::shared_settings::{ClusterNames, connect_origin};
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use holdfast_api::output::Provenance;
-use holdfast_core::backends::BackendRecord;
-use holdfast_core::key_settings::SettingsReads;
-use holdfast_core::tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::{TemplateReads, VersionReads};
+use holdfast_state::backends::BackendRecord;
+use holdfast_state::key_settings::SettingsReads;
+use holdfast_state::templates::{TemplateReads, VersionReads};
+use holdfast_tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
+use holdfast_tables::{ReadState, StateError, View};
 
 /// [`RunOptions`] describes the fields.
 #[derive(Debug, Default)]

@@ -9,8 +9,7 @@ use holdfast_api::names::check_cluster;
 use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_copies::ReplicaSettings;
-use holdfast_core::backends::TERMINATED_KEEP_MS_DEFAULT;
-use holdfast_core::keys::KEY_EVENTS_KEPT_DEFAULT;
+use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
 use holdfast_logging::{Filter, Format};
 use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
 use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
@@ -18,6 +17,7 @@ use holdfast_settings::{
     ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
     with_shared_config,
 };
+use holdfast_state::backends::TERMINATED_KEEP_MS_DEFAULT;
 use reqwest::Url;
 use std::ffi::OsString;
 use std::net::SocketAddr;

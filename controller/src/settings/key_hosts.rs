@@ -2,9 +2,9 @@
 
 use crate::settings::shared_settings::ClusterNames;
 use holdfast_api::key_url::{host_name, is_key_host};
-use holdfast_core::hosts::{HostReads, HostRecord};
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::TemplateReads;
+use holdfast_state::hosts::{HostReads, HostRecord};
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, StateError, View};
 
 /// The last base32 character of a key's label holds three bits of the hash and two zeros.
 const LABEL_ENDINGS: [char; 8] = ['a', 'e', 'i', 'm', 'q', 'u', 'y', '4'];

@@ -5,10 +5,10 @@ use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
 use holdfast_api::time::{ClusterTime, WallTime};
-use holdfast_core::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
-use holdfast_core::log::Command;
-use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
+use holdfast_state::log::Command;
+use holdfast_tables::{ReadState, StateError, View};
 use std::time::Duration;
 
 /// How far a follower's wall clock may be from the leader's. The log has that only to within a second.

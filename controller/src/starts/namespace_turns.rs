@@ -4,8 +4,8 @@
 //! through the rest, a little in each pass, and remembers a few keys of each namespace that it finds.
 
 use holdfast_api::KeyConfig;
-use holdfast_core::kept::{KeptReads, StartQueue};
-use holdfast_core::tables::{ReadState, StateError, View, row_keys};
+use holdfast_state::kept::{KeptReads, StartQueue};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Why and how a conversation on a socket ends.
 
 use holdfast_api::drone::{CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN};
-use holdfast_core::tables::StateError;
+use holdfast_tables::StateError;
 use std::fmt::Display;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

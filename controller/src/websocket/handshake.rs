@@ -8,7 +8,7 @@ use futures::stream::SplitStream;
 use holdfast_api::FieldError;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::names::check_text;
-use holdfast_core::tables::codec::FORMAT_LEVEL_ISOLATION;
+use holdfast_tables::codec::FORMAT_LEVEL_ISOLATION;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 

@@ -4,8 +4,8 @@ use super::{FilesDrone, STORE, assert_refused, get, ok, with_files};
 use crate::access_tokens::create;
 use crate::common::{ADMIN, CLUSTER, Server, wait_until};
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
-use holdfast_core::backends::DroneReads;
 use holdfast_files::ObjectName;
+use holdfast_state::backends::DroneReads;
 use serde_json::{Value, json};
 
 const PUT: &str = "PUT /ctrl/templates/shop";

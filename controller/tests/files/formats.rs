@@ -1,7 +1,7 @@
 //! `exclude`, `"save": "always"`, and drones that read only the first format of saves.
 
 use super::*;
-use holdfast_core::backends::DroneReads;
+use holdfast_state::backends::DroneReads;
 
 fn newer_settings() -> [Value; 2] {
     [json!({"exclude": ["*.log"]}), json!({"save": "always"})]

@@ -8,8 +8,8 @@ mod running;
 mod socket;
 
 use crate::common::{ADMIN, CLUSTER, Client, LOCAL_TIME_MS, Server, wait_until};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::keys::{KeyHolder, KeyReads};
+use holdfast_keys::{KeyHolder, KeyReads};
+use holdfast_state::backends::DroneReads;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::access_tokens::create;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::files::FileReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::keys::KeyReads;
+use holdfast_keys::KeyReads;
+use holdfast_state::backends::BackendReads;
+use holdfast_state::files::FileReads;
+use holdfast_state::kept::KeptReads;
 
 fn is_free(server: &Server, name: &str) -> bool {
     server.store.local().view.key("", name).unwrap().is_none()

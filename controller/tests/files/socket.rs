@@ -1,7 +1,7 @@
 //! What a drone can read and change through its socket.
 
 use super::*;
-use holdfast_core::files::FileReads;
+use holdfast_state::files::FileReads;
 
 #[tokio::test]
 async fn a_drone_changes_records_only_as_itself_and_only_in_its_store() {

@@ -1,8 +1,8 @@
 //! Reads what a backup knows of the keys' files.
 
 use crate::{BackupError, Reader};
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{Table, row_keys};
+use holdfast_tables::codec::decode;
+use holdfast_tables::{Table, row_keys};
 use holdfast_types::files::FilesRecord;
 use std::io::Read;
 

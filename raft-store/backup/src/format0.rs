@@ -5,12 +5,12 @@
 
 use crate::{Header, Row};
 use bincode::Decode;
-use holdfast_core::backends::{
+use holdfast_keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord};
+use holdfast_state::backends::{
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, DroneRecord, DroneSession, SUPPLIED_ID_KEEP_MS,
 };
-use holdfast_core::keys::{KEY_EVENTS_KEPT_DEFAULT, KeyHolder, KeyRecord};
-use holdfast_core::tables::codec::{encode, newer, read_body};
-use holdfast_core::tables::{ClusterRecord, ProgressRecord, StateError, Table, row_keys};
+use holdfast_tables::codec::{encode, newer, read_body};
+use holdfast_tables::{ClusterRecord, ProgressRecord, StateError, Table, row_keys};
 use holdfast_types::{
     BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason,
 };

@@ -1,12 +1,10 @@
 //! Checks a backup from end to end and summarises it.
 
 use crate::{BackupError, Reader, Row};
-use holdfast_core::backends::{BackendRecord, DroneRecord};
-use holdfast_core::keys::KeyRecord;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{
-    ClusterRecord, ProgressRecord, RestoredRecord, Table, WallClockRecord, row_keys,
-};
+use holdfast_keys::KeyRecord;
+use holdfast_state::backends::{BackendRecord, DroneRecord};
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ClusterRecord, ProgressRecord, RestoredRecord, Table, WallClockRecord, row_keys};
 use holdfast_types::lineage::{KnownState, StatePosition};
 use holdfast_types::time::ClusterTime;
 use holdfast_types::{BackendStatus, LeaseConfig};
@@ -140,7 +138,7 @@ struct Counts {
 
 impl Counts {
     fn add(&mut self, row: &Row) -> Result<(), BackupError> {
-        let bad = |error: holdfast_core::tables::StateError| {
+        let bad = |error: holdfast_tables::StateError| {
             BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
         };
         match row.table {

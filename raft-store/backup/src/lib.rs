@@ -5,12 +5,12 @@
 //! ```text
 //! "HFBACKUP"  format: u32 LE
 //! frame*      {length: u32 LE}{crc32 of the payload: u32 LE}{payload}
-//!   payload   1 {Header}      first; holdfast_core::tables::codec
+//!   payload   1 {Header}      first; holdfast_tables::codec
 //!             2 {row*}        any number: {table: u8}{key length: u32 LE}{value length: u32 LE}{key}{value}
-//!             3 {Trailer}     last; holdfast_core::tables::codec; nothing follows
+//!             3 {Trailer}     last; holdfast_tables::codec; nothing follows
 //! ```
 //!
-//! The rows are those of the replicated state ([`holdfast_core::tables`]), in the order of tables and keys. So two backups of one
+//! The rows are those of the replicated state ([`holdfast_tables`]), in the order of tables and keys. So two backups of one
 //! log index differ only in the header, whichever replicas made them.
 //!
 //! Invariants:
@@ -36,8 +36,8 @@ pub use settings::differing_settings;
 pub use writer::Writer;
 
 use bincode::{Decode, Encode};
-use holdfast_core::tables::Table;
-use holdfast_core::tables::codec::OneVersion;
+use holdfast_tables::Table;
+use holdfast_tables::codec::OneVersion;
 use holdfast_types::LeaseConfig;
 use std::collections::BTreeMap;
 
@@ -82,7 +82,7 @@ pub struct Header {
     pub state_checksum: u64,
     /// Version of the program that made the backup.
     pub program: String,
-    /// Format level of the state ([`holdfast_core::tables::codec`]).
+    /// Format level of the state ([`holdfast_tables::codec`]).
     pub format_level: u32,
     /// Names of the tables by number, so that a program can name those that it does not know.
     pub tables: BTreeMap<u8, String>,

@@ -4,8 +4,8 @@ use crate::{
     FORMAT, FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Header, KIND_HEADER, KIND_ROWS, KIND_TRAILER, MAGIC,
     ROW_HEADER_BYTES, Row, Trailer, format0,
 };
-use holdfast_core::tables::Table;
-use holdfast_core::tables::codec::{check_level, decode};
+use holdfast_tables::Table;
+use holdfast_tables::codec::{check_level, decode};
 use sha2::{Digest, Sha256};
 use std::io::{self, Read};
 

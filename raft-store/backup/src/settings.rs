@@ -1,11 +1,11 @@
 //! Compares what users have set in two backups, and ignores what a cluster changes by itself or in a restore.
 
 use crate::{BackupError, Reader, Row};
-use holdfast_core::alarms::AlarmRecord;
-use holdfast_core::kept::KeyRules;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{StateError, Table};
-use holdfast_core::templates::TemplateRecord;
+use holdfast_state::alarms::AlarmRecord;
+use holdfast_state::kept::KeyRules;
+use holdfast_state::templates::TemplateRecord;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{StateError, Table};
 use holdfast_types::files::FilesRecord;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 use super::*;
-use holdfast_core::keys::{KeyHolder, KeyRecord};
-use holdfast_core::tables::codec::encode;
-use holdfast_core::tables::{ClusterRecord, ProgressRecord, Table, row_keys};
+use holdfast_keys::{KeyHolder, KeyRecord};
+use holdfast_tables::codec::encode;
+use holdfast_tables::{ClusterRecord, ProgressRecord, Table, row_keys};
 use proptest::prelude::*;
 
 fn header(keys_held: u64) -> Header {
@@ -188,8 +188,8 @@ fn a_backup_of_a_newer_program_is_refused_by_name() {
 
 #[test]
 fn settings_differ_by_what_users_have_set_and_not_by_leases_or_rung_alarms() {
-    use holdfast_core::kept::{Keep, KeyRules};
-    use holdfast_core::tables::codec::encode_at;
+    use holdfast_state::kept::{Keep, KeyRules};
+    use holdfast_tables::codec::encode_at;
 
     let differing = |table: Table, value: Vec<u8>| {
         let (mut writer, mut bytes) = Writer::new(&header(0));

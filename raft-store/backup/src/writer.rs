@@ -4,8 +4,8 @@ use crate::{
     FORMAT, FRAME_BYTES, FRAME_BYTES_MAX, Header, KIND_HEADER, KIND_ROWS, KIND_TRAILER, MAGIC,
     ROW_HEADER_BYTES, Trailer,
 };
-use holdfast_core::tables::Table;
-use holdfast_core::tables::codec::{OneVersion, encode};
+use holdfast_tables::Table;
+use holdfast_tables::codec::{OneVersion, encode};
 use sha2::{Digest, Sha256};
 
 /// Turns rows into frames.

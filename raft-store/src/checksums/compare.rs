@@ -1,5 +1,5 @@
 //! Replicas check themselves (invariant 6): each one exchanges published checksums with all others, compares
-//! ([`holdfast_core::cluster::checksums`], which is pure) and acts on what follows.
+//! ([`holdfast_state::cluster::checksums`], which is pure) and acts on what follows.
 //!
 //! ```text
 //!   state ──own values──▶ exchange with every member ──▶ compare ─┬─ Agrees ───▶ snapshots may be sent up to here
@@ -25,11 +25,11 @@ use crate::replica::Replica;
 use crate::state::handle::StateHandle;
 use crate::transport::wire::{Reply, Request};
 use futures::future::join_all;
-use holdfast_core::cluster::checksums::{
+use holdfast_state::cluster::checksums::{
     ChecksumReports, Comparison, Published, Verdict, compare, show_value, show_values,
 };
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::tables::{ChecksumSplit, ChecksumsRecord, StateError, View};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::{ChecksumSplit, ChecksumsRecord, StateError, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,8 +2,8 @@
 //! opened and without a leader.
 
 use crate::system::files::{if_there, sync_dir, write_durably};
-use holdfast_core::tables::ChecksumSplit;
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_tables::ChecksumSplit;
+use holdfast_tables::codec::{decode, encode};
 use std::io;
 use std::path::Path;
 

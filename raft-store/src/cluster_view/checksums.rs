@@ -3,9 +3,9 @@
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
 use crate::cluster_view::checksum_notes::{self, Note};
 use crate::identity::naming::PEERS_KNOWN_MAX;
-use holdfast_core::cluster::checksums::Published;
-use holdfast_core::entry::Refusal;
-use holdfast_core::tables::CHECKSUMS_KEPT;
+use holdfast_state::cluster::checksums::Published;
+use holdfast_state::entry::Refusal;
+use holdfast_tables::CHECKSUMS_KEPT;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -3,7 +3,7 @@
 use crate::identity::address::MemberAddrs;
 use crate::identity::naming::DiskIdentity;
 use crate::raft::types::{Member, StoredMembership};
-use holdfast_core::tables::MemberIdsRecord;
+use holdfast_tables::MemberIdsRecord;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

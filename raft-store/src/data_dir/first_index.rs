@@ -3,7 +3,7 @@
 //! No cluster writes a million entries a second. So a log that begins at the wall clock in microseconds stays behind the clock,
 //! and the next restore begins above it, whichever backup it takes. That number stays below 2^53 until the year 2255.
 
-use holdfast_core::keys::TOKEN_MAX;
+use holdfast_keys::TOKEN_MAX;
 
 /// How far the log jumps if the clock is wrong: more entries than can have been written since the backup.
 pub const INDEX_JUMP: u64 = 1 << 32;

@@ -11,7 +11,7 @@ use crate::state::entry::apply_entry;
 use crate::state::read_only::open_read_only;
 use crate::system::files::io_error;
 use bytes::Bytes;
-use holdfast_core::tables::{ReadState, Txn};
+use holdfast_tables::{ReadState, Txn};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
     use crate::log::tables::{open_db, write_meta};
     use crate::raft::encoding::encode_entry;
-    use holdfast_core::tables::MemState;
+    use holdfast_tables::MemState;
     use std::fs;
     use std::path::PathBuf;
     use tempfile::TempDir;

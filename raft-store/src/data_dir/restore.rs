@@ -34,16 +34,16 @@ use crate::state::memory::StateMemory;
 use crate::system::boot_clock::wall_ms;
 use crate::system::files::{remove_dir_if_there, sync_dir, write_durably};
 use holdfast_backup::{BackupError, Reader, Row, Summary, inspect};
-use holdfast_core::access::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
-use holdfast_core::backends::{BackendRecord, DroneRecord, Presence, SUPPLIED_ID_KEEP_MS};
-use holdfast_core::drones::NAME_HELD_MS;
-use holdfast_core::kept::{Due, KeyRules, StartQueue};
-use holdfast_core::keys::TOKEN_MAX;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
-use holdfast_core::tables::{
+use holdfast_keys::TOKEN_MAX;
+use holdfast_state::access::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
+use holdfast_state::backends::{BackendRecord, DroneRecord, Presence, SUPPLIED_ID_KEEP_MS};
+use holdfast_state::drones::NAME_HELD_MS;
+use holdfast_state::kept::{Due, KeyRules, StartQueue};
+use holdfast_state::templates::{TemplateCounts, Trial};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
+use holdfast_tables::{
     ClusterRecord, MemberIdsRecord, ProgressRecord, RestoredRecord, StateError, Table, row_keys,
 };
-use holdfast_core::templates::{TemplateCounts, Trial};
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, FilesCondition, LeaseConfig};

@@ -1,7 +1,7 @@
 //! Peer addresses.
 
 use bincode::{Decode, Encode};
-use holdfast_core::tables::codec::OneVersion;
+use holdfast_tables::codec::OneVersion;
 use std::collections::BTreeMap;
 
 /// Peer addresses of members.

@@ -11,7 +11,7 @@
 //! old id.
 
 use bincode::{Decode, Encode};
-use holdfast_core::tables::codec::OneVersion;
+use holdfast_tables::codec::OneVersion;
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
 use std::fmt;

@@ -5,7 +5,7 @@ use crate::log::writer::Op;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogEntry, LogId, Payload, Proposed, TypeConfig, Vote};
 use bytes::Bytes;
-use holdfast_core::tables::clock::Stamp;
+use holdfast_tables::clock::Stamp;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;

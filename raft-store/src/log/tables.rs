@@ -9,7 +9,7 @@ use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
 use crate::system::files::io_error;
 use bytes::Bytes;
-use holdfast_core::tables::codec::{Format, SameAtAllLevels, decode, encode};
+use holdfast_tables::codec::{Format, SameAtAllLevels, decode, encode};
 use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode};
 use std::io;
 use std::path::Path;

@@ -10,7 +10,7 @@ use crate::rocksdb::database::Database;
 use crate::rocksdb::options::synced;
 use crate::system::files::io_error;
 use crate::system::io_timing::IoTimer;
-use holdfast_core::tables::codec::encode;
+use holdfast_tables::codec::encode;
 use holdfast_types::planted::{Bug, planted};
 use openraft::storage::IOFlushed;
 use parking_lot::{Mutex, MutexGuard};

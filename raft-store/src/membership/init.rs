@@ -20,7 +20,7 @@ use crate::identity::naming::{
 use crate::transport::client::{Identified, ask};
 use crate::transport::wire::{Bind, Opening, Versions};
 use futures::future::join_all;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
 use holdfast_tls::PeerTls;
 use holdfast_types::LeaseConfig;
 use holdfast_types::address::check_host_port;

@@ -19,7 +19,7 @@
 //! *Saved files.* A promotion and a voter's removal also wait for the replicas of the built-in store
 //! (`changes::objection`).
 //!
-//! *Used ids.* Applying a membership entry records the ids in it ([`holdfast_core::tables::MemberIdsRecord`]); the
+//! *Used ids.* Applying a membership entry records the ids in it ([`holdfast_tables::MemberIdsRecord`]); the
 //! record is part of every snapshot. An id that is recorded and not in the membership was removed. A change is
 //! proposed only on top of the membership that was looked at (a precondition that openraft checks at append), which
 //! is applied here by then, so no id is missed.

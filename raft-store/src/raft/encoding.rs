@@ -8,9 +8,9 @@ use crate::raft::types::{
 };
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::clock::Stamp;
-use holdfast_core::tables::codec::{OneVersion, decode, encode, newer};
+use holdfast_tables::StateError;
+use holdfast_tables::clock::Stamp;
+use holdfast_tables::codec::{OneVersion, decode, encode, newer};
 use openraft::Membership;
 use openraft::entry::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,9 +3,9 @@
 //! Each lane has a *window*: the bytes that may be in the leader's log and not yet applied. So no flood puts more than one window
 //! ahead of a renewal, and no lane starves. Slow commits lower the rate of a lane, and refuse nothing by themselves.
 
-use holdfast_core::alarms::AlarmCommand;
-use holdfast_core::drones::FromDrone;
-use holdfast_core::log::Command;
+use holdfast_state::alarms::AlarmCommand;
+use holdfast_state::drones::FromDrone;
+use holdfast_state::log::Command;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -126,8 +126,8 @@ impl Budget {
 mod tests {
     use super::*;
     use futures::FutureExt;
-    use holdfast_core::drones::{Listed, Renew};
-    use holdfast_core::keys::{Lock, LockToken};
+    use holdfast_keys::{Lock, LockToken};
+    use holdfast_state::drones::{Listed, Renew};
     use holdfast_types::{KeyConfig, TerminationKind, TerminationReason};
 
     #[test]

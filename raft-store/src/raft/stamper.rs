@@ -1,8 +1,8 @@
 //! Gives entries their time.
 
 use crate::system::boot_clock::boot_ms;
-use holdfast_core::tables::clock::{ClusterClock, Stamp};
-use holdfast_core::tables::{Outage, QuorumGap};
+use holdfast_tables::clock::{ClusterClock, Stamp};
+use holdfast_tables::{Outage, QuorumGap};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 

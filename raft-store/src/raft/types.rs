@@ -4,9 +4,9 @@ use crate::identity::naming::DiskIdentity;
 use crate::raft::responder::ProposalResponder;
 use crate::raft::stamper::Stamper;
 use bytes::Bytes;
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::Tally;
-use holdfast_core::tables::clock::Stamp;
+use holdfast_keys::Tally;
+use holdfast_state::entry::Outcome;
+use holdfast_tables::clock::Stamp;
 use openraft::entry::{EntryPayload, RaftEntry};
 use openraft::errors::MembershipError;
 use openraft::impls::leader_id_std;
@@ -110,7 +110,7 @@ impl fmt::Display for Response {
 /// An encoded proposal on its way into the log, or in it.
 #[derive(Clone)]
 pub struct Proposed {
-    /// [`holdfast_core::tables::codec`] bytes of a [`holdfast_core::log::Proposal`].
+    /// [`holdfast_tables::codec`] bytes of a [`holdfast_state::log::Proposal`].
     pub bytes: Bytes,
     /// Made by [`LogEntry::new`] on the leader, decoded everywhere else.
     pub stamp: Option<Stamp>,

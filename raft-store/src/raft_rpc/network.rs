@@ -18,7 +18,7 @@ use crate::transport::spares::Spares;
 use crate::transport::wire::{Append, AppendReply, Mode, Reply, Request, StreamReply, VoteAsk};
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_tables::codec::{decode, encode};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};

@@ -8,7 +8,7 @@ use crate::transport::frames::tcp_info;
 use crate::transport::wire::{Mode, Request};
 use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt};
-use holdfast_core::tables::codec::encode;
+use holdfast_tables::codec::encode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;

@@ -2,7 +2,7 @@
 
 use crate::raft::encoding::{WireSnapshotMeta, WireVote};
 use bincode::{Decode, Encode};
-use holdfast_core::tables::codec::OneVersion;
+use holdfast_tables::codec::OneVersion;
 use std::time::Duration;
 
 impl OneVersion for SnapshotHeader {}

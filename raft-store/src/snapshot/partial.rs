@@ -17,7 +17,7 @@ use crate::snapshot::messages::SnapshotHeader;
 use crate::system::disk_space::{check_room, free_bytes};
 use crate::system::files::{if_there, remove_dir_if_there, remove_entry, sync_dir, write_durably};
 use crate::system::raft_thread::may_wait_for_disk;
-use holdfast_core::tables::codec::encode;
+use holdfast_tables::codec::encode;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -8,7 +8,7 @@ use crate::state::read_only::read_meta;
 use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_tables::codec::{decode, encode};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;

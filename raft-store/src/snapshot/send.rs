@@ -12,7 +12,7 @@ use crate::transport::contacts::Contacts;
 use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_tables::codec::{decode, encode};
 use std::io;
 use std::path::Path;
 use std::time::Duration;

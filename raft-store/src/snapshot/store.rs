@@ -223,7 +223,7 @@ mod tests {
     use crate::raft::encoding::WireLogId;
     use crate::state::handle::StateHandle;
     use crate::state::memory::StateMemory;
-    use holdfast_core::tables::Writes;
+    use holdfast_tables::Writes;
     use std::fs;
 
     /// A checkpoint has records in its write-ahead log if an entry was applied while it was made, as a closed database has.

@@ -1,7 +1,7 @@
 //! What a replica counts while it applies entries.
 
 use crate::system::io_timing::histogram;
-use holdfast_core::keys::Tally;
+use holdfast_keys::Tally;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 

@@ -5,8 +5,8 @@ use super::handle::StateHandle;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, StoredMembership};
 use crate::system::files::io_error;
-use holdfast_core::tables::codec::{decode, encode};
-use holdfast_core::tables::{ReadState, Row, StateError, Table};
+use holdfast_tables::codec::{decode, encode};
+use holdfast_tables::{ReadState, Row, StateError, Table};
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 use std::io;
 

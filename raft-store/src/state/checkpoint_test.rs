@@ -3,9 +3,9 @@
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
-use holdfast_core::keys::{KeyHolder, KeyRecord};
-use holdfast_core::tables::codec::encode;
-use holdfast_core::tables::{Table, Writes, row_keys};
+use holdfast_keys::{KeyHolder, KeyRecord};
+use holdfast_tables::codec::encode;
+use holdfast_tables::{Table, Writes, row_keys};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 

@@ -12,8 +12,8 @@ use crate::state::write_buffer::{Layer, Layers};
 use crate::system::files::{io_error, make_dir_whole, remove_dir_if_there};
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::{may_wait_for_disk, without_waiting};
-use holdfast_core::tables::codec::encode;
-use holdfast_core::tables::{StateError, Table};
+use holdfast_tables::codec::encode;
+use holdfast_tables::{StateError, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DataBlockIndexType, Options,
@@ -199,7 +199,7 @@ pub fn cf(db: &DB, table: Table) -> Result<&ColumnFamily, StateError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::tables::Writes;
+    use holdfast_tables::Writes;
 
     fn open(root: &Path) -> OpenDb {
         OpenDb::open(root, 1, StateMemory::default(), Arc::default()).unwrap()

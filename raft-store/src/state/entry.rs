@@ -2,9 +2,9 @@
 
 use crate::raft::types::{Applied, LogEntry, Response};
 use crate::system::files::io_error;
-use holdfast_core::entry::Wakeup;
-use holdfast_core::log::{apply_blank, apply_encoded, apply_membership};
-use holdfast_core::tables::{Position, Txn};
+use holdfast_state::entry::Wakeup;
+use holdfast_state::log::{apply_blank, apply_encoded, apply_membership};
+use holdfast_tables::{Position, Txn};
 use openraft::entry::EntryPayload;
 use std::io;
 

@@ -4,7 +4,7 @@
 //! opens a database. Its layout never changes: the level in the first line, the program in the second.
 
 use crate::system::files::{if_there, io_error, write_durably};
-use holdfast_core::tables::codec::{PROGRAM, check_level};
+use holdfast_tables::codec::{PROGRAM, check_level};
 use std::io;
 use std::path::Path;
 
@@ -42,7 +42,7 @@ pub fn remove(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+    use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 
     #[test]
     fn a_directory_of_a_newer_program_is_refused_by_name() {

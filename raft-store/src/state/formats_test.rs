@@ -5,8 +5,8 @@ use crate::rocksdb::options::db_options;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use crate::state::read_only::{read_meta, scrub_dir};
-use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_core::tables::{ReadState, Table, Writes, row_keys};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::{ReadState, Table, Writes, row_keys};
 use rocksdb::{DB, DBRecoveryMode, Options};
 use std::path::Path;
 

@@ -19,8 +19,8 @@ use crate::system::files::{
 };
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
-use holdfast_core::tables::codec::{check_level, decode};
-use holdfast_core::tables::{ReadState, Row, StateError, Table, Writes, format_level, row_keys};
+use holdfast_tables::codec::{check_level, decode};
+use holdfast_tables::{ReadState, Row, StateError, Table, Writes, format_level, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;

@@ -4,7 +4,7 @@ use crate::raft::encoding::WireLogId;
 use crate::state::database::cf;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
-use holdfast_core::tables::{MemState, ReadState, Table, Writes, row_keys};
+use holdfast_tables::{MemState, ReadState, Table, Writes, row_keys};
 use proptest::prelude::*;
 
 const DRONES: std::ops::Range<i32> = 1..3;

@@ -10,8 +10,8 @@ use crate::rocksdb::options::tables_of;
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::system::files::io_error;
 use crate::system::raft_thread::may_wait_for_disk;
-use holdfast_core::tables::Table;
-use holdfast_core::tables::codec::decode;
+use holdfast_tables::Table;
+use holdfast_tables::codec::decode;
 use rocksdb::{DB, Options};
 use std::io;
 use std::path::Path;
@@ -64,7 +64,7 @@ mod tests {
     use crate::state::database::OpenDb;
     use crate::state::handle::StateHandle;
     use crate::state::memory::StateMemory;
-    use holdfast_core::tables::{ReadState, Writes};
+    use holdfast_tables::{ReadState, Writes};
     use std::sync::Arc;
 
     #[test]

@@ -15,7 +15,7 @@
 //! happens, and changes the generation before and after, so that a scan from before or during a write raises no
 //! bound.
 
-use holdfast_core::tables::Table;
+use holdfast_tables::Table;
 use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug)]

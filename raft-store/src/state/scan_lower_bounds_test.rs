@@ -3,7 +3,7 @@
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
-use holdfast_core::tables::{ReadState, Table, Writes};
+use holdfast_tables::{ReadState, Table, Writes};
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //! The thread that applies calls it directly. A channel would wake a task for every entry on every replica, which
 //! costs two context switches, and on followers there is hardly ever a waiter.
 
-use holdfast_core::entry::Wakeup;
+use holdfast_state::entry::Wakeup;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -18,7 +18,7 @@
 //! at, so the database is always a state that some entry left behind.
 
 use crate::raft::types::{LogId, StoredMembership};
-use holdfast_core::tables::{Row, Table, Writes, row_keys};
+use holdfast_tables::{Row, Table, Writes, row_keys};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};

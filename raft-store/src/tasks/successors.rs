@@ -1,12 +1,12 @@
 //! Gathers the facts by which the state machine decides whether a restore has superseded this cluster
-//! ([`holdfast_core::tables::SuccessorsRecord`]), and keeps this cluster's own origin current for others.
+//! ([`holdfast_tables::SuccessorsRecord`]), and keeps this cluster's own origin current for others.
 
 use crate::replica::Replica;
 use crate::system::boot_clock::wall_ms;
-use holdfast_core::cluster::SuccessorCommand;
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::tables::codec::FORMAT_LEVEL_SUCCESSORS;
-use holdfast_core::tables::{Outage, ReadState, StateError, TermStart, View};
+use holdfast_state::cluster::SuccessorCommand;
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::codec::FORMAT_LEVEL_SUCCESSORS;
+use holdfast_tables::{Outage, ReadState, StateError, TermStart, View};
 use holdfast_types::time::ClusterTime;
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 
 use super::wire::{Greeting, Refusal};
 use crate::identity::address::{MemberAddrs, host};
-use holdfast_core::tables::codec::{decode_small, encode};
+use holdfast_tables::codec::{decode_small, encode};
 use holdfast_tls::CertificateDer;
 
 /// Number of the greeting's extension with the addresses.

@@ -14,7 +14,7 @@ use crate::system::boot_clock::{boot_ms, since_ms};
 use crate::transport::protocol_1;
 use bytes::Bytes;
 use futures::StreamExt;
-use holdfast_core::tables::codec::{decode, encode};
+use holdfast_tables::codec::{decode, encode};
 use holdfast_tls::PeerTls;
 use holdfast_types::PendingRequests;
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@ use super::wire::{Greeting, OpeningReply};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::SinkExt;
 use futures::stream::SplitSink;
-use holdfast_core::tables::codec::encode;
+use holdfast_tables::codec::encode;
 use holdfast_tls::Stream;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};

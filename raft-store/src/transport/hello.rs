@@ -70,7 +70,7 @@ mod tests {
     use super::super::wire::Mode;
     use super::*;
     use crate::identity::naming::{Disk, Starts};
-    use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+    use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 
     fn started() -> Starts {
         let mut starts = Starts::default();

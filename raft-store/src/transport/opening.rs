@@ -17,7 +17,7 @@ use crate::identity::address::host;
 use crate::identity::naming::DiskIdentity;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use holdfast_core::tables::codec::{decode_small, encode};
+use holdfast_tables::codec::{decode_small, encode};
 use holdfast_tls::{PeerTls, Stream, explain};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -6,8 +6,8 @@
 use super::wire::{Greeting, Hello};
 use crate::api::OtherCluster;
 use crate::identity::naming::MEMBERS_MAX;
-use holdfast_core::tables::RestoreOrigin;
-use holdfast_core::tables::codec::{decode_small, encode};
+use holdfast_tables::RestoreOrigin;
+use holdfast_tables::codec::{decode_small, encode};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -11,7 +11,7 @@ use super::wire::Greeting;
 use crate::identity::address::host;
 use crate::identity::naming::PEERS_KNOWN_MAX;
 use bincode::{Decode, Encode};
-use holdfast_core::tables::codec::{OneVersion, decode_small, encode};
+use holdfast_tables::codec::{OneVersion, decode_small, encode};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

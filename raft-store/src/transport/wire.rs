@@ -1,4 +1,4 @@
-//! Messages between peers: bincode behind a version byte ([`holdfast_core::tables::codec`]).
+//! Messages between peers: bincode behind a version byte ([`holdfast_tables::codec`]).
 //!
 //! The first frame in each direction is a [`Greeting`], whose layout never changes, with all that is in it: [`Opening`],
 //! [`OpeningReply`] and what they hold. What a later version adds to it is an extension. What follows depends on the
@@ -6,7 +6,7 @@
 //!
 //! - A new request or reply is appended to its enum, and [`Request::protocol`] names the first protocol that has it. It is
 //!   not sent on a connection of an earlier one.
-//! - A message with a new field gets a version of its own ([`holdfast_core::tables::codec::Format`]), with the protocol in place of
+//! - A message with a new field gets a version of its own ([`holdfast_tables::codec::Format`]), with the protocol in place of
 //!   the level. So does one of whose parts gets a field or a variant, such as [`MemberError`]. What only entries of a later
 //!   format level can cause, such as a new refusal, needs no new protocol.
 
@@ -18,8 +18,8 @@ use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
 use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
 use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -455,7 +455,7 @@ impl From<VoteReply> for VoteResponse<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::tables::codec::{Format, decode, encode_at};
+    use holdfast_tables::codec::{Format, decode, encode_at};
 
     fn check<T: Format>(hex: &str) -> T {
         let digits = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();

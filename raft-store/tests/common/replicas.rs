@@ -2,12 +2,12 @@
 
 use crate::common;
 use futures::StreamExt;
-use holdfast_core::backends::{Launch, Spawn};
-use holdfast_core::drones::{FromDrone, HeartbeatItem, RegisterDrone, ReportStates, StateReport};
-use holdfast_core::entry::{Holder, Outcome, Refusal};
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::starts::Acquire;
 use holdfast_raft_store::{Answer, MemberChange, MemberError, Store, StoreConfig};
+use holdfast_state::backends::{Launch, Spawn};
+use holdfast_state::drones::{FromDrone, HeartbeatItem, RegisterDrone, ReportStates, StateReport};
+use holdfast_state::entry::{Holder, Outcome, Refusal};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_state::starts::Acquire;
 use holdfast_tls::PeerTls;
 use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer};
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/v0.1/fil
 
 /// The pinned encodings whose line begins with `prefix`: a kind, or a kind and a name.
 pub fn pinned(prefix: &str) -> Seeds {
-    let lines = include_str!("../../../raft-store/core/tests/fixtures/bytes-v1.txt").lines();
+    let lines = include_str!("../../../raft-store/state/tests/fixtures/bytes-v1.txt").lines();
     let found = lines.filter_map(|line| line.strip_prefix(prefix)?.strip_prefix(' ')?.rsplit(' ').next());
     let bytes = |hex: &str| {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()

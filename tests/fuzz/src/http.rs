@@ -61,7 +61,7 @@ pub fn text(input: &[u8]) -> bool {
         | text.parse::<LeaseConfig>().is_ok()
         | ControllerUrl::parse_socket("url", text).is_ok()
         | names::check_cluster("cluster", text).is_ok()
-        | holdfast_core::tables::row_keys::split_action_id(text).is_some()
+        | holdfast_tables::row_keys::split_action_id(text).is_some()
 }
 
 pub fn texts() -> Seeds {

@@ -3,15 +3,15 @@
 use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
-use holdfast_core::backends::{ActionReads, BackendReads};
-use holdfast_core::drones::FromDrone;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::log::{Command, Proposal, apply};
-use holdfast_core::tables::clock::Stamp;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
-use holdfast_core::tables::{MemState, Position, StateError, Txn, View};
+use holdfast_keys::KeyReads;
 use holdfast_raft_store::fuzzed::{decode_entry, encode_entry};
 use holdfast_raft_store::simulated::{LogEntry, Payload, Proposed};
+use holdfast_state::backends::{ActionReads, BackendReads};
+use holdfast_state::drones::FromDrone;
+use holdfast_state::log::{Command, Proposal, apply};
+use holdfast_tables::clock::Stamp;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
+use holdfast_tables::{MemState, Position, StateError, Txn, View};
 
 /// Rows of each listing that is read after a history.
 const ROWS_MAX: usize = 100;

@@ -4,10 +4,10 @@ use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, log};
 use holdfast_api::LeaseConfig;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
 use holdfast_raft_store::fuzzed::*;
 use holdfast_raft_store::simulated::{Disk, Me, Naming, Starts};
 use holdfast_raft_store::{Answer, DiskIdentity};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
 use std::path::Path;
 
 pub const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };

@@ -3,27 +3,27 @@
 use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
-use holdfast_core::access::{AccessTokenRecord, KeyRevocation};
-use holdfast_core::alarms::{AlarmCounts, AlarmRecord, UnsavedAlarm};
-use holdfast_core::backends::{ActionRecord, BackendRecord, DroneRecord, LostDroneRecord, SubdomainRecord};
-use holdfast_core::certificates::{TlsDue, TlsName, TlsPems, TlsSettings};
-use holdfast_core::entry::IdempotencyRecord;
-use holdfast_core::files::{FilesStoreRecord, ReplicasRecord, RequiredSave, Undo};
-use holdfast_core::hosts::HostRecord;
-use holdfast_core::kept::KeyRules;
-use holdfast_core::key_settings::KeySettings;
-use holdfast_core::keys::{KeyEventRecord, KeyRecord, LeasePage, Rounds};
-use holdfast_core::machines::{JoinTokenRecord, MachineRecord};
-use holdfast_core::proxies::{AddressesRecord, CertificateRecord, ProxiesRecord};
-use holdfast_core::tables::codec::encode;
-use holdfast_core::tables::{
-    ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord, RestoreOrigin,
-    RestoredRecord, SuccessorsRecord, WallClockRecord, format_level, row_keys,
-};
-use holdfast_core::templates::{TemplateCounts, TemplateRecord, TemplateVersion, Trial};
+use holdfast_keys::{KeyEventRecord, KeyRecord, LeasePage, Rounds};
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::{WireLogId, WireStoredMembership, WireVote};
 use holdfast_raft_store::simulated::{Naming, Starts, StoredMembership};
+use holdfast_state::access::{AccessTokenRecord, KeyRevocation};
+use holdfast_state::alarms::{AlarmCounts, AlarmRecord, UnsavedAlarm};
+use holdfast_state::backends::{ActionRecord, BackendRecord, DroneRecord, LostDroneRecord, SubdomainRecord};
+use holdfast_state::certificates::{TlsDue, TlsName, TlsPems, TlsSettings};
+use holdfast_state::entry::IdempotencyRecord;
+use holdfast_state::files::{FilesStoreRecord, ReplicasRecord, RequiredSave, Undo};
+use holdfast_state::hosts::HostRecord;
+use holdfast_state::kept::KeyRules;
+use holdfast_state::key_settings::KeySettings;
+use holdfast_state::machines::{JoinTokenRecord, MachineRecord};
+use holdfast_state::proxies::{AddressesRecord, CertificateRecord, ProxiesRecord};
+use holdfast_state::templates::{TemplateCounts, TemplateRecord, TemplateVersion, Trial};
+use holdfast_tables::codec::encode;
+use holdfast_tables::{
+    ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord, RestoreOrigin,
+    RestoredRecord, SuccessorsRecord, WallClockRecord, format_level, row_keys,
+};
 use holdfast_types::files::FilesRecord;
 
 pub fn run(input: &[u8]) -> bool {

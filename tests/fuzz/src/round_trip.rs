@@ -1,6 +1,6 @@
 //! Decoders that also check that the value survives being encoded and decoded again.
 
-use holdfast_core::tables::codec::{FORMAT_LEVEL_MAX, Format, decode, encode_at};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, Format, decode, encode_at};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;

@@ -108,8 +108,7 @@ fn circular_imports(modules: &Modules) -> Vec<String> {
     circular.map(|((from, to), paths)| format!("{from} imports {to} by {paths:?}")).collect()
 }
 
-#[test]
-fn modules_form_no_import_circle() {
+fn modules_by_crate() -> BTreeMap<String, Modules> {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for (path, text) in super::files() {
         let Some((folder, file)) = path.strip_suffix(".rs").and_then(|path| path.split_once("/src/")) else {
@@ -125,6 +124,29 @@ fn modules_form_no_import_circle() {
         };
         crates.entry(folder.to_owned()).or_default().entry(module).or_default().push_str(&code);
     }
+    crates
+}
+
+/// The table in the head of the crate lists its folders from top to bottom.
+#[test]
+fn a_feature_of_the_state_machine_imports_only_those_below_it() {
+    let head = &super::files()["raft-store/state/src/lib.rs"];
+    let order =
+        Vec::from_iter(head.lines().filter_map(|line| line.strip_prefix("//! | [`")?.split('`').next()));
+    let rank =
+        |folder: &str| order.iter().position(|it| *it == folder).unwrap_or_else(|| panic!("list {folder}"));
+    for (module, code) in &modules_by_crate()["raft-store/state"] {
+        let Some(own) = module.split("::").nth(1) else { continue };
+        for rest in code.split("crate::").skip(1) {
+            let used = rest.split("::").next().unwrap();
+            assert!(rank(used) >= rank(own), "{module} imports {used}, which is above it");
+        }
+    }
+}
+
+#[test]
+fn modules_form_no_import_circle() {
+    let crates = modules_by_crate();
     assert!(crates["raft-store"].len() > 50, "the modules of raft-store were not found");
     let mut problems = Vec::new();
     for (folder, modules) in &crates {

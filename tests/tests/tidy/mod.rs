@@ -21,9 +21,11 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-members", &["api", "resolver"]),
     ("holdfast-link", &["api", "members", "resolver", "tls"]),
     ("holdfast-metrics", &[]),
-    ("holdfast-core", &["types"]),
-    ("holdfast-backup", &["core", "types"]),
-    ("holdfast-raft-store", &["backup", "core", "resolver", "tls", "types"]),
+    ("holdfast-tables", &["types"]),
+    ("holdfast-keys", &["tables", "types"]),
+    ("holdfast-state", &["keys", "tables", "types"]),
+    ("holdfast-backup", &["keys", "state", "tables", "types"]),
+    ("holdfast-raft-store", &["backup", "keys", "resolver", "state", "tables", "tls", "types"]),
     ("holdfast-acme", &["resolver", "tls", "types"]),
     ("holdfast-joining", &["api", "tls", "types"]),
     ("holdfast-proxy", &["api", "link", "logging", "metrics", "settings", "tls", "types"]),
@@ -39,19 +41,21 @@ const ARROWS: &[(&str, &[&str])] = &[
             "api",
             "client",
             "copies",
-            "core",
             "files",
             "joining",
+            "keys",
             "link",
             "logging",
             "raft-store",
             "resolver",
             "settings",
+            "state",
+            "tables",
             "tls",
             "types",
         ],
     ),
-    ("holdfast-copies", &["api", "core", "files", "types"]),
+    ("holdfast-copies", &["api", "files", "keys", "state", "tables", "types"]),
     ("holdfast-guard", &["logging", "types"]),
     ("holdfast-network", &[]),
     ("holdfast-agent", &["api", "types"]),
@@ -60,11 +64,25 @@ const ARROWS: &[(&str, &[&str])] = &[
         "holdfast-drone",
         &["agent", "api", "files", "guard", "link", "logging", "metrics", "network", "settings", "types"],
     ),
-    ("holdfast-model", &["agent", "api", "core", "types"]),
-    ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
+    ("holdfast-model", &["agent", "api", "keys", "state", "tables", "types"]),
+    (
+        "holdfast-simulation",
+        &["agent", "api", "controller", "guard", "keys", "raft-store", "state", "tables", "types"],
+    ),
     (
         "holdfast-tests",
-        &["agent", "api", "client", "core", "drone", "files", "raft-store", "test-s3", "test-support"],
+        &[
+            "agent",
+            "api",
+            "client",
+            "drone",
+            "files",
+            "keys",
+            "raft-store",
+            "tables",
+            "test-s3",
+            "test-support",
+        ],
     ),
     ("holdfast-fake-controller", &["api"]),
     ("holdfast-test-features", &["api", "resolver", "tls"]),
@@ -72,7 +90,20 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-test-support", &[]),
     (
         "holdfast-fuzz",
-        &["agent", "api", "backup", "controller", "core", "files", "guard", "proxy", "raft-store", "types"],
+        &[
+            "agent",
+            "api",
+            "backup",
+            "controller",
+            "files",
+            "guard",
+            "keys",
+            "proxy",
+            "raft-store",
+            "state",
+            "tables",
+            "types",
+        ],
     ),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
@@ -96,7 +127,7 @@ const TEST_ARROWS: &[(&str, &str)] = &[
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];
 /// Crates without an async runtime, network or database: the compiler keeps them so, because they have none to use.
-const SMALL: &[&str] = &["logging", "types", "core", "backup", "api", "agent", "guard"];
+const SMALL: &[&str] = &["logging", "types", "tables", "keys", "state", "backup", "api", "agent", "guard"];
 const LARGE: &[&str] = &["tokio", "rocksdb", "openraft", "reqwest", "axum", "hyper"];
 
 fn root() -> &'static Path {

@@ -4,7 +4,7 @@ use super::released;
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;
-use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, Process, binary, wait_until};
 use holdfast_tests::load::{Load, drones};
 use nix::sys::signal::Signal;

@@ -6,11 +6,11 @@ use crate::reference::{KnownSave, Origin};
 use crate::world::{World, keys};
 use bytes::Bytes;
 use holdfast_copies::{RaftNode, folder_of};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{CheckpointAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand};
-use holdfast_core::keys::LockToken;
-use holdfast_core::log::Command;
 use holdfast_files::{NewSave, ObjectName};
+use holdfast_keys::LockToken;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{CheckpointAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand};
+use holdfast_state::log::Command;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     CLUSTER_STORE, FilesChange, Generation, ReplicaId, Save, SaveFormat, SaveId, SaveKind, Verdict,

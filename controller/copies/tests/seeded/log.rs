@@ -1,13 +1,13 @@
 //! Stands in for Raft: one list of entries, applied by the real state machine. Each node reads the state
 //! at an index of its own.
 
-use holdfast_core::cluster::FormCluster;
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{CopyReads, FileReads};
-use holdfast_core::log::{Command, Proposal, apply, apply_membership};
-use holdfast_core::tables::clock::Stamp;
-use holdfast_core::tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_core::tables::{MemState, Position, Table, Txn, View};
+use holdfast_state::cluster::FormCluster;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{CopyReads, FileReads};
+use holdfast_state::log::{Command, Proposal, apply, apply_membership};
+use holdfast_tables::clock::Stamp;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::{MemState, Position, Table, Txn, View};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, Save, SaveId};
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use crate::take_over::lose_cluster_and_take_over;
 use crate::world::{Outage, SECOND, keys};
 use crate::{directed, directories};
 use holdfast_copies::folder_of;
-use holdfast_core::tables::MemState;
+use holdfast_tables::MemState;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The list of drones that all requests of a controller share.
 
 use super::{DroneList, LIST_VALID};
-use holdfast_core::tables::{ReadState, StateError, View};
 use holdfast_raft_store::{ReadPoint, StateHandle};
+use holdfast_tables::{ReadState, StateError, View};
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,7 +114,7 @@ mod tests {
     use super::super::tests::state;
     use super::*;
     use futures::FutureExt;
-    use holdfast_core::tables::{MemState, Row, Table, row_keys};
+    use holdfast_tables::{MemState, Row, Table, row_keys};
     use std::sync::atomic::{AtomicU32, Ordering};
 
     fn at_100_ms<R: ReadState>(state: R) -> TimedView<R> {

@@ -6,10 +6,10 @@
 use super::{DronePresence, ListedDrone, SAMPLE_DRONES, SuitableDrones};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::files::FileReads;
-use holdfast_core::starts::{CANDIDATES_MAX, Need};
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::backends::BackendReads;
+use holdfast_state::files::FileReads;
+use holdfast_state::starts::{CANDIDATES_MAX, Need};
+use holdfast_tables::{ReadState, StateError, View};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 

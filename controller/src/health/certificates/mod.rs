@@ -11,9 +11,9 @@ use crate::health::unreadable;
 use crate::reporting::certificates::CertificateVerdict;
 use holdfast_api::key_url::host_name;
 use holdfast_api::time::WallTime;
-use holdfast_core::certificates::CertificateReads;
-use holdfast_core::hosts::HostReads;
-use holdfast_core::tables::{ReadState, StateError, View};
+use holdfast_state::certificates::CertificateReads;
+use holdfast_state::hosts::HostReads;
+use holdfast_tables::{ReadState, StateError, View};
 use rules::CertificateFacts;
 use std::time::Duration;
 

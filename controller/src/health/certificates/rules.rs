@@ -11,7 +11,7 @@ use holdfast_api::alarms::rfc3339;
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
 use holdfast_api::certificates_socket::FileCertificate;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
-use holdfast_core::certificates::covering_wildcard;
+use holdfast_state::certificates::covering_wildcard;
 use std::collections::BTreeMap;
 
 /// A certificate is about to expire in this last part of its life. That is half of the time for its renewal.

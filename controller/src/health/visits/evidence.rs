@@ -7,13 +7,13 @@ use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};
 use holdfast_api::key_url::Question;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads};
-use holdfast_core::hosts::HostReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::proxies::ConnectedProxy;
-use holdfast_core::starts::StartReads;
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::TemplateReads;
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
+use holdfast_state::hosts::HostReads;
+use holdfast_state::kept::KeptReads;
+use holdfast_state::proxies::ConnectedProxy;
+use holdfast_state::starts::StartReads;
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A failure counts once no request has succeeded for this long, in milliseconds.
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use KeyFault::{NotReady, NotRun, NotServing};
-    use holdfast_core::backends::BackendTemplate;
+    use holdfast_state::backends::BackendTemplate;
 
     const VERSION: u64 = 7;
 

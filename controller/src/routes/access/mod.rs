@@ -19,9 +19,9 @@ use holdfast_api::names::check_name;
 use holdfast_api::schemas::AccessTokenName;
 use holdfast_api::templates::TEMPLATES_PER_TOKEN_MAX;
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_core::access::{AccessReads, AccessTokenRecord};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
+use holdfast_state::access::{AccessReads, AccessTokenRecord};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 use std::time::Duration;
 use utoipa::PartialSchema;
 

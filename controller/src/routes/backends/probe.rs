@@ -9,7 +9,7 @@ use crate::http::operation::{Operation, Route};
 use axum::Json;
 use holdfast_api::output::{LastProbe, SlowFiles, TextSource};
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::backends::{BackendReads, DroneReads};
+use holdfast_state::backends::{BackendReads, DroneReads};
 use serde::de::DeserializeOwned;
 
 pub fn routes() -> Vec<Route> {

@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::schemas::of_type;
 use holdfast_api::{BackendState, BackendStatus};
-use holdfast_core::backends::{BackendReads, BackendRecord};
+use holdfast_state::backends::{BackendReads, BackendRecord};
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use std::collections::VecDeque;

@@ -19,8 +19,8 @@ use futures::future::join_all;
 use holdfast_api::health::{Finding, FindingKind, Health};
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::time::WallTime;
-use holdfast_core::files::BackupReads;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::files::BackupReads;
 use std::time::Duration;
 use tokio::time::timeout;
 

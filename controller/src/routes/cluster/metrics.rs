@@ -20,12 +20,12 @@ use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
 use holdfast_api::time::WallTime;
-use holdfast_core::alarms::{AlarmCounts, AlarmReads};
-use holdfast_core::backends::{BackendReads, Demand, DroneReads, DroneRecord};
-use holdfast_core::files::{BackupReads, FileReads, FilesStoreRecord};
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::{TemplateCounts, TemplateReads};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
+use holdfast_state::alarms::{AlarmCounts, AlarmReads};
+use holdfast_state::backends::{BackendReads, Demand, DroneReads, DroneRecord};
+use holdfast_state::files::{BackupReads, FileReads, FilesStoreRecord};
+use holdfast_state::templates::{TemplateCounts, TemplateReads};
+use holdfast_tables::{ReadState, StateError, View};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -480,9 +480,9 @@ mod tests {
     use super::*;
     use crate::health::drone_state::DRONE_SHOWN_MS;
     use crate::test_records;
-    use holdfast_core::backends::BackendRecord;
-    use holdfast_core::tables::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
-    use holdfast_core::tables::{ClusterRecord, MemState, Table, Writes, row_keys};
+    use holdfast_state::backends::BackendRecord;
+    use holdfast_tables::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
+    use holdfast_tables::{ClusterRecord, MemState, Table, Writes, row_keys};
 
     /// A cluster with the default lease and a two-hour ceiling, whose only drone was last seen at time 0.
     fn state(drone: DroneRecord, own_ttls_ms: &[Option<u64>]) -> View<MemState> {

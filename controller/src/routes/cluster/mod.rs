@@ -26,10 +26,10 @@ use holdfast_api::http::{
     MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader,
 };
 use holdfast_api::schemas::words;
-use holdfast_core::cluster::SuccessorCommand;
-use holdfast_core::cluster::checksums::show_value;
-use holdfast_core::log::Command;
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, OtherCluster, ReplicaStatus};
+use holdfast_state::cluster::SuccessorCommand;
+use holdfast_state::cluster::checksums::show_value;
+use holdfast_state::log::Command;
 use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
 

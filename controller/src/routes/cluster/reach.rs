@@ -11,7 +11,7 @@ use futures::future::join_all;
 use holdfast_api::delivery::ProxyPaths;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::reach::{ProgramReach, Reach, ReachVerdict};
-use holdfast_core::backends::DroneReads;
+use holdfast_state::backends::DroneReads;
 use std::collections::BTreeSet;
 
 pub fn routes() -> Vec<Route> {

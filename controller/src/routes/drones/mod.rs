@@ -18,12 +18,12 @@ use holdfast_api::http::{
 };
 use holdfast_api::names::{check_cluster, check_drone_name};
 use holdfast_api::schemas::ClusterName;
-use holdfast_core::backends::{Demand, DroneReads, DroneRecord, is_eligible};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::files::FileReads;
-use holdfast_core::log::Command;
-use holdfast_core::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
-use holdfast_core::tables::{ReadState, View};
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::files::FileReads;
+use holdfast_state::log::Command;
+use holdfast_state::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
+use holdfast_tables::{ReadState, View};
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
@@ -338,7 +338,7 @@ async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Re
 mod tests {
     use super::*;
     use crate::test_records;
-    use holdfast_core::backends::DroneSession;
+    use holdfast_state::backends::DroneSession;
     use serde_json::json;
 
     #[test]

@@ -15,7 +15,7 @@ use holdfast_api::files::check_store;
 use holdfast_api::files_backups::{BackupEvent, BackupList, BackupReport};
 use holdfast_api::http::DrainResult;
 use holdfast_api::time::WallTime;
-use holdfast_core::files::{BackupChange, BackupReads};
+use holdfast_state::files::{BackupChange, BackupReads};
 
 pub fn routes() -> Vec<Route> {
     vec![

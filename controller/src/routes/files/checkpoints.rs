@@ -18,8 +18,8 @@ use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};
 use holdfast_api::files_record::{SaveFormat, check_checkpoint_name};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::files::{CheckpointAction, FileReads};
-use holdfast_core::tables::codec::FORMAT_LEVEL_CHECKPOINTS;
+use holdfast_state::files::{CheckpointAction, FileReads};
+use holdfast_tables::codec::FORMAT_LEVEL_CHECKPOINTS;
 
 pub fn routes() -> Vec<Route> {
     let post =

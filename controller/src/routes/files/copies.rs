@@ -15,8 +15,8 @@ use holdfast_api::code::is_code_key;
 use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
 use holdfast_api::schemas::of_type;
-use holdfast_core::files::CopyReads;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
+use holdfast_state::files::CopyReads;
+use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 use utoipa::openapi::Type;
 
 pub fn routes() -> Vec<Route> {

@@ -28,12 +28,12 @@ use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::files::FileReads;
-use holdfast_core::tables::codec::{
+use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::DroneRecord;
+use holdfast_state::files::FileReads;
+use holdfast_tables::codec::{
     FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES, FORMAT_LEVEL_UPLOADED_RESTORES,
 };
-use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

@@ -24,9 +24,9 @@ use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::of_type;
 use holdfast_api::{AccessRole, KeyConfig};
-use holdfast_core::files::FileReads;
-use holdfast_core::tables::row_keys;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::files::FileReads;
+use holdfast_tables::row_keys;
 use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";

@@ -22,9 +22,9 @@ use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_copies::{
     OBJECT_BYTES_MAX, ReplicaError, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name,
 };
-use holdfast_core::files::{CodeReads, CopyReads, FileReads};
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
+use holdfast_state::files::{CodeReads, CopyReads, FileReads};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;

@@ -16,13 +16,13 @@ use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName, Permission};
 use holdfast_api::limits::KEY_TAG_BYTES_MAX;
 use holdfast_api::names::{check_name, check_text};
-use holdfast_core::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
-use holdfast_core::backends::BackendReads;
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_ALARMS;
-use holdfast_core::templates::{Template, TemplateReads};
+use holdfast_keys::KeyReads;
+use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
+use holdfast_state::backends::BackendReads;
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
+use holdfast_state::templates::{Template, TemplateReads};
+use holdfast_tables::codec::FORMAT_LEVEL_ALARMS;
 
 pub fn routes() -> Vec<Route> {
     vec![

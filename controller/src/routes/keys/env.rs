@@ -14,11 +14,11 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
 use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::entry::Refusal;
-use holdfast_core::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand, SettingsReads};
-use holdfast_core::log::Command;
-use holdfast_core::tables::{ReadState, StateError, View};
-use holdfast_core::templates::TemplateReads;
+use holdfast_state::entry::Refusal;
+use holdfast_state::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand, SettingsReads};
+use holdfast_state::log::Command;
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, StateError, View};
 use utoipa::PartialSchema;
 
 const PATH: &str = "/ctrl/key/env";

@@ -23,10 +23,10 @@ use holdfast_api::exec::{
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{integer, text};
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_core::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
-use holdfast_core::keys::KeyReads;
-use holdfast_core::tables::codec::FORMAT_LEVEL_EXEC_OPTIONS;
+use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_EXEC_OPTIONS;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

@@ -19,10 +19,10 @@ use holdfast_api::output::{
 };
 use holdfast_api::schemas::{Name, Namespace, integer};
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
-use holdfast_core::backends::{BackendReads, DroneReads, DroneRecord};
-use holdfast_core::keys::TOKEN_MAX;
+use holdfast_keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
+use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use utoipa::PartialSchema;

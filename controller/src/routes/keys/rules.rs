@@ -22,14 +22,14 @@ use holdfast_api::templates::{
     KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens,
 };
 use holdfast_api::{AccessRole, KeyConfig};
-use holdfast_core::access::issuer_id;
-use holdfast_core::backends::BackendReads;
-use holdfast_core::kept::{KeptReads, KeyRules};
-use holdfast_core::keys::{KeyReads, KeyRecord};
-use holdfast_core::log::Command;
-use holdfast_core::tables::StateError;
-use holdfast_core::templates::TemplateReads;
+use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::access::issuer_id;
+use holdfast_state::backends::BackendReads;
+use holdfast_state::kept::{KeptReads, KeyRules};
+use holdfast_state::log::Command;
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::StateError;
 use utoipa::PartialSchema;
 
 pub fn routes() -> Vec<Route> {

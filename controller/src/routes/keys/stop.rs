@@ -14,9 +14,9 @@ use axum::extract::State;
 use holdfast_api::http::DrainResult;
 use holdfast_api::lock::StopKey;
 use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::{KeyReads, LockToken};
-use holdfast_core::log::Command;
+use holdfast_keys::{KeyReads, LockToken};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::schemas::{Position, of_type};
 use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
-use holdfast_core::keys::KeyEventReads;
+use holdfast_keys::KeyEventReads;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;

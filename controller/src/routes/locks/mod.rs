@@ -23,11 +23,11 @@ use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, ReleaseLock, STOPPED_STATUS, WithdrawClaim};
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
-use holdfast_core::log::Command;
-use holdfast_core::tables::ClusterRecord;
-use holdfast_core::tables::codec::FORMAT_LEVEL_CLAIMS;
+use holdfast_keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
+use holdfast_tables::ClusterRecord;
+use holdfast_tables::codec::FORMAT_LEVEL_CLAIMS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 

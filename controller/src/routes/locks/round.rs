@@ -1,4 +1,4 @@
-//! Renews many locks by one request, in the [rounds](holdfast_core::log::RenewalPlan) that drones have too.
+//! Renews many locks by one request, in the [rounds](holdfast_state::log::RenewalPlan) that drones have too.
 
 use super::attempt::claim_id;
 use super::renewal_of;
@@ -15,10 +15,10 @@ use futures::future::try_join_all;
 use holdfast_api::LeaseConfig;
 use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{LockClient, LockToken, RenewKey, RenewOutcome};
-use holdfast_core::log::{Command, RenewalPlan};
-use holdfast_core::tables::codec::FORMAT_LEVEL_LOCK_ROUNDS;
+use holdfast_keys::{LockClient, LockToken, RenewKey, RenewOutcome};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::{Command, RenewalPlan};
+use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ROUNDS;
 use std::collections::BTreeMap;
 
 /// How many locks of other rounds one request renews at a time.

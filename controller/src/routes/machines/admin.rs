@@ -15,9 +15,9 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, JoinTokenList, MachineList};
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::{matching, of_type};
-use holdfast_core::log::Command;
-use holdfast_core::machines::{MachineCommand, MachineReads};
 use holdfast_joining::JoinToken;
+use holdfast_state::log::Command;
+use holdfast_state::machines::{MachineCommand, MachineReads};
 use utoipa::openapi::Type;
 
 const DONE: DrainResult = DrainResult { updated: true, remaining: None };

@@ -16,9 +16,9 @@ use holdfast_api::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_api::machines::{
     ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
-use holdfast_core::entry::Refusal;
-use holdfast_core::machines::{Admission, Join, MachineCommand, MachineReads};
 use holdfast_joining::{machine_token, program_token};
+use holdfast_state::entry::Refusal;
+use holdfast_state::machines::{Admission, Join, MachineCommand, MachineReads};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;

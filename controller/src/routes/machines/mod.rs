@@ -18,12 +18,12 @@ use crate::routes::access::change;
 use crate::routes::cluster::members::{ORDER_DEADLINE, explained};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::machines::{API_PORT, JoinTokenInfo};
-use holdfast_core::backends::DroneReads;
-use holdfast_core::log::Command;
-use holdfast_core::machines::{JoinTokenRecord, MachineCommand, MachineRecord};
-use holdfast_core::tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use holdfast_joining::AuthorityDir;
 use holdfast_raft_store::{MemberChange, MemberStatus};
+use holdfast_state::backends::DroneReads;
+use holdfast_state::log::Command;
+use holdfast_state::machines::{JoinTokenRecord, MachineCommand, MachineRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use std::path::Path;
 
 const NO_AUTHORITY: &str =

@@ -19,9 +19,9 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{
     CertificateRequest, Joined, MachineReport, MachineStatus, ReportReceipt, SignedCertificate,
 };
-use holdfast_core::machines::{MachineReads, MachineRecord};
 use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tls::authority::PublicKey;
 
 /// Most problems, and most domains, that are kept of a report.

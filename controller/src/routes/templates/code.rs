@@ -15,12 +15,12 @@ use holdfast_api::files_record::{FilesRecord, Generation, Save, SaveId, SaveKind
 use holdfast_api::names::check_name;
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::time::WallTime;
-use holdfast_core::backends::DroneRecord;
-use holdfast_core::entry::Refusal;
-use holdfast_core::files::{CodeAction, CodeReads, FileReads};
-use holdfast_core::tables::codec::FORMAT_LEVEL_CODE;
-use holdfast_core::tables::{ReadState, View};
-use holdfast_core::templates::{Template, TemplateReads};
+use holdfast_state::backends::DroneRecord;
+use holdfast_state::entry::Refusal;
+use holdfast_state::files::{CodeAction, CodeReads, FileReads};
+use holdfast_state::templates::{Template, TemplateReads};
+use holdfast_tables::codec::FORMAT_LEVEL_CODE;
+use holdfast_tables::{ReadState, View};
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -22,10 +22,10 @@ use holdfast_api::code::{CODE_OBJECT_BYTES_MAX, CODE_OBJECT_PATH, code_key};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::names::check_name;
 use holdfast_copies::folder_of;
-use holdfast_core::files::{CodeReads, FileReads};
 use holdfast_files::ObjectName;
 use holdfast_files::cluster::SIZE_HEADER;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::files::{CodeReads, FileReads};
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 

@@ -4,9 +4,9 @@ use crate::app::App;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
 use crate::http::responses::scan;
-use holdfast_core::backends::{DroneReads, DroneRecord};
-use holdfast_core::templates::Template;
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::{DroneReads, DroneRecord};
+use holdfast_state::templates::Template;
 
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
 const HEARD_MS_MAX: u64 = 60_000;
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
-    use holdfast_core::backends::Launch;
+    use holdfast_state::backends::Launch;
     use serde_json::json;
 
     #[test]

@@ -26,16 +26,16 @@ use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
-use holdfast_core::backends::{DroneReads, DroneRecord};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::files::CodeReads;
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::{
+use holdfast_state::backends::{DroneReads, DroneRecord};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::files::CodeReads;
+use holdfast_state::log::Command;
+use holdfast_state::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_tables::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION,
     FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VISITOR_PROBES,
 };
-use holdfast_core::tables::{ReadState, View};
-use holdfast_core::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_tables::{ReadState, View};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};

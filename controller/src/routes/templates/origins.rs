@@ -3,7 +3,7 @@
 use crate::error::{Failure, shortened};
 use holdfast_api::key_url::{host_name, is_key_host};
 use holdfast_api::templates::ALLOWED_ORIGINS_MAX;
-use holdfast_core::templates::Template;
+use holdfast_state::templates::Template;
 use reqwest::Url;
 
 const FIELD: &str = "allowed_origins";

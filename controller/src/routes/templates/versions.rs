@@ -20,10 +20,10 @@ use holdfast_api::template_versions::{
 };
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::TemplateInfo;
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_VERSIONS;
-use holdfast_core::templates::{TemplateReads, TemplateVersion, VersionReads, VersionState};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
+use holdfast_state::templates::{TemplateReads, TemplateVersion, VersionReads, VersionState};
+use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
 
 const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
 

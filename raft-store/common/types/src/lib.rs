@@ -2,7 +2,7 @@
 //!
 //! This crate is unpublished, and its items may change, except those that `holdfast-client` re-exports.
 //!
-//! The order of variants and fields is part of the log's format, which a test in `holdfast-core` pins. The
+//! The order of variants and fields is part of the log's format, which a test in `holdfast-state` pins. The
 //! types also appear in the JSON of the HTTP API and the drone socket, whose shapes are those of Plane 0.5.6.
 
 mod access;

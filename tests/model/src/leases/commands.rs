@@ -1,13 +1,13 @@
 //! The commands that the modelled requests become, and the names that stand in them.
 
-use holdfast_core::backends::{BackendReads, Launch, Spawn};
-use holdfast_core::cluster::FormCluster;
-use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, RegisterDrone, ReportStates, StateReport};
-use holdfast_core::keys::RenewKey;
-use holdfast_core::log::{Command, RenewalPlan};
-use holdfast_core::starts::Acquire;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
-use holdfast_core::tables::{MemState, View};
+use holdfast_keys::RenewKey;
+use holdfast_state::backends::{BackendReads, Launch, Spawn};
+use holdfast_state::cluster::FormCluster;
+use holdfast_state::drones::{FromDrone, HeartbeatItem, Listed, RegisterDrone, ReportStates, StateReport};
+use holdfast_state::log::{Command, RenewalPlan};
+use holdfast_state::starts::Acquire;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_tables::{MemState, View};
 use holdfast_types::{
     BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
 };

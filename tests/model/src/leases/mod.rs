@@ -5,7 +5,7 @@
 //! Does the key ever have two running backends? The crate's other model asks this of the log, with disks that are lost and
 //! members that change; there a lease is one step that ends some time. Here time passes, and the log is abstract: a sequence
 //! of entries, of which committed ones stay. What the entries do is not modelled. The real state machine
-//! (`holdfast_core::log`) applies them, the real agent (`holdfast_agent::Agent`) decides what a drone does with spawns and
+//! (`holdfast_state::log`) applies them, the real agent (`holdfast_agent::Agent`) decides what a drone does with spawns and
 //! renewals, and the real lease check decides which durations are allowed.
 //!
 //! # Why the two models make one
@@ -78,7 +78,7 @@
 //!
 //! # What is left out
 //!
-//! - Plane's drones, which have no incarnations: `the_invariants_hold_whatever_happens` in `raft-store/core` has them.
+//! - Plane's drones, which have no incarnations: `the_invariants_hold_whatever_happens` in `raft-store/state` has them.
 //! - Ends that are asked for, limits and drains: they end backends earlier.
 //! - Guards that die. A backend without a guard is ended by the next look of its drone, which is outside of this model.
 //! - Raising the format level: see [`crate::levels`].

@@ -17,17 +17,17 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::backends::{
+use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, LeasePage, RenewOutcome, Rounds};
+use holdfast_state::backends::{
     ActionReads, ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, HeartbeatRecord,
     PendingAction,
 };
-use holdfast_core::drones::Listing;
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{KeyHolder, KeyReads, KeyRecord, LeasePage, RenewOutcome, Rounds};
-use holdfast_core::log::{Command, Proposal, apply};
-use holdfast_core::tables::clock::Stamp;
-use holdfast_core::tables::codec::{decode, encode};
-use holdfast_core::tables::{
+use holdfast_state::drones::Listing;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::{Command, Proposal, apply};
+use holdfast_tables::clock::Stamp;
+use holdfast_tables::codec::{decode, encode};
+use holdfast_tables::{
     MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};

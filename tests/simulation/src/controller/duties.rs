@@ -6,13 +6,13 @@ use super::{Controller, copies_allow, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
 use crate::world::Formation;
 use bytes::Bytes;
-use holdfast_core::cluster::FormCluster;
-use holdfast_core::log::{Command, Proposal, SweepReads};
-use holdfast_core::tables::StateError;
-use holdfast_core::tables::codec::encode_at;
 use holdfast_raft_store::simulated::{
     RoleChanges, change_jointly, due_ends, due_tick, has_answered, leads_with_quorum, next_of,
 };
+use holdfast_state::cluster::FormCluster;
+use holdfast_state::log::{Command, Proposal, SweepReads};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::encode_at;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::async_runtime::{AsyncRuntime, Select2};
 use std::sync::Arc;

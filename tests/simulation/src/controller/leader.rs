@@ -5,10 +5,10 @@ use crate::invariants::observe;
 use crate::raft::{Answer, Ask, AskError, ask};
 use crate::runtime::{SimInstant, SimRuntime};
 use bytes::Bytes;
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::tables::codec::encode_at;
 use holdfast_raft_store::simulated::{ProposeRefusal, ReadIndexReply};
 use holdfast_raft_store::{Answer as StoreAnswer, ProposeError};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::codec::encode_at;
 use openraft::async_runtime::{AsyncRuntime, Instant, Select2};
 use std::time::Duration;
 

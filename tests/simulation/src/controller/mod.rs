@@ -23,13 +23,13 @@ use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use crate::world::SharedCopy;
 use bytes::Bytes;
-use holdfast_core::backends::Launch;
 use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
     ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
     vote_despite_lease,
 };
+use holdfast_state::backends::Launch;
 use holdfast_types::files::FilesConfig;
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::run_options::RunOptions;

@@ -12,12 +12,12 @@ use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
     DroneList, DronePresence, PlacedStart, Placer, START_INTERVAL, StartLoop, due_starts, passed_trials,
 };
-use holdfast_core::alarms::{AlarmCommand, AlarmReads};
-use holdfast_core::log::Command;
-use holdfast_core::starts::{StartDecision, StartReads, Starter};
-use holdfast_core::tables::StateError;
-use holdfast_core::templates::TemplateReads;
 use holdfast_raft_store::ProposeError;
+use holdfast_state::alarms::{AlarmCommand, AlarmReads};
+use holdfast_state::log::Command;
+use holdfast_state::starts::{StartDecision, StartReads, Starter};
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::StateError;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;

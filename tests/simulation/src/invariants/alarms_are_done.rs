@@ -9,11 +9,11 @@ use super::{Check, Committed, WriteIds};
 use crate::controller::files_key;
 use crate::world::ALARM_KEYS;
 use holdfast_api::files_record::SaveId;
-use holdfast_core::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::files::FileReads;
-use holdfast_core::log::Command;
-use holdfast_core::tables::View;
+use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::files::FileReads;
+use holdfast_state::log::Command;
+use holdfast_tables::View;
 use std::collections::BTreeMap;
 
 /// An alarm that was acknowledged.

@@ -4,9 +4,9 @@
 
 use super::Committed;
 use super::keys::Keys;
-use holdfast_core::keys::KeyReads;
-use holdfast_core::log::Command;
-use holdfast_core::tables::View;
+use holdfast_keys::KeyReads;
+use holdfast_state::log::Command;
+use holdfast_tables::View;
 
 /// `keys` has followed the entry.
 pub fn committed(committed: &Committed<'_>, keys: &Keys) -> Result<(), String> {

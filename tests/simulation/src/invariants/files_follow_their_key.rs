@@ -5,9 +5,9 @@
 use super::{Check, Committed};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{FilesAction, ReplicasCommand};
-use holdfast_core::log::Command;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{FilesAction, ReplicasCommand};
+use holdfast_state::log::Command;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The content of a key's directory, or of a save: the numbers of the writes that it has.

@@ -5,11 +5,11 @@
 //! The rules are stated again here from the committed commands, so that a bug in `View::admission` cannot hide itself.
 
 use super::{Check, Committed};
-use holdfast_core::access::AccessReads;
-use holdfast_core::entry::{Outcome, Refusal};
-use holdfast_core::log::Command;
-use holdfast_core::machines::{Join, MachineCommand, MachineReads};
-use holdfast_core::tables::{MemState, View};
+use holdfast_state::access::AccessReads;
+use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::log::Command;
+use holdfast_state::machines::{Join, MachineCommand, MachineReads};
+use holdfast_tables::{MemState, View};
 use holdfast_types::AccessRole;
 use holdfast_types::machine::MachineRole;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,10 +5,10 @@
 
 use super::{Committed, KeyTimeline};
 use holdfast_api::{BackendStatus, LeaseConfig};
-use holdfast_core::drones::FromDrone;
-use holdfast_core::entry::{Outcome, Wakeup};
-use holdfast_core::keys::{RenewKey, RenewOutcome, RenewRound, RenewStep, Renewer as RoundOwner};
-use holdfast_core::log::Command;
+use holdfast_keys::{RenewKey, RenewOutcome, RenewRound, RenewStep, Renewer as RoundOwner};
+use holdfast_state::drones::FromDrone;
+use holdfast_state::entry::{Outcome, Wakeup};
+use holdfast_state::log::Command;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

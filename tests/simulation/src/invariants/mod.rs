@@ -40,12 +40,12 @@ pub use keys::{RoundCounts, program_name};
 pub use starts_are_placed::Choice;
 pub use versions_are_tried::BROKEN_SOURCE;
 
-use holdfast_core::backends::BackendReads;
-use holdfast_core::entry::{Outcome, Wakeup};
-use holdfast_core::log::{Command, Proposal};
-use holdfast_core::starts::Starter;
-use holdfast_core::tables::{MemState, View};
 use holdfast_raft_store::simulated::{LogEntry, LogId};
+use holdfast_state::backends::BackendReads;
+use holdfast_state::entry::{Outcome, Wakeup};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_state::starts::Starter;
+use holdfast_tables::{MemState, View};
 use keys::KeyEvent;
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -2,9 +2,9 @@
 //! what its successor has started.
 
 use super::Committed;
-use holdfast_core::drones::FromDrone;
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
+use holdfast_state::drones::FromDrone;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 use std::collections::BTreeMap;
 
 #[derive(Default)]

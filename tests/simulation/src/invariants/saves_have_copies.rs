@@ -8,8 +8,8 @@
 use super::files_follow_their_key::files_change;
 use super::{Check, Committed};
 use crate::world::StoreObject;
-use holdfast_core::files::CopyReads;
-use holdfast_core::tables::View;
+use holdfast_state::files::CopyReads;
+use holdfast_tables::View;
 use holdfast_types::files::{CLUSTER_STORE, DirectoryId, ReplicaId, SaveId};
 use openraft::entry::RaftEntry;
 use std::collections::{BTreeMap, BTreeSet};

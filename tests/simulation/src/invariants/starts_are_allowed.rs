@@ -5,9 +5,9 @@
 use super::alarms_are_done::AlarmsAreDone;
 use super::keys::Keys;
 use super::{Check, Committed};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
-use holdfast_core::starts::{Start, Starter};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
+use holdfast_state::starts::{Start, Starter};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the operator of the present cluster has decided.

@@ -6,11 +6,11 @@ use super::{Check, Committed};
 use crate::controller::ALARM_FILES_KEY;
 use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord, is_eligible};
-use holdfast_core::files::FileReads;
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{MemState, Table, View};
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::files::FileReads;
+use holdfast_state::log::Command;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{MemState, Table, View};
 use std::collections::BTreeMap;
 
 /// More drones than any run has.

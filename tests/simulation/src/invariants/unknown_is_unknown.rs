@@ -1,7 +1,7 @@
 //! Invariant 8. An unknown outcome is reported as unknown: what a controller calls certainly not done never takes effect,
 //! and what it calls done has taken effect. An acquisition is known by the id of its backend, and each attempt has another.
 
-use holdfast_core::log::{Command, Proposal};
+use holdfast_state::log::{Command, Proposal};
 use std::collections::BTreeSet;
 
 #[derive(Default)]

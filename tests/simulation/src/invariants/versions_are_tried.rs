@@ -3,10 +3,10 @@
 
 use super::Check;
 use super::starts_are_placed::live_backends;
-use holdfast_core::backends::BackendRecord;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{MemState, Table};
-use holdfast_core::templates::{TemplateVersion, VersionState};
+use holdfast_state::backends::BackendRecord;
+use holdfast_state::templates::{TemplateVersion, VersionState};
+use holdfast_tables::codec::decode;
+use holdfast_tables::{MemState, Table};
 use std::collections::BTreeSet;
 
 /// The `source_json` of a version whose backends never become ready.

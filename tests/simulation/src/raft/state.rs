@@ -7,13 +7,13 @@ use crate::invariants::{Committed, observe};
 use crate::runtime::{SimRuntime, SimWatch, SimWatchSender, mix, now_ns};
 use crate::world::later;
 use futures::{Stream, StreamExt};
-use holdfast_core::entry::Wakeup;
-use holdfast_core::log::Proposal;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{Head, MemState, Table, Txn, View};
 use holdfast_raft_store::simulated::{
     AppliedMembers, LogEntry, LogId, Response, SnapshotMeta, Stamper, StoredMembership, apply_entry,
 };
+use holdfast_state::entry::Wakeup;
+use holdfast_state::log::Proposal;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{Head, MemState, Table, Txn, View};
 use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;

@@ -8,10 +8,10 @@ use crate::controller::ALARM_FILES_KEY;
 use crate::invariants::observe;
 use crate::runtime::now_ns;
 use holdfast_api::KeyConfig;
-use holdfast_core::alarms::AlarmCommand;
-use holdfast_core::backends::{BackendReads, Launch};
-use holdfast_core::log::Command;
-use holdfast_core::templates::Template;
+use holdfast_state::alarms::AlarmCommand;
+use holdfast_state::backends::{BackendReads, Launch};
+use holdfast_state::log::Command;
+use holdfast_state::templates::Template;
 
 /// The last is used only in runs with files.
 pub const ALARM_KEYS: [&str; 3] = ["alarm-0", "alarm-1", ALARM_FILES_KEY];

@@ -6,7 +6,7 @@ use crate::controller::{Connect, Connected, connect};
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_core::log::Command;
+use holdfast_state::log::Command;
 use std::time::Duration;
 
 /// Keys that all clients share.

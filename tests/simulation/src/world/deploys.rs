@@ -11,11 +11,11 @@ use crate::invariants::{BROKEN_SOURCE, observe};
 use crate::runtime::spawn_in;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind};
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_core::files::{DueUndo, FileReads, FilesAction, UndoReads};
-use holdfast_core::log::Command;
-use holdfast_core::starts::Starter;
-use holdfast_core::tables::codec::FORMAT_LEVEL_VERSIONS;
-use holdfast_core::templates::{Template, TemplateReads, VersionReads, VersionState};
+use holdfast_state::files::{DueUndo, FileReads, FilesAction, UndoReads};
+use holdfast_state::log::Command;
+use holdfast_state::starts::Starter;
+use holdfast_state::templates::{Template, TemplateReads, VersionReads, VersionState};
+use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
 use holdfast_types::files::FilesConfig;
 use std::time::Duration;
 

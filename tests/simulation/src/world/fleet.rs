@@ -8,9 +8,9 @@ use crate::invariants::observe;
 use clap::ValueEnum;
 use holdfast_api::files_record::SaveFormat;
 use holdfast_api::{DroneCondition, FilesCondition};
-use holdfast_core::backends::{DroneReads, condition_for_level};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_state::backends::{DroneReads, condition_for_level};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 
 /// The machine that breaks.
 const BROKEN: usize = 0;

@@ -4,8 +4,8 @@ use super::{MS, SECOND, World};
 use crate::dice::Dice;
 use holdfast_api::LeaseConfig;
 use holdfast_api::lease::BACKEND_TTL_MS_MIN;
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_state::log::Command;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 
 /// How far a ceiling is above the formed expiry. A quarantine must end well within the time to heal.
 pub(super) const CEILING_ABOVE_MS: u64 = 25_000;

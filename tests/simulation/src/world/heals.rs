@@ -8,9 +8,9 @@ use super::{MS, SECOND, World};
 use crate::controller::{TERMINATED_KEEP_MS, index_of};
 use crate::invariants::observe;
 use holdfast_api::BackendStatus;
-use holdfast_core::backends::{BACK_OFF_MS_MAX, BackendReads, BackendRecord, DroneReads};
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{MemState, Table};
+use holdfast_state::backends::{BACK_OFF_MS_MAX, BackendReads, BackendRecord, DroneReads};
+use holdfast_tables::codec::decode;
+use holdfast_tables::{MemState, Table};
 
 /// How long healing may take. A key whose drone can prove nothing ends by its expiry; what holds it then may be asked to end
 /// and expire once more.

@@ -7,9 +7,9 @@ use super::templates::template_keys;
 use super::{MS, SECOND, World};
 use crate::controller::Controller;
 use crate::invariants::observe;
-use holdfast_core::backends::DroneReads;
-use holdfast_core::kept::KeptReads;
-use holdfast_core::tables::StateError;
+use holdfast_state::backends::DroneReads;
+use holdfast_state::kept::KeptReads;
+use holdfast_tables::StateError;
 
 const POLL_NS: u64 = 200 * MS;
 /// A slower leader does not count as a majority. `progress` bounds how long it may lead.

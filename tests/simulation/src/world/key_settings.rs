@@ -10,12 +10,12 @@ use super::{SECOND, World};
 use crate::controller::{files_command, files_key, propose};
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
-use holdfast_core::entry::Outcome;
-use holdfast_core::files::{CheckpointAction, FilesAction};
-use holdfast_core::hosts::HostRecord;
-use holdfast_core::key_settings::KeySettingsCommand;
-use holdfast_core::log::Command;
-use holdfast_core::templates::Template;
+use holdfast_state::entry::Outcome;
+use holdfast_state::files::{CheckpointAction, FilesAction};
+use holdfast_state::hosts::HostRecord;
+use holdfast_state::key_settings::KeySettingsCommand;
+use holdfast_state::log::Command;
+use holdfast_state::templates::Template;
 use std::time::Duration;
 
 const TEMPLATE: &str = "hosted";

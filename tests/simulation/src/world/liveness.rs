@@ -14,7 +14,7 @@ use crate::controller::propose;
 use crate::invariants::observe;
 use crate::invariants::progress::{Progress, WAIT_NS_MAX};
 use crate::runtime::spawn_in;
-use holdfast_core::log::Command;
+use holdfast_state::log::Command;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -5,10 +5,10 @@ use super::{MS, World};
 use crate::controller::propose;
 use crate::raft::Owner;
 use crate::runtime::spawn_in;
-use holdfast_core::drones::{FromDrone, HeartbeatItem};
-use holdfast_core::entry::Outcome;
-use holdfast_core::log::Command;
 use holdfast_raft_store::{Answer, ProposeError};
+use holdfast_state::drones::{FromDrone, HeartbeatItem};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 use std::time::Duration;
 
 /// How long a command waits for others.

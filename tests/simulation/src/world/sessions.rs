@@ -9,11 +9,11 @@ use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, 
 use holdfast_controller::simulated::{
     Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
 };
-use holdfast_core::backends::{ActionReads, DroneReads};
-use holdfast_core::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
-use holdfast_core::entry::{Outcome, Wakeup};
-use holdfast_core::tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_raft_store::ProposeError;
+use holdfast_state::backends::{ActionReads, DroneReads};
+use holdfast_state::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
+use holdfast_state::entry::{Outcome, Wakeup};
+use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use std::collections::{BTreeSet, VecDeque};
 
 /// How often a session looks at itself and at actions that are not acknowledged.

@@ -28,9 +28,9 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{RenewOutcome, Renewer, Rounds};
-use holdfast_core::log::{Command, SweepReads};
+use holdfast_keys::{RenewOutcome, Renewer, Rounds};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::{Command, SweepReads};
 use holdfast_types::LeaseConfig;
 use stateright::{Model, Property};
 

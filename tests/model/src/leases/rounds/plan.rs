@@ -1,9 +1,9 @@
 //! The real plan of a renewal, for a drone or for a client.
 
-use holdfast_core::drones::FromDrone;
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{LockClient, RenewKey, RenewOutcome, RenewStep, Renewer};
-use holdfast_core::log::{Command, RenewalPlan};
+use holdfast_keys::{LockClient, RenewKey, RenewOutcome, RenewStep, Renewer};
+use holdfast_state::drones::FromDrone;
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::{Command, RenewalPlan};
 
 use super::store::Store;
 use crate::leases::store::sound;

@@ -3,9 +3,9 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::{RenewKey, RenewOutcome, RenewStep, Renewer, Rounds};
-use holdfast_core::log::Command;
+use holdfast_keys::{RenewKey, RenewOutcome, RenewStep, Renewer, Rounds};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
 
 use super::plan::AnyPlan;
 use super::store::{Key, Store};

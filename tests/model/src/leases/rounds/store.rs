@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use holdfast_core::backends::{BackendReads, Presence};
-use holdfast_core::entry::Outcome;
-use holdfast_core::keys::page_number;
-use holdfast_core::keys::{KeyReads, LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
-use holdfast_core::log::Command;
-use holdfast_core::tables::codec::decode;
-use holdfast_core::tables::{MemState, Table, View, row_keys};
+use holdfast_keys::page_number;
+use holdfast_keys::{KeyReads, LeasePage, Lock, LockToken, Renewable, Renewer, Rounds};
+use holdfast_state::backends::{BackendReads, Presence};
+use holdfast_state::entry::Outcome;
+use holdfast_state::log::Command;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{MemState, Table, View, row_keys};
 use holdfast_types::{KeyConfig, LeaseConfig};
 
 use super::{Limits, TICK_MS};

@@ -1,7 +1,7 @@
 //! The form in which states are compared loses nothing: random runs of entries have the same outcomes and end in the same
 //! state, whether it is applied after each entry or only at the end.
 
-use holdfast_core::entry::Holder;
+use holdfast_state::entry::Holder;
 
 use super::*;
 use crate::leases::reductions::Random;

@@ -1,0 +1,69 @@
+//! Acquisition: a free or expired key gets a holder, and the entry's index as its fencing token.
+
+use crate::context::EntryContext;
+use crate::events::{KeyChange, record_event};
+use crate::index::{index_key, put_key};
+use crate::limits::TOKEN_MAX;
+use crate::outcome::KeyRefusal;
+use crate::platform::Platform;
+use crate::record::{Claim, KeyHolder, KeyRecord};
+use crate::release::expire;
+use holdfast_tables::{StateError, ensure};
+use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
+
+/// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
+///
+/// The caller has checked [`acquisition_blocker`]. A key that has not expired stops the replica.
+pub fn hold(
+    cx: &mut EntryContext<impl Platform>,
+    key: &KeyConfig,
+    expired: Option<KeyRecord>,
+    holder: KeyHolder,
+    expiry_ms: u64,
+    claim: Option<Claim>,
+) -> Result<u64, StateError> {
+    let token = if planted(Bug::TokenFromTheClock) { cx.now_ms } else { cx.at.index };
+    ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
+    if let Some(expired) = expired {
+        ensure(expired.token < token, || {
+            format!("token {} of key {:?} is followed by {token}", expired.token, key.name)
+        })?;
+        expire(cx, &key.namespace, &key.name, &expired)?;
+    }
+    let expires_at_ms = cx.now_ms.saturating_add(expiry_ms);
+    let change = KeyChange::Acquired { tag: key.tag.clone(), holder: holder.clone() };
+    record_event(cx, &key.namespace, &key.name, token, change)?;
+    let record = KeyRecord {
+        tag: key.tag.clone(),
+        holder,
+        token,
+        allow_renew: true,
+        acquired_at_ms: cx.now_ms,
+        expires_at_ms,
+        indexed_at_ms: expires_at_ms,
+        claim,
+        client: None,
+        is_managed: false,
+        is_stopped: false,
+    };
+    put_key(cx, &key.namespace, &key.name, &record);
+    index_key(cx, &key.namespace, &key.name, &record);
+    cx.progress.keys_held += 1;
+    Ok(token)
+}
+
+/// Why no free key can be acquired now, whichever it is.
+pub fn acquisition_blocker(cx: &EntryContext<impl Platform>) -> Result<Option<KeyRefusal>, StateError> {
+    if let Some(by) = &cx.superseded_by {
+        return Ok(Some(KeyRefusal::Superseded { by: by.clone() }));
+    }
+    if let Some(split) = &cx.checksums.split {
+        // On some replica the key may be held (invariant 6).
+        return Ok(Some(KeyRefusal::ChecksumsDiffer { index: split.index }));
+    }
+    // The backup cannot know who got the key after it was made (invariant 1).
+    let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
+    let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
+    Ok(quarantine.map(|wait_ms| KeyRefusal::Restored { wait_ms }))
+}

@@ -1,0 +1,53 @@
+//! Claims make a lock's acquisition safe to retry and to withdraw, and leave nothing once the key is free.
+//!
+//! All attempts of one request carry the same claim. The first to be applied acquires the key, and the others get its token again
+//! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring
+//! attempt can have handed out the token, and if that attempt did not, the key can be freed at once (invariant 1).
+
+use crate::commands::{Lock, Withdrawal};
+use crate::context::EntryContext;
+use crate::locks::acquire_lock;
+use crate::outcome::{Grant, KeyRefusal, KeyResult};
+use crate::platform::Platform;
+use crate::reads::KeyReads;
+use crate::record::{Claim, KeyHolder, KeyRecord};
+use crate::release::free_key;
+use holdfast_tables::StateError;
+
+/// As [`acquire_lock`], but a repetition under the claim `id` gets the same token.
+pub fn claim_lock(
+    cx: &mut EntryContext<impl Platform>,
+    lock: &Lock,
+    id: u128,
+    attempt: u64,
+) -> KeyResult<Grant> {
+    let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
+    let Some(KeyRecord { token, holder: KeyHolder::Program { expiry_ms, .. }, .. }) =
+        held.filter(|key| key.is_claimed_by(id, cx.now_ms))
+    else {
+        return acquire_lock(cx, lock, Some(Claim { id, only_attempt: Some(attempt) }));
+    };
+    cx.replayed = true;
+    Ok(match cx.cluster()?.lock_lease(Some(expiry_ms), cx.format_level) {
+        Ok(lease) => Ok(Grant { token, lease }),
+        Err(error) => Err(KeyRefusal::Lease(error.to_string())),
+    })
+}
+
+/// Frees a key whose token no program has received, and returns whether there was one. The caller must refuse later
+/// attempts of a withdrawn claim.
+pub fn withdraw(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    what: &Withdrawal,
+) -> Result<bool, StateError> {
+    let is_meant = |claim: Claim| match what {
+        Withdrawal::Attempt { attempt, .. } => claim.only_attempt == Some(*attempt),
+        Withdrawal::Claim(id) => claim.id == *id,
+    };
+    let held = cx.view().key(namespace, name)?.filter(|key| key.claim.is_some_and(is_meant));
+    let Some(key) = held else { return Ok(false) };
+    free_key(cx, namespace, name, &key)?;
+    Ok(true)
+}

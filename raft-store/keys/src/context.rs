@@ -1,0 +1,90 @@
+//! One log entry while it is applied.
+
+use crate::outcome::{KeyNotice, Tally};
+use holdfast_tables::codec::{Format, encode_at};
+use holdfast_tables::{
+    ChecksumsRecord, ClusterRecord, Head, Position, ProgressRecord, StateError, Table, Txn, View, damaged,
+    row_keys, seal,
+};
+use holdfast_types::planted::{Bug, planted, wall_ms};
+
+/// What every rule takes as `cx`: the transaction, the entry's position and time, and the cluster's own records.
+pub struct EntryContext<'s, 'b, P> {
+    pub txn: &'s mut Txn<'b>,
+    pub at: Position,
+    /// Cluster time of this entry, in milliseconds.
+    pub now_ms: u64,
+    /// The format level in force ([`holdfast_tables::codec`]).
+    pub format_level: u32,
+    /// `None` until the cluster is formed.
+    pub cluster: Option<ClusterRecord>,
+    /// Written back when the entry ends.
+    pub progress: ProgressRecord,
+    pub checksums: ChecksumsRecord,
+    /// The cluster that was restored in the place of this one. While it is set, no key is acquired or renewed.
+    pub superseded_by: Option<String>,
+    /// Whether the outcome is that of an earlier attempt of the same request.
+    pub replayed: bool,
+    /// The state of the [`crate::Platform`].
+    pub platform: P,
+    pub(crate) tally: Tally,
+    pub(crate) notices: Vec<KeyNotice>,
+    pub(crate) next_event: u32,
+}
+
+impl<'s, 'b, P> EntryContext<'s, 'b, P> {
+    /// `head` comes from [`Txn::take_head`], and has the entry's cluster time.
+    pub fn begin(txn: &'s mut Txn<'b>, at: Position, head: Head, platform: P) -> Self {
+        let Head { format_level, cluster, progress, checksums, superseded_by } = head;
+        Self {
+            txn,
+            at,
+            now_ms: if planted(Bug::ApplyReadsTheClock) { wall_ms() } else { progress.cluster_time_ms },
+            format_level,
+            cluster,
+            progress,
+            checksums,
+            superseded_by,
+            replayed: false,
+            platform,
+            tally: Tally::default(),
+            notices: Vec::new(),
+            next_event: 0,
+        }
+    }
+
+    /// Ends the entry, and adds its writes to the running checksum.
+    pub fn finish(self) -> (P, Vec<KeyNotice>, Tally) {
+        let Self { txn, at, format_level, cluster, progress, checksums, superseded_by, .. } = self;
+        seal(txn, at, Head { format_level, cluster, progress, checksums, superseded_by });
+        (self.platform, self.notices, self.tally)
+    }
+
+    /// Reads the state, with the writes of this entry.
+    pub fn view(&self) -> View<&Txn<'b>> {
+        View(&*self.txn)
+    }
+
+    /// The bytes of a record at the level in force.
+    pub fn encode(&self, record: &impl Format) -> Vec<u8> {
+        encode_at(record, self.format_level)
+    }
+
+    /// The cluster's record. Only the entry that forms the cluster runs without one.
+    pub fn cluster(&self) -> Result<&ClusterRecord, StateError> {
+        self.cluster.as_ref().ok_or_else(|| damaged("a command ran before the cluster was formed"))
+    }
+
+    /// Moves the entry of `row` in an index by time. `None` stands for no entry.
+    pub fn reindex(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
+        if from_ms == to_ms {
+            return;
+        }
+        if let Some(at_ms) = from_ms {
+            self.txn.delete(table, row_keys::timed(at_ms, row));
+        }
+        if let Some(at_ms) = to_ms {
+            self.txn.put(table, row_keys::timed(at_ms, row), Vec::new());
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Keys that programs hold without a drone.
+//!
+//! They share everything with the keys of backends: names, tokens, expiry, sweep. A program counts its deadlines from the
+//! moment when it sent the request, and ends what relies on the key by itself.
+
+use crate::acquire::{acquisition_blocker, hold};
+use crate::commands::{Lock, LockToken};
+use crate::context::EntryContext;
+use crate::index::{extend_key, put_key, tell_renewal};
+use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
+use crate::outcome::{Grant, KeyRefusal, KeyResult, RenewedKey};
+use crate::pages::change_lease;
+use crate::platform::Platform;
+use crate::reads::KeyReads;
+use crate::record::{Claim, KeyHolder, KeyRecord};
+use crate::release::free_key;
+use crate::renew::put_renewability;
+use holdfast_tables::StateError;
+use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
+
+/// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
+pub fn acquire_lock<P: Platform>(
+    cx: &mut EntryContext<P>,
+    Lock { key, holder, expiry_ms }: &Lock,
+    claim: Option<Claim>,
+) -> KeyResult<Grant> {
+    let mut held = cx.view().key(&key.namespace, &key.name)?;
+    if let Some(record) =
+        held.take_if(|record| planted(Bug::LockIgnoresHolder) && record.backend_id().is_none())
+    {
+        free_key(cx, &key.namespace, &key.name, &record)?;
+    }
+    if let Some(record) = held.take_if(|record| record.expires_at_ms > cx.now_ms) {
+        let (KeyHolder::Backend { id: holder, .. } | KeyHolder::Program { name: holder, .. }) = record.holder;
+        return Ok(Err(KeyRefusal::Held { holder }));
+    }
+    if let Some(holder) = P::reserved_by(cx, key)? {
+        return Ok(Err(KeyRefusal::Held { holder }));
+    }
+    let lease = match cx.cluster()?.lock_lease(*expiry_ms, cx.format_level) {
+        Ok(lease) => lease,
+        Err(error) => return Ok(Err(KeyRefusal::Lease(error.to_string()))),
+    };
+    if let Some(refusal) = acquisition_blocker(cx)? {
+        return Ok(Err(refusal));
+    }
+    if cx.progress.keys_held >= KEYS_HELD_FOR_LOCK_MAX {
+        return Ok(Err(KeyRefusal::TooManyKeys));
+    }
+    let holder = KeyHolder::Program { name: holder.clone(), expiry_ms: lease.expiry_ms };
+    let token = hold(cx, key, held, holder, lease.expiry_ms, claim)?;
+    Ok(Ok(Grant { token, lease }))
+}
+
+/// Extends a lock by its ttl, and keeps its token. Keeps invariant 4.
+pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> KeyResult<Grant> {
+    let Some((mut key, expiry_ms)) = find_lock(cx, held)? else { return Ok(Err(KeyRefusal::NotHolder)) };
+    if key.expires_at_ms <= cx.now_ms {
+        return Ok(Err(KeyRefusal::NotHolder));
+    }
+    if key.is_stopped {
+        return Ok(Err(KeyRefusal::Stopped));
+    }
+    if !key.allow_renew || cx.superseded_by.is_some() {
+        return Ok(Err(KeyRefusal::RenewalPrevented));
+    }
+    let lease = match cx.cluster()?.lock_lease(Some(expiry_ms), cx.format_level) {
+        Ok(lease) => lease,
+        Err(error) => return Ok(Err(KeyRefusal::Lease(error.to_string()))),
+    };
+    let &LockToken { ref namespace, ref name, token } = held;
+    if let Some((renewer, id)) = key.paged(namespace, name) {
+        let expires_at_ms = key.expires_at_ms.max(cx.now_ms.saturating_add(expiry_ms));
+        change_lease(cx, renewer, id, |leases, at| leases[at].expires_at_ms = expires_at_ms)?;
+        let named = || RenewedKey::Named { namespace: namespace.clone(), name: name.clone(), token };
+        tell_renewal(cx, named, expires_at_ms);
+    } else {
+        key.mark_received();
+        extend_key(cx, namespace, name, key, expiry_ms);
+    }
+    Ok(Ok(Grant { token, lease }))
+}
+
+/// Returns whether the token held the key until now.
+pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
+    let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
+    free_key(cx, &held.namespace, &held.name, &key)?;
+    Ok(true)
+}
+
+/// Refuses all further renewals, and returns whether the token holds the key. It frees nothing: the program may be at
+/// work until it learns of the stop, or until its lease ends (invariant 1).
+pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
+    let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
+    if planted(Bug::StopFreesTheKey) {
+        return unlock(cx, held);
+    }
+    let stopped = KeyRecord { allow_renew: false, is_stopped: true, ..key };
+    put_renewability(cx, &held.namespace, &held.name, &stopped)?;
+    Ok(true)
+}
+
+/// Records that the holder releases this lock by itself, so that an operator should not.
+pub fn mark_managed(
+    cx: &mut EntryContext<impl Platform>,
+    KeyConfig { namespace, name, .. }: &KeyConfig,
+) -> Result<(), StateError> {
+    if let Some(key) = cx.view().key_row(namespace, name)? {
+        put_key(cx, namespace, name, &KeyRecord { is_managed: true, ..key });
+    }
+    Ok(())
+}
+
+/// The key and its expiry, if a program has it under this token. A backend's key is freed only when the backend has ended.
+fn find_lock(
+    cx: &EntryContext<impl Platform>,
+    held: &LockToken,
+) -> Result<Option<(KeyRecord, u64)>, StateError> {
+    let key = cx.view().key(&held.namespace, &held.name)?.filter(|key| key.token == held.token);
+    Ok(key.and_then(|key| match key.holder {
+        KeyHolder::Program { expiry_ms, .. } => Some((key, expiry_ms)),
+        KeyHolder::Backend { .. } => None,
+    }))
+}

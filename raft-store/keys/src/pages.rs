@@ -1,0 +1,107 @@
+//! What keeps a [`LeasePage`] in step with keys and backends.
+//!
+//! ```text
+//!   acquired ──▶ expiry in `keys` ──first renewal──▶ in its page, renewable ◀──renewal is granted──┐
+//!                      │                                  │        └──prevented, or leaving──▶ not renewable
+//!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
+//! ```
+//!
+//! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round. Renewals leave that
+//! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages. One
+//! that had only members of rounds is never due, so it is deleted with its last lease.
+
+use crate::context::EntryContext;
+use crate::page_record::{LeasePage, PagedLease, Renewable};
+use crate::platform::Platform;
+use crate::reads::KeyReads;
+use crate::record::KeyRecord;
+use crate::renewer::Renewer;
+use crate::rounds::{leave_round, store_rounds};
+use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_tables::{StateError, Table, row_keys};
+
+/// Takes a key out of its page or out of the expiry index, whichever has it.
+pub(crate) fn unindex_key(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    match key.paged(namespace, name) {
+        Some((renewer, id)) => change_lease(cx, renewer, id, |leases, at| drop(leases.remove(at))),
+        None => {
+            cx.txn.delete(
+                Table::KeyExpiry,
+                row_keys::timed(key.indexed_at_ms, &row_keys::pair(namespace, name)),
+            );
+            Ok(())
+        }
+    }
+}
+
+/// Has the next renewal of a key decided by its records. Whatever forbids a renewal must call this.
+pub fn invalidate_renewability(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    id: &str,
+) -> Result<(), StateError> {
+    change_lease(cx, renewer, id, |leases, at| leases[at].renewable = Renewable::NeedsCheck)
+}
+
+/// Takes a lease out of its round and changes it, if a page has it.
+pub(crate) fn change_lease(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    id: &str,
+    change: impl FnOnce(&mut Vec<PagedLease>, usize),
+) -> Result<(), StateError> {
+    let row_key = renewer.page(id);
+    let mut page = cx.view().lease_page(&row_key)?.unwrap_or_default();
+    let Ok(at) = page.find(id) else { return Ok(()) };
+    if page.leases[at].is_in_round() {
+        let mut rounds = cx.view().rounds(renewer)?;
+        leave_round(cx, &mut rounds, &mut page.leases[at])?;
+        store_rounds(cx, renewer, rounds);
+    }
+    change(&mut page.leases, at);
+    store_page(cx, row_key, page);
+    Ok(())
+}
+
+/// Writes a page, and reindexes it if it is due sooner than its entry says.
+pub(crate) fn store_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
+    if page.leases.is_empty() && page.indexed_at_ms == Some(LeasePage::NEVER) {
+        cx.txn.delete(Table::PageExpiry, row_keys::timed(LeasePage::NEVER, &row_key));
+        return cx.txn.delete(Table::LeasePages, row_key);
+    }
+    let due_at_ms = page.due_at_ms();
+    if page.indexed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
+        index_page(cx, &row_key, &mut page, due_at_ms);
+    }
+    put_page(cx, row_key, &page);
+}
+
+pub(crate) fn store_new_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
+    let due_at_ms = page.due_at_ms();
+    index_page(cx, &row_key, &mut page, due_at_ms);
+    put_page(cx, row_key, &page);
+}
+
+pub(crate) fn put_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, page: &LeasePage) {
+    cx.txn.put(Table::LeasePages, row_key, cx.encode(page));
+}
+
+/// Indexes a page under `at_ms` instead of the time that it knows. The caller writes the page.
+pub(crate) fn index_page(
+    cx: &mut EntryContext<impl Platform>,
+    row_key: &[u8],
+    page: &mut LeasePage,
+    at_ms: u64,
+) {
+    if cx.format_level >= FORMAT_LEVEL_OWN_LEASES
+        && let Some(before_ms) = page.indexed_at_ms.replace(at_ms)
+    {
+        cx.txn.delete(Table::PageExpiry, row_keys::timed(before_ms, row_key));
+    }
+    cx.txn.put(Table::PageExpiry, row_keys::timed(at_ms, row_key), Vec::new());
+}

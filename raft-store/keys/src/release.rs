@@ -1,0 +1,59 @@
+//! Release, expiry and revocation: the three ways in which a key becomes free.
+
+use crate::context::EntryContext;
+use crate::events::{KeyChange, record_event};
+use crate::outcome::{KeyNotice, KeyRefusal, KeyResult};
+use crate::pages::unindex_key;
+use crate::platform::Platform;
+use crate::reads::KeyReads;
+use crate::record::KeyRecord;
+use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
+
+/// Frees a key whose holder has ended or given it up. The caller is the platform, which is therefore not told.
+pub fn release(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    let has_expired = key.expires_at_ms <= cx.now_ms;
+    let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
+    record_event(cx, namespace, name, key.token, change)?;
+    cx.txn.delete(Table::Keys, row_keys::pair(namespace, name));
+    unindex_key(cx, namespace, name, key)?;
+    count_down(&mut cx.progress.keys_held, "held keys")?;
+    cx.notices.push(KeyNotice::Freed { namespace: namespace.to_owned(), name: name.to_owned() });
+    Ok(())
+}
+
+/// Frees a key, and tells the platform.
+pub(crate) fn free_key<P: Platform>(
+    cx: &mut EntryContext<P>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    release(cx, namespace, name, key)?;
+    P::key_freed(cx, namespace, name, key)
+}
+
+/// Frees a key whose lease has run out. Keeps invariant 3.
+pub(crate) fn expire(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    ensure(key.expires_at_ms <= cx.now_ms, || format!("key {name:?} is ended before its expiry"))?;
+    cx.tally.expired_keys += 1;
+    free_key(cx, namespace, name, key)
+}
+
+/// Frees an expired key on request, without waiting for a sweep or the next acquisition.
+pub fn revoke_key(cx: &mut EntryContext<impl Platform>, namespace: &str, name: &str) -> KeyResult<()> {
+    let Some(key) = cx.view().key(namespace, name)? else { return Ok(Err(KeyRefusal::NoSuchKey)) };
+    if key.expires_at_ms > cx.now_ms {
+        return Ok(Err(KeyRefusal::NotExpired));
+    }
+    expire(cx, namespace, name, &key).map(Ok)
+}

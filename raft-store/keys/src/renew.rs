@@ -1,0 +1,294 @@
+//! Renewal of many keys at once, by name or as a round, and how it is prevented.
+
+use crate::commands::{RenewKey, RenewRound};
+use crate::context::EntryContext;
+use crate::index::{extend_key, put_key, tell_renewal};
+use crate::outcome::{RenewOutcome, RenewedKey};
+use crate::page_record::{LeasePage, PagedLease, Renewable};
+use crate::pages::{invalidate_renewability, store_new_page, store_page, unindex_key};
+use crate::platform::Platform;
+use crate::reads::KeyReads;
+use crate::record::{KeyHolder, KeyRecord};
+use crate::renewer::{Renewer, page_number};
+use crate::rounds::{join_round, leave_round, store_rounds};
+use holdfast_tables::StateError;
+use holdfast_types::LeaseConfig;
+use holdfast_types::planted::{Bug, planted};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+/// Whether keys that are renewed by name also join their renewer's rounds.
+#[derive(PartialEq)]
+pub enum RenewMode {
+    RenewOnly,
+    JoinRounds,
+}
+
+/// Renews keys by name. Reads and writes each page once at most.
+pub fn renew_keys(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    items: &[RenewKey],
+    mode: RenewMode,
+) -> Result<Vec<RenewOutcome>, StateError> {
+    let formed = cx.cluster()?.lease;
+    let mut rounds = cx.view().rounds(renewer)?;
+    let mut has_joined = false;
+    let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
+    let mut by_page: Vec<_> = items.iter().map(|item| page_number(&item.id)).zip(0..).collect();
+    by_page.sort_unstable();
+    for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
+        let row_key = renewer.numbered_page(of_page[0].0);
+        let stored = cx.view().lease_page(&row_key)?;
+        let is_new = stored.is_none();
+        let mut page = stored.unwrap_or_default();
+        // A key that leaves its round may have to move the page's entry back.
+        let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
+        for &(_, at) in of_page {
+            let item = &items[at];
+            outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
+                Ok(paged @ PagedLease { renewable: Renewable::Yes, .. }) => {
+                    renew_paged(cx, renewer, paged, item, &formed, None)
+                }
+                Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
+                    renew_paged(cx, renewer, paged, item, &formed, Some(ttl_ms))
+                }
+                Ok(paged @ &mut PagedLease { renewable: Renewable::InRound(own_ttl_ms), .. }) => {
+                    paged.expires_at_ms = rounds.expiry_of(paged);
+                    renew_paged(cx, renewer, paged, item, &formed, own_ttl_ms)
+                }
+                _ => renew_by_records(cx, renewer, (&mut page, is_new), item, &formed)?,
+            };
+            if joins
+                && outcomes[at].granted(&formed).is_some()
+                && let Ok(found) = page.find(&item.id)
+            {
+                has_joined |= join_round(cx, &mut rounds, &mut page.leases[found]);
+            }
+        }
+        if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
+            if is_new { store_new_page(cx, row_key, page) } else { store_page(cx, row_key, page) }
+        }
+    }
+    if has_joined {
+        store_rounds(cx, renewer, rounds);
+    }
+    Ok(outcomes)
+}
+
+/// Renews all members of a round with one write. Returns `None`, and changes nothing, if the round has expired or has
+/// other members than the proposer saw.
+pub fn renew_round(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    request: &RenewRound,
+) -> Result<Option<RenewOutcome>, StateError> {
+    if cx.superseded_by.is_some() {
+        // The proposer then renews by name, which gives each key its own refusal.
+        return Ok(None);
+    }
+    let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
+    let mut rounds = cx.view().rounds(renewer)?;
+    let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);
+    let mut pages = BTreeMap::new();
+    let leave = if planted(Bug::RoundKeepsUnnamedKeys) { &[] } else { leave.as_slice() };
+    for id in leave {
+        let page = match pages.entry(renewer.page(id)) {
+            Entry::Occupied(read) => read.into_mut(),
+            Entry::Vacant(unread) => match cx.view().lease_page(unread.key())? {
+                Some(page) => unread.insert(page),
+                None => continue,
+            },
+        };
+        if let Ok(at) = page.find(id)
+            && page.leases[at].renewable == Renewable::InRound(own_ttl_ms)
+        {
+            leave_round(cx, &mut rounds, &mut page.leases[at])?;
+        }
+    }
+    let Some(round) = rounds.get_mut(own_ttl_ms).filter(|round| {
+        let has_named_all = round.members == members || planted(Bug::RoundKeepsUnnamedKeys);
+        ((is_as_seen && has_named_all) || planted(Bug::RoundIgnoresChangedMembers))
+            && (round.expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
+    }) else {
+        return Ok(None);
+    };
+    for (row_key, page) in pages {
+        store_page(cx, row_key, page);
+    }
+    let lease = cx.cluster()?.lease.or_ttl(own_ttl_ms);
+    if is_late(cx, renewer, round.expires_at_ms, &lease) {
+        // Members may have been renewed by name since.
+        for member in cx.view().members(renewer, own_ttl_ms)? {
+            count_if_late(cx, renewer, member.expires_at_ms.max(round.expires_at_ms), &lease);
+        }
+    }
+    round.expires_at_ms = round.expires_at_ms.max(cx.now_ms.saturating_add(lease.expiry_ms));
+    tell_renewal(cx, || RenewedKey::OfRound { row: renewer.row(), own_ttl_ms }, round.expires_at_ms);
+    store_rounds(cx, renewer, rounds);
+    Ok(Some(renewed(own_ttl_ms)))
+}
+
+/// Allows or prevents the renewals of a held key, and returns whether that is a change. A stopped lock stays stopped.
+pub fn set_allow_renew(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: KeyRecord,
+    allow: bool,
+) -> Result<bool, StateError> {
+    let is_change = key.allow_renew != allow && !key.is_stopped;
+    if is_change {
+        put_renewability(cx, namespace, name, &KeyRecord { allow_renew: allow, ..key })?;
+    }
+    Ok(is_change)
+}
+
+/// Writes a key whose `allow_renew` has changed, and makes its next renewal read it.
+pub(crate) fn put_renewability(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+) -> Result<(), StateError> {
+    put_key(cx, namespace, name, key);
+    key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| invalidate_renewability(cx, renewer, id))
+}
+
+/// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
+///
+/// A backend that is ending still renews its key, which it needs until none of its processes is left. One that its drone did
+/// not list does not.
+fn renew_by_records<P: Platform>(
+    cx: &mut EntryContext<P>,
+    renewer: Renewer,
+    (page, is_new): (&mut LeasePage, bool),
+    item: &RenewKey,
+    formed: &LeaseConfig,
+) -> Result<RenewOutcome, StateError> {
+    let id = item.id.as_str();
+    let of_backend;
+    let (namespace, name, client, backend_ttl_ms) = match renewer {
+        Renewer::Drone(drone_id) => {
+            let Some(backend) = P::backend_lease(cx, id)? else { return Ok(RenewOutcome::Unknown) };
+            if backend.renewed_by != Some(drone_id) {
+                return Ok(RenewOutcome::NotHolder);
+            }
+            of_backend = backend.key;
+            (of_backend.namespace.as_str(), of_backend.name.as_str(), None, backend.own_ttl_ms)
+        }
+        Renewer::Client { namespace, id: client } => (namespace, id, Some(client), None),
+    };
+    let Some(mut key) = cx.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+    let own_ttl_ms = match (renewer, &key.holder) {
+        (Renewer::Drone(_), _) if key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder) => {
+            backend_ttl_ms
+        }
+        (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
+            // Readers rely on a lease staying in its page, and one log entry cannot afford a page write
+            // per key.
+            if key.is_paged() && key.client != client {
+                return Ok(RenewOutcome::Unknown);
+            }
+            cx.cluster()?.own_ttl_ms(Some(*expiry_ms))
+        }
+        _ => return Ok(RenewOutcome::NotHolder),
+    };
+    let found = page.find(id);
+    let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
+    if !is_held_by(cx, item, key.token, expires_at_ms) {
+        return Ok(RenewOutcome::NotHolder);
+    }
+    if key.is_stopped {
+        return Ok(RenewOutcome::Stopped);
+    }
+    if (!key.allow_renew && !planted(Bug::RenewalIgnoresPrevention)) || cx.superseded_by.is_some() {
+        return Ok(RenewOutcome::Prevented);
+    }
+    key.mark_received();
+    let can_be_indexed = own_ttl_ms.is_none() || is_new || page.indexed_at_ms.is_some();
+    let at = match found {
+        Ok(at) => at,
+        Err(_) if !page.has_room_for(id) || !can_be_indexed => {
+            let lease = formed.or_ttl(own_ttl_ms);
+            count_if_late(cx, renewer, expires_at_ms, &lease);
+            extend_key(cx, namespace, name, key, lease.expiry_ms);
+            return Ok(renewed(own_ttl_ms));
+        }
+        Err(at) => {
+            let paged = PagedLease {
+                id: id.into(),
+                token: key.token,
+                expires_at_ms,
+                renewable: Renewable::NeedsCheck,
+            };
+            page.leases.insert(at, paged);
+            unindex_key(cx, namespace, name, &key)?;
+            put_key(cx, namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
+            at
+        }
+    };
+    Ok(renew_paged(cx, renewer, &mut page.leases[at], item, formed, own_ttl_ms))
+}
+
+/// Renews a key whose records are known to allow it.
+fn renew_paged(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    paged: &mut PagedLease,
+    item: &RenewKey,
+    formed: &LeaseConfig,
+    own_ttl_ms: Option<u64>,
+) -> RenewOutcome {
+    let lease = &formed.or_ttl(own_ttl_ms);
+    if !is_held_by(cx, item, paged.token, paged.expires_at_ms) {
+        return RenewOutcome::NotHolder;
+    }
+    if cx.superseded_by.is_some() {
+        return RenewOutcome::Prevented;
+    }
+    count_if_late(cx, renewer, paged.expires_at_ms, lease);
+    paged.expires_at_ms = paged.expires_at_ms.max(cx.now_ms.saturating_add(lease.expiry_ms));
+    if !paged.is_in_round() {
+        paged.renewable = Renewable::granted(own_ttl_ms);
+    }
+    let key = || match renewer {
+        Renewer::Drone(_) => RenewedKey::OfBackend { id: item.id.clone(), token: paged.token },
+        Renewer::Client { namespace, .. } => {
+            RenewedKey::Named { namespace: namespace.to_owned(), name: item.id.clone(), token: paged.token }
+        }
+    };
+    tell_renewal(cx, key, paged.expires_at_ms);
+    renewed(own_ttl_ms)
+}
+
+/// Whether a renewal names the token of an unexpired key. With its callers, this keeps invariant 4.
+fn is_held_by(cx: &EntryContext<impl Platform>, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
+    (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
+        && (expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
+}
+
+fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
+    own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
+}
+
+/// Only a drone's renewal can be late. When a client renews says nothing about the cluster.
+fn is_late(
+    cx: &EntryContext<impl Platform>,
+    renewer: Renewer,
+    expires_at_ms: u64,
+    lease: &LeaseConfig,
+) -> bool {
+    let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
+    matches!(renewer, Renewer::Drone(_))
+        && expires_at_ms.saturating_sub(cx.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
+}
+
+fn count_if_late(
+    cx: &mut EntryContext<impl Platform>,
+    renewer: Renewer,
+    expires_at_ms: u64,
+    lease: &LeaseConfig,
+) {
+    cx.tally.late_renewals += u64::from(is_late(cx, renewer, expires_at_ms, lease));
+}

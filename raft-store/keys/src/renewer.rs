@@ -1,0 +1,62 @@
+//! The owner of pages and rounds, and the keys of their rows.
+
+use crate::limits::PAGES_PER_DRONE;
+use holdfast_tables::row_keys;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// No drone's id begins with this byte.
+const CLIENT_MARK: u8 = 0xff;
+
+/// One that renews many keys at once, and has [pages](crate::LeasePage) and [rounds](crate::Rounds) for them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Renewer<'a> {
+    /// Names its keys by the ids of their backends.
+    Drone(i32),
+    /// A [`crate::LockClient`]. Names its locks by their names.
+    Client { namespace: &'a str, id: u128 },
+}
+
+impl From<i32> for Renewer<'_> {
+    fn from(drone_id: i32) -> Self {
+        Self::Drone(drone_id)
+    }
+}
+
+impl<'a> Renewer<'a> {
+    /// Its key in `rounds`.
+    pub fn row(self) -> Vec<u8> {
+        match self {
+            Self::Drone(id) => row_keys::drone(id),
+            Self::Client { namespace, id } => {
+                [&[CLIENT_MARK][..], &id.to_be_bytes(), namespace.as_bytes(), &[0]].concat()
+            }
+        }
+    }
+
+    /// The key of one of its pages in `lease_pages`.
+    pub fn numbered_page(self, number: u8) -> Vec<u8> {
+        let mut key = self.row();
+        key.push(number);
+        key
+    }
+
+    /// The key of the page that a lease belongs to.
+    pub fn page(self, id: &str) -> Vec<u8> {
+        self.numbered_page(page_number(id))
+    }
+
+    pub fn of_row(row: &'a [u8]) -> Option<Self> {
+        let [CLIENT_MARK, client @ .., 0] = row else { return row_keys::split_drone(row).map(Self::Drone) };
+        let (id, namespace) = client.split_first_chunk()?;
+        Some(Self::Client { namespace: str::from_utf8(namespace).ok()?, id: u128::from_be_bytes(*id) })
+    }
+
+    pub fn of_page(row: &'a [u8]) -> Option<Self> {
+        Self::of_row(row.split_last()?.1)
+    }
+}
+
+/// Which of its renewer's pages a lease belongs to.
+pub fn page_number(id: &str) -> u8 {
+    xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
+}

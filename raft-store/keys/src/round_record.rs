@@ -1,0 +1,43 @@
+//! The expiry that the keys of one [`crate::Renewer`] and one ttl share.
+
+use crate::page_record::{PagedLease, Renewable};
+use bincode::{Decode, Encode};
+use holdfast_tables::codec::OneVersion;
+
+impl OneVersion for Rounds {}
+
+/// A row of `rounds`. The renewer's [pages](crate::LeasePage) say which keys are members.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Rounds {
+    /// At most [`crate::ROUNDS_PER_DRONE_MAX`], each with another ttl.
+    pub rounds: Vec<Round>,
+    /// The time under which `round_expiry` has the row; `None` until it is written.
+    pub indexed_at_ms: Option<u64>,
+}
+
+/// Keys that one write renews together. A member expires at the later of its own expiry and the round's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Round {
+    /// `None` for the cluster's timeline.
+    pub own_ttl_ms: Option<u64>,
+    pub expires_at_ms: u64,
+    pub members: u32,
+    /// Log index of the last entry in which a key joined or left.
+    pub serial: u64,
+}
+
+impl Rounds {
+    pub fn get(&self, own_ttl_ms: Option<u64>) -> Option<&Round> {
+        self.rounds.iter().find(|round| round.own_ttl_ms == own_ttl_ms)
+    }
+
+    pub(crate) fn get_mut(&mut self, own_ttl_ms: Option<u64>) -> Option<&mut Round> {
+        self.rounds.iter_mut().find(|round| round.own_ttl_ms == own_ttl_ms)
+    }
+
+    /// When a key of this renewer expires.
+    pub fn expiry_of(&self, lease: &PagedLease) -> u64 {
+        let Renewable::InRound(own_ttl_ms) = lease.renewable else { return lease.expires_at_ms };
+        self.get(own_ttl_ms).map_or(0, |round| round.expires_at_ms).max(lease.expires_at_ms)
+    }
+}

@@ -1,0 +1,123 @@
+//! Revoking the key URLs and connection tokens of a key.
+
+use super::limits::{
+    ISSUER_REVOCATIONS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, REVOCATIONS_PER_ISSUER_MAX,
+};
+use super::records::KeyRevocation;
+use super::revocation_reads::RevocationReads;
+use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, take_due};
+use crate::templates::{TemplateReads, put_counts};
+use holdfast_keys::KeyReads;
+use holdfast_tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
+use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::planted::{Bug, planted};
+
+pub(crate) fn revoke_key_tokens(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    user: Option<&str>,
+    issuer: Option<&str>,
+    closes: bool,
+) -> Result<Outcome, StateError> {
+    let issuer = if planted(Bug::RevocationIgnoresIssuer) { None } else { issuer };
+    let row = row_keys::key_revocation(namespace, name, user, issuer);
+    let earlier = if let Some(earlier) = cx.view().key_revocation(&row)? {
+        cx.txn.delete(Table::KeyRevocationEnds, row_keys::timed(earlier.forget_at_ms, &row));
+        earlier
+    } else if let Some(refusal) = take_revocation_quota(cx, issuer)? {
+        return Ok(Outcome::Refused(refusal));
+    } else {
+        KeyRevocation { issuer: issuer.map(str::to_owned), ..KeyRevocation::default() }
+    };
+    let index = cx.at.index;
+    let closes_below = if closes { index } else { earlier.closes_below };
+    put_key_revocation(cx, row, KeyRevocation { index, closes_below, ..earlier });
+    Ok(Outcome::Updated(true))
+}
+
+/// Marks the revocation that this entry has written as that of a deletion, which hides the key's output.
+pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
+    let row = row_keys::key_revocation(namespace, name, None, None);
+    let revocation = cx.view().key_revocation(&row)?;
+    if cx.format_level >= FORMAT_LEVEL_KEY_OUTPUT
+        && let Some(revocation) = revocation
+    {
+        let deleted_at_index = cx.at.index;
+        put_key_revocation(cx, row, KeyRevocation { deleted_at_index, ..revocation });
+    }
+    Ok(())
+}
+
+/// Counts a new revocation, or returns why there is no room for it.
+fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<Option<Refusal>, StateError> {
+    let full = |whose: &str, max: u64| {
+        Ok(Some(Refusal::Full(format!("the number of revocations{whose} in 31 days ({max})"))))
+    };
+    let mut counts = cx.view().template_counts()?;
+    if let Some(issuer) = issuer {
+        let own = cx.view().issuer_revocations(issuer)?;
+        if own >= REVOCATIONS_PER_ISSUER_MAX {
+            return full(" by this access token", REVOCATIONS_PER_ISSUER_MAX);
+        }
+        if counts.issuer_revocations >= ISSUER_REVOCATIONS_MAX {
+            return full(" by all connect tokens", ISSUER_REVOCATIONS_MAX);
+        }
+        counts.issuer_revocations += 1;
+        put_issuer_revocations(cx, issuer, own + 1);
+    } else if counts.key_revocations >= KEY_REVOCATIONS_MAX {
+        return full("", KEY_REVOCATIONS_MAX);
+    } else {
+        counts.key_revocations += 1;
+    }
+    put_counts(cx, &counts);
+    Ok(None)
+}
+
+fn return_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<(), StateError> {
+    let mut counts = cx.view().template_counts()?;
+    if let Some(issuer) = issuer {
+        let mut own = cx.view().issuer_revocations(issuer)?;
+        count_down(&mut own, "revocations of an issuer")?;
+        count_down(&mut counts.issuer_revocations, "revocations of issuers")?;
+        put_issuer_revocations(cx, issuer, own);
+    } else {
+        count_down(&mut counts.key_revocations, "revocations of keys")?;
+    }
+    put_counts(cx, &counts);
+    Ok(())
+}
+
+fn put_issuer_revocations(cx: &mut Context, issuer: &str, count: u64) {
+    match count {
+        0 => cx.txn.delete(Table::IssuerRevocations, issuer.into()),
+        _ => cx.txn.put(Table::IssuerRevocations, issuer.into(), count.to_be_bytes().into()),
+    }
+}
+
+/// Stores a revocation, and remembers it for the full time from now on.
+fn put_key_revocation(cx: &mut Context, row: Vec<u8>, revocation: KeyRevocation) {
+    let forget_at_ms = cx.now_ms.saturating_add(KEY_REVOCATION_KEEP_MS);
+    cx.txn.put(Table::KeyRevocationEnds, row_keys::timed(forget_at_ms, &row), Vec::new());
+    cx.txn.put(Table::KeyRevocations, row, cx.encode(&KeyRevocation { forget_at_ms, ..revocation }));
+}
+
+pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> {
+    for row in take_due(cx, Table::KeyRevocationEnds, cx.now_ms, SWEEP_RECORDS_MAX)? {
+        let mut parts = row.split('\0');
+        let (Some(namespace), Some(name), Some(revocation)) =
+            (parts.next(), parts.next(), cx.view().key_revocation(row.as_bytes())?)
+        else {
+            return Err(damaged("an entry of key_revocation_ends"));
+        };
+        // A connection token can be valid for a year, and a connection can stay open for any time. Neither outlasts its
+        // backend, and no revoked token leads to a backend that was started after the revocation.
+        if cx.view().key_row(namespace, name)?.is_some_and(|key| key.token < revocation.index) {
+            put_key_revocation(cx, row.into_bytes(), revocation);
+        } else {
+            return_revocation_quota(cx, revocation.issuer.as_deref())?;
+            cx.txn.delete(Table::KeyRevocations, row.into_bytes());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,122 @@
+//! Reads of alarms.
+
+use super::records::{AlarmCounts, AlarmRecord, UnsavedAlarm};
+use crate::backends::{BackendReads, BackendRecord};
+use crate::files::{FileReads, key_of};
+use crate::templates::TemplateReads;
+use easy_ext::ext;
+use holdfast_keys::KeyReads;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, row_keys};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
+
+/// What has become of the files that an [`UnsavedAlarm`] waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlarmResults {
+    /// They are saved or were deleted by an operator, or the alarm's template is gone.
+    Settled,
+    /// The backend with this token runs on the working copy that has them.
+    InUse { token: u64 },
+    /// The key waits for its home to save them.
+    AtHome,
+    /// The key has gone on without them, or its next start would.
+    Lost,
+}
+
+#[ext(AlarmReads)]
+pub impl<R: ReadState> View<R> {
+    fn alarm_counts(&self) -> Result<AlarmCounts, StateError> {
+        Ok(self.read(Table::Meta, row_keys::ALARM_COUNTS)?.unwrap_or_default())
+    }
+
+    /// The alarm of a key. One whose template was deleted does not count.
+    fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
+        let Some(alarm) = self.stored_alarm(namespace, name)? else { return Ok(None) };
+        Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
+    }
+
+    fn stored_alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
+        self.read(Table::Alarms, &row_keys::pair(namespace, name))
+    }
+
+    /// The alarm of a key that has ended and waits for a save. One whose template was deleted does not count.
+    fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
+        let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
+        Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
+    }
+
+    fn stored_unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
+        self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
+    }
+
+    /// Up to `limit` rows of `unsaved_alarms`, after the [`holdfast_tables::row_keys::pair`] `after`.
+    fn unsaved_alarms(
+        &self,
+        after: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, UnsavedAlarm)>, StateError> {
+        let rows = self.0.scan(Table::UnsavedAlarms, &row_keys::after(after.to_vec()), None, limit)?;
+        rows.iter().map(|(row, alarm)| Ok((key_of(row)?, decode(alarm)?))).collect()
+    }
+
+    /// `apply` decides by this, and the leader finds by it what to propose.
+    fn alarm_results(
+        &self,
+        namespace: &str,
+        name: &str,
+        alarm: &UnsavedAlarm,
+        now_ms: u64,
+    ) -> Result<AlarmResults, StateError> {
+        let key = KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
+        let record = self.files(&key)?.unwrap_or_default();
+        if record.is_deleted() || !self.has_template(&alarm.template, alarm.template_id)? {
+            return Ok(AlarmResults::Settled);
+        }
+        let epoch = self.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
+        let token = match record.writes_of(alarm.token, epoch) {
+            Writes::Saved => return Ok(AlarmResults::Settled),
+            Writes::Lost | Writes::Unknown => return Ok(AlarmResults::Lost),
+            Writes::AtHome { token } => token,
+        };
+        if self.key(namespace, name)?.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
+            return Ok(AlarmResults::InUse { token });
+        }
+        // A home that lives and cannot save is waited for: the store may be away for every drone.
+        let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
+            HomeState::Declared => true,
+            _ if alarm.on_loss != OnLoss::Resume => false,
+            HomeState::Gone => true,
+            HomeState::Present => record.has_save_problem(SaveProblemKind::Missing),
+        };
+        Ok(if is_lost { AlarmResults::Lost } else { AlarmResults::AtHome })
+    }
+
+    fn has_template(&self, name: &str, template_id: u64) -> Result<bool, StateError> {
+        Ok(self.template(name)?.is_some_and(|template| template.first_version == template_id))
+    }
+
+    /// The number of a namespace's rows in `alarms`.
+    fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
+        let row = row_keys::pair(namespace, "");
+        Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
+    }
+
+    /// The record of a backend, if it holds its key at `now_ms`, on this drone and with this token.
+    fn holding_backend(
+        &self,
+        drone_id: i32,
+        backend_id: &str,
+        token: u64,
+        now_ms: u64,
+    ) -> Result<Option<BackendRecord>, StateError> {
+        let Some(backend) = self.backend(backend_id)?.filter(|it| it.drone.id == drone_id) else {
+            return Ok(None);
+        };
+        let key = self.key(&backend.key.namespace, &backend.key.name)?;
+        let holds = key.is_some_and(|key| {
+            key.backend_id() == Some(backend_id) && key.token == token && key.expires_at_ms > now_ms
+        });
+        Ok(holds.then_some(backend))
+    }
+}

@@ -1,0 +1,145 @@
+//! Alarms. They use wall-clock milliseconds since 1970, because cluster time stands still during an outage.
+
+use super::limits::LATER_ALARMS_MAX;
+use bincode::{Decode, Encode};
+use holdfast_tables::appended_field;
+use holdfast_tables::codec::OneVersion;
+use holdfast_tables::row_keys;
+use holdfast_types::files::OnLoss;
+
+appended_field!(AlarmRecord, unread_since: Option<u64>, is_passed_over: bool, later: Vec<LaterAlarm>);
+appended_field!(AlarmCounts, unsaved: u64);
+impl OneVersion for UnsavedAlarm {}
+
+/// `alarms/{namespace}\0{name}`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct AlarmRecord {
+    pub template: String,
+    /// The template's `first_version`. Deleting the template voids the alarm, even if its name is reused.
+    pub template_id: u64,
+    pub tag: String,
+    pub at_ms: u64,
+    /// The log index at which the leader found the alarm due, or at which it was set again while due. A
+    /// backend with a larger token started after that.
+    pub rung_index: Option<u64>,
+    /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token
+    /// cannot change it.
+    pub unread_since: Option<u64>,
+    /// Such a backend has tried to change it, and so is not kept from idling out.
+    pub is_passed_over: bool,
+    /// The alarms that take its place in turn when it ends, the earliest first.
+    pub later: Vec<LaterAlarm>,
+}
+
+/// An alarm that waits behind another, because whoever set the second could not know of the first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct LaterAlarm {
+    pub at_ms: u64,
+    /// No backend has set or read it, so none can change it.
+    pub is_unread: bool,
+}
+
+impl AlarmRecord {
+    /// The entry in `alarm_times`, where rung alarms come first, at time 0. `key` is the alarm's row key.
+    pub fn time_entry(&self, key: &[u8]) -> Vec<u8> {
+        let at_ms = if self.rung_index.is_some() { 0 } else { self.at_ms.max(1) };
+        row_keys::due_start(&self.template, self.template_id, at_ms, key)
+    }
+
+    /// Whether both start the same template with the same tag at the same time.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
+    }
+
+    /// Whether it was set during the run of the backend with this token, which has not read it.
+    pub fn is_unread_by(&self, token: u64) -> bool {
+        self.unread_since.is_some_and(|index| index > token)
+    }
+
+    /// The alarms that remain after the backend with this token requests `wanted`, or no alarm, at log index
+    /// `index`. The request replaces only alarms that the backend can know of.
+    pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
+        let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
+        let is_unread = self.is_unread_by(token);
+        match wanted {
+            Some(wanted) if !is_unread && self.is_same(&wanted) => {
+                return Some(Self { rung_index: self.rung_index.map(|_| index), later, ..wanted });
+            }
+            wanted if !is_unread && later.is_empty() => return wanted,
+            wanted => later.extend(wanted.map(|it| LaterAlarm { at_ms: it.at_ms, is_unread: false })),
+        }
+        let left = if is_unread { self.beside(later, index) } else { self.replaced_by(later, index) };
+        left.map(|left| Self { is_passed_over: left.unread_since.is_some(), ..left })
+    }
+
+    /// What is left when its work is done.
+    pub(crate) fn finished(&self, index: u64) -> Option<Self> {
+        self.replaced_by(self.later.clone(), index)
+    }
+
+    /// Adds an alarm that no backend knows of.
+    pub(crate) fn with_unread(&self, at_ms: u64, index: u64) -> Option<Self> {
+        self.beside([&self.later[..], &[LaterAlarm { at_ms, is_unread: true }]].concat(), index)
+    }
+
+    /// This alarm and the others. It stays the first if it is due already.
+    fn beside(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
+        if self.rung_index.is_none() && others.iter().any(|other| other.at_ms < self.at_ms) {
+            others.push(LaterAlarm { at_ms: self.at_ms, is_unread: self.unread_since.is_some() });
+            return self.replaced_by(others, index);
+        }
+        others.sort_unstable();
+        others.truncate(LATER_ALARMS_MAX);
+        Some(Self { later: others, ..self.clone() })
+    }
+
+    fn replaced_by(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
+        others.sort_unstable();
+        let (first, later) = others.split_first()?;
+        Some(Self {
+            at_ms: first.at_ms,
+            rung_index: None,
+            unread_since: first.is_unread.then_some(index),
+            is_passed_over: false,
+            later: later.iter().copied().take(LATER_ALARMS_MAX).collect(),
+            ..self.clone()
+        })
+    }
+}
+
+/// `unsaved_alarms/{namespace}\0{name}`: an ended alarm, until its backend's writes up to then are saved.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct UnsavedAlarm {
+    /// These four are those of its [`AlarmRecord`].
+    pub template: String,
+    pub template_id: u64,
+    pub tag: String,
+    pub at_ms: u64,
+    /// The backend's token, `on_loss` and ttl. Its own record may be swept first.
+    pub token: u64,
+    pub on_loss: OnLoss,
+    pub ttl_ms: u64,
+    /// The log index and the cluster time at which the alarm ended.
+    pub index: u64,
+    pub since_ms: u64,
+}
+
+/// `meta/alarm_counts`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct AlarmCounts {
+    /// The rows of `alarms`, including void ones that are not deleted yet.
+    pub alarms: u64,
+    /// Those that have rung.
+    pub rung: u64,
+    /// Before this time no alarm must ring or be deleted, so the leader does not search. `None` means never.
+    pub next_at_ms: Option<u64>,
+    /// The rows of `unsaved_alarms`.
+    pub unsaved: u64,
+}
+
+impl AlarmCounts {
+    /// Whether the leader should propose [`crate::alarms::AlarmCommand::Ring`].
+    pub fn should_ring(&self, wall_ms: u64) -> bool {
+        self.next_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
+    }
+}

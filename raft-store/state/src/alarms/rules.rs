@@ -1,0 +1,258 @@
+//! Alarms: a key that becomes a kept key at a time of day.
+//!
+//! ```text
+//!   set ──▶ waiting ──Ring──▶ rung: the key is kept ──▶ moved, deleted, or done
+//! ```
+//!
+//! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
+//! of any kept key (`key_rules.rs`). A key that an operator keeps stays as it is.
+//!
+//! From [`holdfast_tables::codec::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
+//! that was due before its start and has not been set since, and by a request also one that it has set or
+//! read. `unsaved_alarms.rs` brings an alarm back if the backend's files are lost.
+//!
+//! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
+//! would read the tombstone of every alarm that has rung since the last compaction.
+
+use super::limits::{ALARMS_MAX, ALARMS_PER_ENTRY_MAX, ALARMS_PER_NAMESPACE_MAX};
+use super::reads::AlarmReads;
+use super::records::{AlarmCounts, AlarmRecord};
+use super::unsaved::await_save;
+use super::writes::{TimeEntry, has_lasting_alarms, put_alarm_counts, replace_alarm};
+use crate::backends::{BackendReads, BackendRecord, back_off_ms, backend_changed, put_backend};
+use crate::entry::{Context, Outcome, Refusal};
+use crate::kept::{Due, Keep, change_rules};
+use crate::templates::{TEMPLATES_MAX, TemplateReads};
+use holdfast_keys::{KeyReads, KeyRecord};
+use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
+use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
+
+/// Most cursors that one entry reads. Only deleted templates can exceed it, and each entry removes some.
+const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
+
+pub(super) fn wake_key(
+    cx: &mut Context,
+    key: &KeyConfig,
+    template: &str,
+    at_ms: u64,
+) -> Result<Outcome, StateError> {
+    let index = cx.at.index;
+    let mut alarm = match new_alarm(cx, key, template, at_ms, index)? {
+        Ok(alarm) => alarm,
+        Err(refusal) => return Ok(Outcome::Refused(refusal)),
+    };
+    // Set to the same time, an alarm that is due stays due.
+    let same = cx.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
+    alarm.rung_index = same.and_then(|old| old.rung_index);
+    if has_lasting_alarms(cx) && !planted(Bug::RunEndsANewerAlarm) {
+        alarm.rung_index = alarm.rung_index.map(|_| index);
+        alarm.unread_since = Some(index);
+    }
+    replace_alarm(cx, &key.namespace, &key.name, Some(alarm))
+}
+
+/// Sets or deletes the alarm for the backend that holds the key.
+pub(super) fn change_alarm(
+    cx: &mut Context,
+    id: &str,
+    backend: &BackendRecord,
+    sequence: u64,
+    at_ms: Option<u64>,
+) -> Result<Outcome, StateError> {
+    let Some(from) = &backend.template else { return Ok(Outcome::Refused(Refusal::NoTemplateForAlarm)) };
+    if backend.alarm_sequence >= Some(sequence) {
+        return Ok(Outcome::Updated(false));
+    }
+    let key = &backend.key;
+    let old = cx.view().alarm(&key.namespace, &key.name)?;
+    // The backend may be that of a tenant who may not use the other template.
+    let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
+    let wanted = match at_ms {
+        Some(_) if is_foreign => return Ok(Outcome::Refused(Refusal::AlarmOfOtherTemplate)),
+        Some(at_ms) => match new_alarm(cx, key, &from.name, at_ms, from.version)? {
+            Ok(alarm) => Some(alarm),
+            Err(refusal) => return Ok(Outcome::Refused(refusal)),
+        },
+        None => None,
+    };
+    let is_same = old.as_ref().zip(wanted.as_ref()).is_some_and(|(old, wanted)| old.is_same(wanted));
+    let new = match &old {
+        Some(old) if !is_foreign && has_lasting_alarms(cx) => {
+            old.changed_by(backend.token, wanted, cx.at.index)
+        }
+        Some(old) if is_foreign || is_same => Some(old.clone()),
+        _ => wanted,
+    };
+    let outcome = replace_alarm(cx, &key.namespace, &key.name, new)?;
+
+    let mut backend = cx.view().known_backend(id)?;
+    backend.alarm_sequence = Some(sequence);
+    if !is_foreign
+        && has_lasting_alarms(cx)
+        && let Some(old) = old
+    {
+        let is_due = old.rung_index.is_some();
+        if old.is_unread_by(backend.token) {
+            // As after a change that ends a due alarm, the idle limit counts from now.
+            if is_due
+                && !old.is_passed_over
+                && let Some(activity) = backend.activity.as_mut()
+            {
+                activity.kept_alive_at_ms = Some(cx.now_ms);
+            }
+        } else if !is_same && (is_due || at_ms.is_none()) {
+            let awaits_save = await_save(cx, &backend, old.at_ms)?;
+            if awaits_save && is_due && backend.was_started_by_alarm() {
+                backend.ended_alarm_ms.get_or_insert(old.at_ms);
+            }
+        }
+    }
+    put_backend(cx, id, &mut backend);
+    Ok(outcome)
+}
+
+/// Builds a waiting alarm, unless the key may not have one. `known_at` is a log index at which the caller
+/// knew the template; one created later is a different template with the same name.
+fn new_alarm(
+    cx: &Context,
+    key: &KeyConfig,
+    template: &str,
+    at_ms: u64,
+    known_at: u64,
+) -> Result<Result<AlarmRecord, Refusal>, StateError> {
+    let record = cx.view().template_in(&key.namespace, template)?;
+    let Some(record) = record.filter(|it| it.first_version <= known_at) else {
+        return Ok(Err(Refusal::NoSuchTemplate(template.to_owned())));
+    };
+    let full = |what| Ok(Err(Refusal::Full(what)));
+    match cx.view().stored_alarm(&key.namespace, &key.name)? {
+        None if cx.view().alarm_counts()?.alarms >= ALARMS_MAX => {
+            full(format!("the number of alarms ({ALARMS_MAX})"))
+        }
+        None if cx.view().namespace_alarms(&key.namespace)? >= ALARMS_PER_NAMESPACE_MAX => {
+            full(format!("the number of alarms in one namespace ({ALARMS_PER_NAMESPACE_MAX})"))
+        }
+        _ => Ok(Ok(AlarmRecord {
+            template: template.to_owned(),
+            template_id: record.first_version,
+            tag: key.tag.clone(),
+            at_ms,
+            ..AlarmRecord::default()
+        })),
+    }
+}
+
+/// Templates get equal shares of the entry, so that one with a burst of alarms delays no other.
+pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
+    let mut due = Vec::new();
+    let mut next_at_ms = Vec::new();
+    for (row, cursor) in cx.txn.scan(Table::AlarmCursors, &[], None, CURSORS_PER_ENTRY_MAX)? {
+        let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&cursor)?;
+        let is_void = !cx.view().has_template(template, template_id)?;
+        if is_void || at_ms <= wall_ms {
+            let end = row_keys::due_start(template, template_id + 1, 0, &[]);
+            due.push((row, cursor..end, is_void));
+        } else {
+            next_at_ms.push(at_ms);
+        }
+    }
+    if due.len() + next_at_ms.len() == CURSORS_PER_ENTRY_MAX {
+        next_at_ms.push(0);
+    }
+    let share = (ALARMS_PER_ENTRY_MAX / due.len().max(1)).max(1);
+    let mut has_changed = false;
+    for (row, range, is_void) in due {
+        let mut next = None;
+        let entries = cx.txn.scan(Table::AlarmTimes, &range.start, Some(&range.end), share + 1)?;
+        for (done, (entry, _)) in entries.into_iter().enumerate() {
+            let TimeEntry { at_ms, namespace, name, .. } = TimeEntry::split(&entry)?;
+            if done == share || (!is_void && at_ms > wall_ms) {
+                next_at_ms.push(if is_void { 0 } else { at_ms });
+                next = Some(entry);
+                break;
+            } else if is_void {
+                replace_alarm(cx, namespace, name, None)?;
+            } else {
+                ring_alarm(cx, namespace.to_owned(), name.to_owned())?;
+            }
+            has_changed = true;
+        }
+        match next {
+            Some(entry) => cx.txn.put(Table::AlarmCursors, row, entry),
+            None => cx.txn.delete(Table::AlarmCursors, row),
+        }
+    }
+    let counts = AlarmCounts { next_at_ms: next_at_ms.into_iter().min(), ..cx.view().alarm_counts()? };
+    put_alarm_counts(cx, &counts);
+    Ok(Outcome::Updated(has_changed))
+}
+
+fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), StateError> {
+    let alarm = cx.view().stored_alarm(&namespace, &name)?;
+    let alarm = alarm.ok_or_else(|| damaged("an entry of alarm_times has no alarm"))?;
+    let key = KeyConfig { namespace, name, tag: alarm.tag.clone() };
+    let held = cx.view().key(&key.namespace, &key.name)?;
+    let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
+    let mut due = Due { version: 0, at_ms: cx.now_ms };
+    // Keep the back-off, or a backend that moves its alarm to now and crashes would never back off.
+    if let Some((id, last)) = cx.view().last_backend(&key)?
+        && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
+    {
+        keep.quick_ends = last.crashes(cx.now_ms).max(last.failed_starts);
+        let ended_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
+        let at_ms = keep.quick_ends.checked_sub(2).map_or(0, |n| ended_at_ms.saturating_add(back_off_ms(n)));
+        if at_ms > cx.now_ms {
+            let current = cx.view().template(&from.name)?.map_or(0, |current| current.version);
+            due = Due { version: from.version.min(current), at_ms };
+        }
+        keep.last_backend = held.is_none().then_some(id);
+    }
+    keep.due = held.is_none().then_some(due);
+    let rung = AlarmRecord { rung_index: Some(cx.at.index), ..alarm };
+    replace_alarm(cx, &key.namespace, &key.name, Some(rung))?;
+    change_rules(cx, &key.namespace, &key.name, |rules| {
+        if rules.keep.is_none() {
+            (rules.keep, rules.is_by_alarm) = (Some(keep), true);
+        }
+    })?;
+    // For a backend that waits for its alarm.
+    if let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) {
+        backend_changed(cx, id);
+    }
+    Ok(())
+}
+
+/// Whether a key has an alarm of this template that has rung.
+pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
+    let alarm = cx.view().alarm(&key.namespace, &key.name)?;
+    Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
+}
+
+/// Whether a due alarm keeps this backend from idling out. One that it has passed over needs a successor.
+pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
+    let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
+    Ok(alarm.is_some_and(|alarm| {
+        alarm.rung_index.is_some()
+            && backend.template_name() == Some(&alarm.template)
+            && !(alarm.is_passed_over && alarm.is_unread_by(backend.token))
+    }))
+}
+
+/// Ends the alarm of an ended backend that started after it rang and exited with 0 of its own accord.
+pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
+    let KeyConfig { namespace, name, .. } = &ended.key;
+    let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
+    if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
+        return Ok(());
+    }
+    // A job may have moved its alarm first, and worked afterwards.
+    let mut ended_ms = ended.ended_alarm_ms;
+    if let Some(alarm) = cx.view().alarm(namespace, name)?
+        && alarm.rung_index.is_some_and(|index| index < ended.token)
+    {
+        replace_alarm(cx, namespace, name, alarm.finished(cx.at.index))?;
+        ended_ms = Some(alarm.at_ms);
+    }
+    ended_ms.map_or(Ok(()), |at_ms| await_save(cx, ended, at_ms).map(drop))
+}

@@ -1,0 +1,126 @@
+//! When a backend with files ends an alarm, the alarm is remembered until the writes up to then are saved.
+//!
+//! ```text
+//!   exit with 0, move, delete ──▶ unsaved ─┬─ saved ──▶ forgotten
+//!                                          └─ lost ───▶ set again, at its old time
+//! ```
+//!
+//! An unsaved alarm starts nothing, so a slow save repeats no work. Each change of the key's files settles
+//! it. The leader proposes [`crate::alarms::AlarmCommand::Settle`] for what the log cannot see: that the
+//! home has fallen silent, or that a save began after the alarm had ended while its backend keeps running.
+
+use super::reads::{AlarmReads, AlarmResults};
+use super::records::{AlarmRecord, UnsavedAlarm};
+use super::writes::{has_lasting_alarms, put_alarm_counts, replace_alarm};
+use crate::backends::{BackendReads, BackendRecord, put_backend};
+use crate::entry::Context;
+use crate::templates::TemplateReads;
+use holdfast_keys::{KeyReads, KeyRecord};
+use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::planted::{Bug, planted};
+
+/// Remembers that a backend has ended its alarm for `at_ms`. Returns false if no save must be awaited.
+pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
+    if !has_lasting_alarms(cx) || planted(Bug::AlarmEndsUnsaved) {
+        return Ok(false);
+    }
+    let files = backend.start.as_ref().and_then(|start| start.files.as_ref());
+    let Some((files, from)) = files.zip(backend.template.as_ref()) else { return Ok(false) };
+    let Some(template) = cx.view().template(&from.name)?.filter(|it| it.first_version <= from.version) else {
+        return Ok(false);
+    };
+    let key = &backend.key;
+    // An earlier one waits for the same working copy, since a loss would have settled it.
+    let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
+    let unsaved = UnsavedAlarm {
+        template: from.name.clone(),
+        template_id: template.first_version,
+        tag: key.tag.clone(),
+        at_ms: earlier.map_or(at_ms, |earlier| earlier.at_ms.min(at_ms)),
+        token: backend.token,
+        on_loss: files.on_loss,
+        ttl_ms: cx.cluster()?.lease.or_ttl(backend.ttl_ms).expiry_ms,
+        index: cx.at.index,
+        since_ms: cx.now_ms,
+    };
+    put_unsaved_alarm(cx, &key.namespace, &key.name, Some(&unsaved))?;
+    // The final save may have overtaken the report of the exit.
+    Ok(!settle_unsaved_alarm(cx, &key.namespace, &key.name, None)?)
+}
+
+/// Does [`crate::alarms::AlarmCommand::Settle`]. Returns whether an unsaved alarm has stopped waiting.
+pub(crate) fn settle_unsaved_alarm(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    saved_index: Option<u64>,
+) -> Result<bool, StateError> {
+    let Some(unsaved) = cx.view().stored_unsaved_alarm(namespace, name)? else { return Ok(false) };
+    match cx.view().alarm_results(namespace, name, &unsaved, cx.now_ms)? {
+        _ if saved_index >= Some(unsaved.index) => {}
+        AlarmResults::Settled => {}
+        AlarmResults::Lost => set_again(cx, namespace, name, unsaved)?,
+        AlarmResults::InUse { .. } | AlarmResults::AtHome => return Ok(false),
+    }
+    put_unsaved_alarm(cx, namespace, name, None)?;
+    Ok(true)
+}
+
+/// The limits of alarms do not apply, since this one was accepted before.
+fn set_again(cx: &mut Context, namespace: &str, name: &str, unsaved: UnsavedAlarm) -> Result<(), StateError> {
+    let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
+    let index = cx.at.index;
+    let alarm = match cx.view().alarm(namespace, name)? {
+        // The key has been given to another template.
+        Some(other) if other.template != template => return Ok(()),
+        Some(next) => next.with_unread(at_ms, index),
+        None => {
+            let unread = AlarmRecord { unread_since: Some(index), ..AlarmRecord::default() };
+            Some(AlarmRecord { template, template_id, tag, at_ms, ..unread })
+        }
+    };
+    replace_alarm(cx, namespace, name, alarm).map(drop)
+}
+
+/// Cancels the key's unsaved alarm, if the caller `may_use` its template. Returns whether there was one.
+pub(crate) fn cancel_unsaved_alarm(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    may_use: impl Fn(&String) -> bool,
+) -> Result<bool, StateError> {
+    if let Some(id) = cx.view().key(namespace, name)?.as_ref().and_then(KeyRecord::backend_id)
+        && let mut backend = cx.view().known_backend(id)?
+        && backend.template.as_ref().is_some_and(|from| may_use(&from.name))
+        && backend.ended_alarm_ms.take().is_some()
+    {
+        put_backend(cx, id, &mut backend);
+    }
+    let is_waiting = cx.view().unsaved_alarm(namespace, name)?.is_some_and(|it| may_use(&it.template));
+    if is_waiting {
+        put_unsaved_alarm(cx, namespace, name, None)?;
+    }
+    Ok(is_waiting)
+}
+
+fn put_unsaved_alarm(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    new: Option<&UnsavedAlarm>,
+) -> Result<(), StateError> {
+    let row = row_keys::pair(namespace, name);
+    let mut counts = cx.view().alarm_counts()?;
+    if cx.txn.get(Table::UnsavedAlarms, &row)?.is_some() {
+        count_down(&mut counts.unsaved, "unsaved alarms")?;
+    }
+    match new {
+        Some(new) => {
+            counts.unsaved += 1;
+            cx.txn.put(Table::UnsavedAlarms, row, cx.encode(new));
+        }
+        None => cx.txn.delete(Table::UnsavedAlarms, row),
+    }
+    put_alarm_counts(cx, &counts);
+    Ok(())
+}

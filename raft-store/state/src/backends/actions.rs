@@ -1,0 +1,156 @@
+//! Actions are the orders that drones get: to start or to end a backend. Here they are queued and acknowledged;
+//! `ActionReads::due_actions` reads those that are due.
+//!
+//! An action is kept until the drone has acknowledged it. Its place is the log index of its entry with a number within it, so
+//! a drone gets actions in the order of the log, and a `Terminate` never overtakes the `Spawn` of its backend.
+
+use super::action_record::{ActionRecord, PendingAction};
+use super::limits::{DRAIN_REQUESTS_MS, REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
+use super::reads::BackendReads;
+use super::records::{BackendRecord, Revocation};
+use super::writes::{
+    backend_changed, delete_action, drone_of_session, next_terminate_key, put_action, put_backend,
+};
+use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB, Wakeup, wake};
+use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, decode};
+use holdfast_tables::{ReadState, StateError, Table, row_keys};
+use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
+
+pub(crate) fn ack_actions(
+    cx: &mut Context,
+    drone_id: i32,
+    session: &str,
+    action_ids: &[String],
+) -> Result<Outcome, StateError> {
+    if drone_of_session(cx, drone_id, session)?.is_some() {
+        if action_ids.is_empty() {
+            wake(cx, Wakeup::SessionClosed { drone_id });
+        }
+        for row_key in action_ids.iter().filter_map(|id| row_keys::split_action_id(id)) {
+            delete_action(cx, drone_id, row_key)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+pub(crate) fn terminate(
+    cx: &mut Context,
+    backend_id: &str,
+    kind: TerminationKind,
+    reason: TerminationReason,
+) -> Result<Outcome, StateError> {
+    let Some(backend) = cx.view().backend(backend_id)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
+    };
+    Ok(Outcome::Updated(ask_end(cx, backend_id, backend, kind, reason)?))
+}
+
+/// Asks for the end of a backend, unless it has ended. If as hard an end was asked for before, the drone gets that order
+/// again. Returns whether an order was queued: one that is still queued is enough.
+pub(crate) fn ask_end(
+    cx: &mut Context,
+    backend_id: &str,
+    mut backend: BackendRecord,
+    kind: TerminationKind,
+    reason: TerminationReason,
+) -> Result<bool, StateError> {
+    if backend.state().status() == BackendStatus::Terminated {
+        return Ok(false);
+    }
+    // The drone may ignore that one.
+    take_back_idle_end(cx, &mut backend)?;
+    let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
+    let (kind, reason) = asked.unwrap_or((kind, reason));
+    // The time index then asks again, which queues the order.
+    let may_drain =
+        asked.is_none() && kind == TerminationKind::Soft && backend.state().status() == BackendStatus::Ready;
+    let mut drains = false;
+    let mut has_drained = false;
+    if let Some(template) = &mut backend.template {
+        if kind == TerminationKind::Soft && template.drains_until_ms > Some(cx.now_ms) {
+            return Ok(false);
+        }
+        (drains, has_drained) = (may_drain && template.has_urls, template.drains_until_ms.is_some());
+        template.drains_until_ms = drains.then(|| cx.now_ms.saturating_add(DRAIN_REQUESTS_MS));
+    }
+    let is_queued = drains || queue_terminate(cx, backend_id, &mut backend, kind, reason)?;
+    if is_queued || has_drained || asked.is_none() {
+        backend.termination_asked = Some((kind, reason));
+        put_backend(cx, backend_id, &mut backend);
+        backend_changed(cx, backend_id);
+    }
+    Ok(is_queued)
+}
+
+/// Cancels the order to end an idle backend. Returns whether there was one. The caller writes the record.
+pub(crate) fn take_back_idle_end(cx: &mut Context, backend: &mut BackendRecord) -> Result<bool, StateError> {
+    if !std::mem::take(&mut backend.ends_as_idle) {
+        return Ok(false);
+    }
+    backend.termination_asked = None;
+    if let Some(row_key) = backend.terminate_action.take() {
+        delete_action(cx, backend.drone.id, row_key)?;
+    }
+    Ok(true)
+}
+
+/// Queues a `Terminate` instead of a softer one, and returns `false` if one as hard is queued already. The caller writes
+/// the record.
+pub(crate) fn queue_terminate(
+    cx: &mut Context,
+    backend_id: &str,
+    backend: &mut BackendRecord,
+    kind: TerminationKind,
+    reason: TerminationReason,
+) -> Result<bool, StateError> {
+    if let Some((index, sub)) = backend.terminate_action {
+        let key = row_keys::action(backend.drone.id, index, sub);
+        if let Some(bytes) = cx.txn.get(Table::Actions, &key)? {
+            let pending: ActionRecord = decode(&bytes)?;
+            if matches!(pending.action, PendingAction::Terminate { kind: pending, .. } if pending >= kind) {
+                return Ok(false);
+            }
+            delete_action(cx, backend.drone.id, (index, sub))?;
+        }
+    }
+    let row_key = next_terminate_key(cx);
+    backend.terminate_action = Some(row_key);
+    let action = PendingAction::Terminate { kind, reason };
+    put_action(cx, backend.drone.id, row_key, &ActionRecord { backend_id: backend_id.to_owned(), action });
+    Ok(true)
+}
+
+pub(crate) fn delete_actions_of(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
+    delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
+    match backend.terminate_action {
+        Some(row_key) => delete_action(cx, backend.drone.id, row_key),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> Result<Outcome, StateError> {
+    let Some(mut backend) = cx.view().backend(backend_id)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
+    };
+    let revocations = &mut backend.access.revocations;
+    let is_recent = |revocation: &Revocation| cx.now_ms.saturating_sub(revocation.at_ms) < REVOCATION_KEEP_MS;
+    let keeps_old = cx.format_level >= FORMAT_LEVEL_TENANTS;
+    // The user may have got tokens since the last revocation, which this one replaces.
+    revocations.retain(|revocation| revocation.user != user && (keeps_old || is_recent(revocation)));
+    let oldest = usize::from(revocations.first().is_some_and(|first| first.user == Revocation::EVERY_USER));
+    if revocations.len() - oldest >= REVOKED_USERS_MAX {
+        if is_recent(&revocations[oldest]) {
+            let what = "the number of revoked users of this backend".to_owned();
+            return Ok(Outcome::Refused(Refusal::Full(what)));
+        }
+        // Forgetting the oldest would make its tokens valid again, so it is widened to all users. Of the tokens that they got
+        // before it, those with the default life have expired anyway.
+        revocations.drain(..oldest);
+        Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
+    }
+    let index = cx.at.index;
+    let at_ms = cx.now_ms;
+    revocations.push(Revocation { user: user.to_owned(), index, at_ms });
+    put_backend(cx, backend_id, &mut backend);
+    Ok(Outcome::Updated(true))
+}

@@ -1,0 +1,106 @@
+//! What a drone must be told now.
+
+use super::action_record::{ActionRecord, PendingAction, SpawnTarget};
+use super::drone_reads::DroneReads;
+use super::drone_record::DroneRecord;
+use super::reads::BackendReads;
+use super::records::BackendRecord;
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use holdfast_types::planted::{Bug, planted};
+
+/// An action that is due, with its id on the wire.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DueAction {
+    /// `ak-…`.
+    pub action_id: String,
+    /// Log index of the entry that made it.
+    pub index: u64,
+    /// Number within that entry.
+    pub sub: u32,
+    pub record: ActionRecord,
+    /// The backend it is about.
+    pub backend: BackendRecord,
+    /// Of a spawn: from when on the drone's clock the lease counts, in milliseconds.
+    pub lease_from_ms: Option<i64>,
+}
+
+#[ext(ActionReads)]
+pub impl<R: ReadState> View<R> {
+    /// Actions that are due on this session of a drone, oldest first, after `after` (log index, sub) if given. None is due
+    /// before the session's list of backends was applied. A spawn is due only while its backend waits to be started, its
+    /// target is the session or its incarnation, and its soft deadline lies ahead.
+    fn due_actions(
+        &self,
+        drone_id: i32,
+        session: &str,
+        after: Option<(u64, u32)>,
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<DueAction>, StateError> {
+        let mut due = Vec::new();
+        let Some(drone) = self.drone(drone_id)?.filter(|drone| drone.session.id == session) else {
+            return Ok(due);
+        };
+        // Deadlines are given in the clock of this incarnation, so it must have said what that shows. All actions wait
+        // for that, so that what is due later never stands before what was sent.
+        let may_act = drone.session.is_listed && (drone.is_plane() || drone.heartbeat.is_some());
+        if limit == 0 || !may_act {
+            return Ok(due);
+        }
+        let start = match after {
+            Some((index, sub)) => row_keys::after(row_keys::action(drone_id, index, sub)),
+            None => row_keys::drone(drone_id),
+        };
+        each_row(&self.0, Table::Actions, start, Some(&row_keys::after_drone(drone_id)), |key, value| {
+            let (index, sub) = row_keys::split_action(key).ok_or_else(|| damaged("the key of an action"))?;
+            let record: ActionRecord = decode(value)?;
+            let backend = self.backend(&record.backend_id)?.ok_or_else(|| {
+                damaged(format!("an action is about the unknown backend {}", record.backend_id))
+            })?;
+            let lease_from_ms = lease_from_ms(&drone, &record.action);
+            let is_due = match &record.action {
+                PendingAction::Spawn { heartbeat_at_ms, lease, .. } => {
+                    lease_from_ms.is_some()
+                        && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
+                        && self.is_to_start(&record.backend_id, &backend)?
+                }
+                // Another action may have replaced this one since the row was read: a view is no snapshot.
+                PendingAction::Terminate { .. } => {
+                    backend.terminate_action == Some((index, sub)) && is_end_for(&backend, &drone)
+                }
+            };
+            if is_due {
+                let action_id = row_keys::action_id(index, sub);
+                due.push(DueAction { action_id, index, sub, record, backend, lease_from_ms });
+            }
+            Ok(due.len() < limit)
+        })?;
+        Ok(due)
+    }
+}
+
+/// An order to end a backend as idle is only for the process that said that it is idle.
+fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
+    !backend.ends_as_idle
+        || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
+}
+
+/// When a spawn's lease begins, by this drone's clock. `None` unless the action is a spawn for this drone.
+///
+/// One of our drones gets the moment that its clock showed at the heartbeat of the acquisition, seen from its last
+/// heartbeat. A heartbeat is recorded after the clock was read, so that is never too late, whatever incarnation it is.
+fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
+    let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
+    match target {
+        SpawnTarget::Session { session, .. } => (*session == drone.session.id).then_some(*local_time_ms),
+        SpawnTarget::Incarnation(incarnation) if *incarnation != drone.incarnation => None,
+        SpawnTarget::Incarnation(_) => {
+            let heartbeat = drone.heartbeat?;
+            let is_whole = planted(Bug::LateSpawnHasAWholeLease);
+            let passed_ms = if is_whole { 0 } else { heartbeat.at_ms.saturating_sub(*heartbeat_at_ms) };
+            Some(heartbeat.local_time_ms.saturating_sub(i64::try_from(passed_ms).unwrap_or(i64::MAX)))
+        }
+    }
+}

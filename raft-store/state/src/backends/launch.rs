@@ -1,0 +1,207 @@
+//! What a backend runs, and with which options: the part of a connect or a template that the drone gets.
+//!
+//! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the
+//! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so its
+//! bytes do not depend on the replica that writes them.
+
+use crate::entry::Extensible;
+use crate::entry::extensible;
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
+use bincode::{Decode, Encode};
+use holdfast_tables::codec::{
+    FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION,
+    FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VISITOR_PROBES,
+};
+use holdfast_types::files::{Code, FilesConfig, SaveFormat};
+use holdfast_types::offer::BackendKind;
+use holdfast_types::run_options::RunOptions;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+// The order is the format: append fields, and change nothing else.
+extensible!(RunOptions {
+    ;
+    grace_seconds: FORMAT_LEVEL_TYPED_OPTIONS,
+    ready_timeout_seconds: FORMAT_LEVEL_TYPED_OPTIONS,
+    ready: FORMAT_LEVEL_TYPED_OPTIONS,
+    request_id: FORMAT_LEVEL_TYPED_OPTIONS,
+    live: FORMAT_LEVEL_TYPED_OPTIONS,
+    files: FORMAT_LEVEL_TYPED_OPTIONS,
+    allow: FORMAT_LEVEL_TYPED_OPTIONS,
+    lease: FORMAT_LEVEL_TYPED_OPTIONS,
+    started_by: FORMAT_LEVEL_TYPED_OPTIONS,
+    proxy_secret: FORMAT_LEVEL_TYPED_OPTIONS,
+    no_idle_limit: FORMAT_LEVEL_TYPED_OPTIONS,
+    key_env: FORMAT_LEVEL_KEY_SETTINGS,
+    egress: FORMAT_LEVEL_ISOLATION,
+    drain_seconds: FORMAT_LEVEL_DRAIN_TIMEOUT,
+    probe_as_visitor: FORMAT_LEVEL_VISITOR_PROBES,
+    visitor_origins: FORMAT_LEVEL_VISITOR_PROBES,
+    provenance: FORMAT_LEVEL_KEY_OUTPUT,
+    code: FORMAT_LEVEL_CODE,
+});
+
+/// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.
+const TYPED_MARK: &str = "";
+
+/// An executable and its options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Launch {
+    /// Kept as JSON, so that drones can support forms that controllers do not know.
+    executable_json: String,
+    options: RunOptions,
+    memory_bytes: u64,
+    has_mount: bool,
+    is_typed: bool,
+}
+
+/// The fields of an executable that controllers read. They are the same for processes and containers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ExecutableFields {
+    run_options: RunOptions,
+    resource_limits: Value,
+    mount: Value,
+}
+
+impl Default for Launch {
+    fn default() -> Self {
+        Self::with_fields("{}".to_owned(), ExecutableFields::default())
+    }
+}
+
+impl Launch {
+    /// Call [`Self::for_level`] before proposing it.
+    pub fn new(executable: Value, options: RunOptions) -> Self {
+        // A caller cannot pass options inside the executable, where nothing has checked them.
+        let executable = RunOptions::default().with(executable);
+        let fields = ExecutableFields::deserialize(&executable).unwrap_or_default();
+        Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
+    }
+
+    /// Reads the layout of levels 1 to 3. The text is kept, since replicas of earlier versions copy it into
+    /// their records unchanged.
+    pub fn from_json(json: String) -> Self {
+        let fields = serde_json::from_str(&json).unwrap_or_default();
+        Self::with_fields(json, fields)
+    }
+
+    fn with_fields(executable_json: String, fields: ExecutableFields) -> Self {
+        Self {
+            executable_json,
+            options: fields.run_options,
+            memory_bytes: fields.resource_limits["memory_limit_bytes"].as_u64().unwrap_or(0),
+            has_mount: matches!(fields.mount, Value::Bool(true) | Value::String(_)),
+            is_typed: false,
+        }
+    }
+
+    /// The same in a layout that all members can read while this format level is in force.
+    #[must_use]
+    pub fn for_level(&self, level: u32) -> Self {
+        match (level < FORMAT_LEVEL_TYPED_OPTIONS).then(|| self.executable_with(&self.options)) {
+            Some(Ok(executable)) => Self::from_json(executable.to_string()),
+            _ => self.clone(),
+        }
+    }
+
+    /// Only the typed layout stores them, which every template with `key_env` has.
+    #[must_use]
+    pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
+        self.options.key_env = key_env;
+        self
+    }
+
+    /// Only the typed layout stores it.
+    #[must_use]
+    pub fn with_code(mut self, code: Code) -> Self {
+        self.options.code = Some(Box::new(code));
+        self
+    }
+
+    pub fn code(&self) -> Option<&Code> {
+        self.options.code.as_deref()
+    }
+
+    /// The lowest format level that has its layout and its options.
+    pub fn level(&self) -> u32 {
+        let of_layout = if self.is_typed {
+            self.options.level().max(FORMAT_LEVEL_TYPED_OPTIONS)
+        } else {
+            FORMAT_LEVEL_FIRST
+        };
+        match self.files_format() {
+            SaveFormat::V1 => of_layout,
+            SaveFormat::V2 => of_layout.max(FORMAT_LEVEL_PAGED_SAVES),
+        }
+    }
+
+    /// The format of saves that a drone must read to honour its `files`.
+    pub fn files_format(&self) -> SaveFormat {
+        self.options.files.as_ref().map_or(SaveFormat::V1, FilesConfig::needed_format)
+    }
+
+    /// Whether only a drone with `--isolate-backends` may get it. Any other would ignore its `egress`.
+    pub fn needs_isolation(&self) -> bool {
+        self.options.egress.is_some()
+    }
+
+    pub fn options(&self) -> &RunOptions {
+        &self.options
+    }
+
+    /// The declared memory limit; 0 without one.
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    pub fn has_mount(&self) -> bool {
+        self.has_mount
+    }
+
+    /// Whether it is a process or a container. `None` for a form that controllers do not know.
+    pub fn kind(&self) -> Option<BackendKind> {
+        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&self.executable_json).ok()?;
+        let kinds = [("command", BackendKind::Process), ("image", BackendKind::Container)];
+        kinds.into_iter().find(|(field, _)| fields.contains_key(*field)).map(|(_, kind)| kind)
+    }
+
+    /// The size of the executable's JSON.
+    pub fn executable_bytes(&self) -> usize {
+        self.executable_json.len()
+    }
+
+    /// The executable for a drone, with these options. Fails only on invalid JSON, which is never proposed.
+    pub fn executable_with(&self, options: &RunOptions) -> Result<Value, serde_json::Error> {
+        Ok(options.with(serde_json::from_str(&self.executable_json)?))
+    }
+}
+
+impl Encode for Launch {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        if !self.is_typed {
+            return self.executable_json.encode(encoder);
+        }
+        (TYPED_MARK, &self.executable_json, self.memory_bytes, self.has_mount).encode(encoder)?;
+        self.options.encode_all(encoder)
+    }
+}
+
+impl<C> Decode<C> for Launch {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let first = String::decode(decoder)?;
+        if first != TYPED_MARK {
+            return Ok(Self::from_json(first));
+        }
+        let (executable_json, memory_bytes, has_mount) = Decode::decode(decoder)?;
+        let options = RunOptions::decode_all(decoder)?;
+        Ok(Self { executable_json, options, memory_bytes, has_mount, is_typed: true })
+    }
+}
+
+bincode::impl_borrow_decode!(Launch);

@@ -1,0 +1,117 @@
+//! What belongs to a namespace besides its keys: its backends, and their subdomains.
+//!
+//! A subdomain is an origin in a browser, whose cookies and storage outlive the backend. So it stays with its namespace while a
+//! backend with it has a record, and [`SUPPLIED_ID_KEEP_MS`] longer. Its row is kept among the supplied backend ids, whose bound,
+//! expiry and sweep it shares.
+//!
+//! Format level 1 has neither index. The entry that puts level 2 in force begins a *backfill* of the backends that exist, and
+//! sweeps continue it.
+
+use super::commands::Spawn;
+use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
+use super::reads::BackendReads;
+use super::records::{BackendRecord, SubdomainRecord};
+use super::writes::forget_supplied_ids;
+use crate::entry::{Context, Refusal, SWEEP_RECORDS_MAX};
+use holdfast_tables::codec::FORMAT_LEVEL_TENANTS;
+use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+
+fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
+    backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
+}
+
+/// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
+/// a subdomain between them.
+pub(crate) fn check_subdomain(
+    cx: &Context,
+    namespace: &str,
+    spawn: &Spawn,
+    is_confined: bool,
+) -> Result<Option<Refusal>, StateError> {
+    let Some(subdomain) = &spawn.subdomain else { return Ok(None) };
+    let owner = cx.view().subdomain(&row_keys::host(subdomain, &spawn.cluster))?;
+    let is_taken =
+        owner.is_some_and(|owner| owner.namespace != namespace && (is_confined || owner.is_confined));
+    Ok(is_taken.then(|| Refusal::SubdomainTaken(subdomain.clone())))
+}
+
+/// Adds a backend to the index of its namespace, and counts it for its subdomain.
+pub(crate) fn index_backend(
+    cx: &mut Context,
+    id: &str,
+    backend: &BackendRecord,
+    is_confined: bool,
+) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_TENANTS {
+        return Ok(());
+    }
+    let namespace = &backend.key.namespace;
+    cx.txn.put(Table::NamespaceBackends, row_keys::pair(namespace, id), Vec::new());
+    let Some(host) = host_of(backend) else { return Ok(()) };
+    let mut record = match cx.view().subdomain(&host)? {
+        Some(record) => record,
+        None => {
+            if cx.progress.supplied_ids >= SUPPLIED_IDS_MAX {
+                forget_supplied_ids(cx, u64::MAX, 1)?;
+            }
+            cx.progress.supplied_ids += 1;
+            SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
+        }
+    };
+    // The backfill goes by id, not by age, and new backends may overtake it.
+    if backend.token < record.first_token {
+        record.is_confined &= record.namespace == *namespace;
+        (record.namespace, record.first_token) = (namespace.clone(), backend.token);
+    }
+    if let Some(at_ms) = record.forget_at_ms.take() {
+        cx.txn.delete(Table::SuppliedEnds, row_keys::timed(at_ms, &host));
+    }
+    record.is_confined |= is_confined;
+    record.backends += 1;
+    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    Ok(())
+}
+
+/// Undoes [`index_backend`] for a backend whose record is being deleted.
+pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_TENANTS {
+        return Ok(());
+    }
+    // If the backfill has not reached it, its subdomain must be reserved all the same.
+    if backend.access.subdomain.is_some() {
+        index_unless_indexed(cx, id, backend)?;
+    }
+    cx.txn.delete(Table::NamespaceBackends, row_keys::pair(&backend.key.namespace, id));
+    let Some(host) = host_of(backend) else { return Ok(()) };
+    let record = cx.view().subdomain(&host)?;
+    let mut record = record.ok_or_else(|| damaged(format!("the subdomain of backend {id} has no record")))?;
+    count_down(&mut record.backends, "backends of a subdomain")?;
+    if record.backends == 0 {
+        let at_ms = cx.now_ms.saturating_add(SUPPLIED_ID_KEEP_MS);
+        record.forget_at_ms = Some(at_ms);
+        cx.txn.put(Table::SuppliedEnds, row_keys::timed(at_ms, &host), Vec::new());
+    }
+    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    Ok(())
+}
+
+fn index_unless_indexed(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
+    match cx.txn.get(Table::NamespaceBackends, &row_keys::pair(&backend.key.namespace, id))? {
+        Some(_) => Ok(()),
+        None => index_backend(cx, id, backend, false),
+    }
+}
+
+/// Indexes the next backends after this id, and records where to continue. A restored state may be indexed in part or whole.
+pub(crate) fn backfill(cx: &mut Context, after: Option<&str>) -> Result<(), StateError> {
+    let (backends, next) = cx.view().backends("", after, SWEEP_RECORDS_MAX)?;
+    for (id, backend) in &backends {
+        index_unless_indexed(cx, id, backend)?;
+    }
+    match next {
+        Some(id) => cx.txn.put(Table::Meta, row_keys::BACKFILL.to_vec(), id.into_bytes()),
+        None if after.is_some() => cx.txn.delete(Table::Meta, row_keys::BACKFILL.to_vec()),
+        None => {}
+    }
+    Ok(())
+}

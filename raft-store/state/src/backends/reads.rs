@@ -1,0 +1,227 @@
+//! Reads of backends.
+
+use super::records::{BackendRecord, SubdomainRecord};
+use crate::entry::{Holder, Outcome, Refusal};
+use easy_ext::ext;
+use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
+use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, decode};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
+use holdfast_types::{BackendStatus, KeyConfig};
+
+/// Backends with their ids, and the id after which the next page begins, if there is one.
+pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
+
+#[ext(BackendReads)]
+pub impl<R: ReadState> View<R> {
+    /// Namespace, name and token of each key of a renewal, except keys that have since left its round.
+    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
+        let of_backend = |id: &str, token| {
+            Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
+        };
+        match &renewal.key {
+            RenewedKey::Named { namespace, name, token } => {
+                Ok(vec![(namespace.clone(), name.clone(), *token)])
+            }
+            RenewedKey::OfBackend { id, token } => Ok(Vec::from_iter(of_backend(id, *token)?)),
+            RenewedKey::OfRound { row, own_ttl_ms } => {
+                let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
+                let members = self.members(renewer, *own_ttl_ms)?.into_iter();
+                // The others were renewed by name at the same time or later, which is told too.
+                let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
+                renewed
+                    .filter_map(|PagedLease { id, token, .. }| match renewer {
+                        Renewer::Drone(_) => of_backend(id.as_str(), token).transpose(),
+                        Renewer::Client { namespace, .. } => {
+                            Some(Ok((namespace.to_owned(), id.as_str().to_owned(), token)))
+                        }
+                    })
+                    .collect()
+            }
+        }
+    }
+
+    fn backend(&self, id: &str) -> Result<Option<BackendRecord>, StateError> {
+        self.read(Table::Backends, id.as_bytes())
+    }
+
+    /// A backend that another record leads to.
+    fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError> {
+        self.backend(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown backend {id}")))
+    }
+
+    /// The last backend of a free key, if it has failed to start.
+    fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
+        let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+        let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
+        // From format level 3 on the table has the last backend of every free key.
+        Ok(last.filter(BackendRecord::failed_to_start))
+    }
+
+    /// Why no backend of a free key can be started at `now_ms`, if the last ones have failed to start.
+    fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
+        let Some(failed) = self.failed_start(key)? else { return Ok(None) };
+        let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+        Ok(failed.backs_off(&text(id.unwrap_or_default())?, now_ms))
+    }
+
+    /// Whether a backend holds its key and was not started yet.
+    fn is_to_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
+        let key = self.key(&backend.key.namespace, &backend.key.name)?;
+        let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
+        Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
+    }
+
+    /// Up to `limit` backends that have terminated at or after `since_ms`, with that time, in its order. One whose key is
+    /// still held because it may run after all is left out.
+    fn terminated(&self, since_ms: u64, limit: usize) -> Result<Vec<(u64, String)>, StateError> {
+        let rows = self.0.scan(Table::Terminated, &row_keys::timed(since_ms, &[]), None, limit)?;
+        rows.into_iter()
+            .map(|(entry, _)| {
+                let (at_ms, _) =
+                    row_keys::split_timed(&entry).ok_or_else(|| damaged("an entry of terminated"))?;
+                Ok((at_ms, name_of(Table::Terminated, &entry)?))
+            })
+            .collect()
+    }
+
+    /// What a connect gets if the key is held: its backend, if there is one and the tag is the same. `None` if the key is free
+    /// or has expired at `now_ms`.
+    fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
+        let held = self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms);
+        held.map(|record| self.held_by(key, record)).transpose()
+    }
+
+    /// What a connect gets of a key with this record, which has not expired.
+    fn held_by(&self, key: &KeyConfig, record: KeyRecord) -> Result<Outcome, StateError> {
+        let id = match record.holder {
+            // Before the end of the backend: waiting would not help.
+            _ if record.tag != key.tag => {
+                return Ok(Outcome::Refused(Refusal::TagMismatch { held: record.tag }));
+            }
+            KeyHolder::Program { name, .. } => return Ok(Outcome::Refused(Refusal::Held { holder: name })),
+            KeyHolder::Backend { id, .. } => id,
+        };
+        let backend = self.known_backend(&id)?;
+        let own_ttl_ms = backend.ttl_ms;
+        let holder = holder_of(&id, backend);
+        Ok(if holder.is_waited_for {
+            Outcome::Leaving(holder)
+        } else {
+            Outcome::held(holder, false, own_ttl_ms)
+        })
+    }
+
+    /// Up to `limit` backends whose ids begin with `prefix`, after the id `cursor`. Returns them with the cursor for the next
+    /// page, if there is one.
+    fn backends(&self, prefix: &str, cursor: Option<&str>, limit: usize) -> Result<BackendRows, StateError> {
+        let mut start = prefix.as_bytes().to_vec();
+        if let Some(cursor) = cursor {
+            start = start.max(row_keys::after(cursor.as_bytes().to_vec()));
+        }
+        let mut rows = self.0.scan(Table::Backends, &start, None, limit.saturating_add(1))?;
+        rows.retain(|(key, _)| key.starts_with(prefix.as_bytes()));
+        let more = rows.len() > limit;
+        rows.truncate(limit);
+        let found = rows
+            .into_iter()
+            .map(|(key, value)| Ok((text(key)?, decode(&value)?)))
+            .collect::<Result<Vec<(String, BackendRecord)>, StateError>>()?;
+        let next = if more { found.last().map(|(id, _)| id.clone()) } else { None };
+        Ok((found, next))
+    }
+
+    /// Whether [`crate::log::Command::EnforceTimeLimits`] would find something at `now_ms`.
+    fn has_time_limits_due(&self, now_ms: u64) -> Result<bool, StateError> {
+        Ok(self.is_due(Table::BackendEnds, now_ms)? || self.is_due(Table::DrainEnds, now_ms)?)
+    }
+
+    /// Who has the subdomain at [`holdfast_tables::row_keys::host`].
+    fn subdomain(&self, host: &[u8]) -> Result<Option<SubdomainRecord>, StateError> {
+        self.read(Table::SuppliedIds, host)
+    }
+
+    /// The last backend added to `namespace_backends` since the level was raised, while others are missing.
+    fn backfilled_to(&self) -> Result<Option<String>, StateError> {
+        self.0.get(Table::Meta, row_keys::BACKFILL)?.map(text).transpose()
+    }
+
+    /// Like [`Self::backends`], but reads only one namespace. `None` until all backends are indexed.
+    fn backends_of(
+        &self,
+        namespace: &str,
+        prefix: &str,
+        cursor: Option<&str>,
+        limit: usize,
+    ) -> Result<Option<BackendRows>, StateError> {
+        if self.format_level()? < FORMAT_LEVEL_TENANTS || self.backfilled_to()?.is_some() {
+            return Ok(None);
+        }
+        let first = row_keys::pair(namespace, prefix);
+        // No UTF-8 text contains this byte.
+        let end = [&first[..], &[u8::MAX]].concat();
+        let start =
+            first.max(cursor.map_or_else(Vec::new, |id| row_keys::after(row_keys::pair(namespace, id))));
+        let rows = self.0.scan(Table::NamespaceBackends, &start, Some(&end), limit.saturating_add(1))?;
+        let (mut found, mut last) = (Vec::new(), None);
+        for (row, _) in rows.iter().take(limit) {
+            let (_, id) =
+                row_keys::split_pair(row).ok_or_else(|| damaged("an entry of namespace_backends"))?;
+            // Since the scan it may have been deleted, and its id used again.
+            let backend = self.backend(id)?.filter(|backend| backend.key.namespace == namespace);
+            found.extend(backend.map(|backend| (id.to_owned(), backend)));
+            last = Some(id);
+        }
+        Ok(Some((found, if rows.len() > limit { last.map(str::to_owned) } else { None })))
+    }
+
+    /// The backend that holds a key, or else its last one while that is on record. Below format level 3, that of a free key is
+    /// known only if it failed to start.
+    fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
+        let held = self.key(&key.namespace, &key.name)?;
+        let id = match held.as_ref().and_then(KeyRecord::backend_id) {
+            Some(id) => Some(id.to_owned()),
+            None => {
+                let row = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+                row.map(text).transpose()?
+            }
+        };
+        let Some(id) = id else { return Ok(None) };
+        Ok(self.backend(&id)?.map(|backend| (id, backend)))
+    }
+
+    /// Up to `limit` of a key's backends that are on record, newest first.
+    fn backends_of_key(
+        &self,
+        key: &KeyConfig,
+        limit: usize,
+    ) -> Result<Vec<(String, BackendRecord)>, StateError> {
+        let mut found = Vec::from_iter(self.last_backend(key)?);
+        while found.len() < limit
+            && let Some((_, later)) = found.last()
+            && let Some(id) = later.start.as_ref().and_then(|start| start.previous.clone())
+            && let Some(earlier) = self.backend(&id)?
+            // Once a record is deleted, another caller may supply its id.
+            && earlier.token < later.token
+        {
+            found.push((id, earlier));
+        }
+        found.truncate(limit);
+        Ok(found)
+    }
+}
+
+pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
+    Holder {
+        state: backend.state().clone(),
+        is_waited_for: backend.is_waited_for(),
+        backend_id: backend_id.to_owned(),
+        key: backend.key,
+        cluster: backend.cluster,
+        drone: backend.drone.name,
+        token: backend.token,
+        termination_asked: backend.termination_asked.map(|(kind, _)| kind),
+        static_token: backend.access.static_token,
+        secret_token: backend.access.secret_token,
+        subdomain: backend.access.subdomain,
+    }
+}

@@ -1,0 +1,103 @@
+//! Writes of backends, drones and orders, with their indexes.
+
+use super::action_record::ActionRecord;
+use super::drone_reads::DroneReads;
+use super::drone_record::DroneRecord;
+use super::records::{BackendRecord, Presence};
+use crate::entry::{Context, Wakeup, take_due, wake};
+use holdfast_keys::{Renewer, invalidate_renewability};
+use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::planted::{Bug, planted};
+
+pub(crate) fn actions_changed(cx: &mut Context, drone_id: i32) {
+    wake(cx, Wakeup::Actions { drone_id });
+}
+
+pub(crate) fn backend_changed(cx: &mut Context, backend_id: &str) {
+    wake(cx, Wakeup::Backend { backend_id: backend_id.to_owned() });
+}
+
+/// Writes a backend, and updates its entry in `backend_ends`.
+pub(crate) fn put_backend(cx: &mut Context, id: &str, record: &mut BackendRecord) {
+    index_backend_end(cx, id, record);
+    cx.txn.put(Table::Backends, id.as_bytes().to_vec(), cx.encode(record));
+}
+
+/// Updates the entry of a backend in `backend_ends`. The caller writes the record.
+pub(crate) fn index_backend_end(cx: &mut Context, id: &str, record: &mut BackendRecord) {
+    let ends_at_ms = record.ends_at_ms();
+    cx.reindex(Table::BackendEnds, id.as_bytes(), record.end_indexed_at_ms, ends_at_ms);
+    record.end_indexed_at_ms = ends_at_ms;
+}
+
+/// A drone, unless it has a newer session: a message of an older one may come from an earlier process.
+pub(crate) fn drone_of_session(
+    cx: &Context,
+    id: i32,
+    session: &str,
+) -> Result<Option<DroneRecord>, StateError> {
+    let is_newest = |drone: &DroneRecord| drone.session.id == session || planted(Bug::OldSessionsCount);
+    Ok(cx.view().drone(id)?.filter(is_newest))
+}
+
+pub(crate) fn put_drone(cx: &mut Context, id: i32, record: &DroneRecord) {
+    cx.txn.put(Table::Drones, row_keys::drone(id), cx.encode(record));
+}
+
+/// Moves a drone to the end of `drones_heard`. The caller writes the record.
+pub(crate) fn index_drone(cx: &mut Context, id: i32, record: &mut DroneRecord) {
+    let from_ms = record.heard_indexed_at_ms.replace(cx.now_ms);
+    cx.reindex(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
+}
+
+pub(crate) fn put_action(cx: &mut Context, drone_id: i32, (index, sub): (u64, u32), record: &ActionRecord) {
+    cx.txn.put(Table::Actions, row_keys::action(drone_id, index, sub), cx.encode(record));
+    actions_changed(cx, drone_id);
+}
+
+/// Deletes an action if it is there. No session is woken, since there is nothing new to send.
+pub(crate) fn delete_action(
+    cx: &mut Context,
+    drone_id: i32,
+    (index, sub): (u64, u32),
+) -> Result<(), StateError> {
+    let key = row_keys::action(drone_id, index, sub);
+    if cx.txn.get(Table::Actions, &key)?.is_some() {
+        cx.txn.delete(Table::Actions, key);
+    }
+    Ok(())
+}
+
+pub(super) fn next_terminate_key(cx: &mut Context) -> (u64, u32) {
+    let sub = cx.platform.next_terminate_sub;
+    cx.platform.next_terminate_sub += 1;
+    (cx.at.index, sub)
+}
+
+/// Makes a backend [`Presence::Leaving`]. The caller writes the record.
+pub(crate) fn mark_leaving(
+    cx: &mut Context,
+    id: &str,
+    backend: &mut BackendRecord,
+) -> Result<(), StateError> {
+    backend.drone.presence = Presence::Leaving;
+    invalidate_renewability(cx, Renewer::Drone(backend.drone.id), id)
+}
+
+/// Lets the sweep delete a backend that has terminated and holds no key.
+pub(crate) fn index_terminated(cx: &mut Context, id: &str, backend: &BackendRecord) {
+    if let Some((at_ms, _)) = backend.history.last() {
+        cx.txn.put(Table::Terminated, row_keys::timed(*at_ms, id.as_bytes()), Vec::new());
+    }
+}
+
+/// Forgets up to `limit` supplied ids that are reusable by `until_ms`. Returns whether there was one.
+pub(crate) fn forget_supplied_ids(cx: &mut Context, until_ms: u64, limit: usize) -> Result<bool, StateError> {
+    let ids = take_due(cx, Table::SuppliedEnds, until_ms, limit)?;
+    let any = !ids.is_empty();
+    for id in ids {
+        cx.txn.delete(Table::SuppliedIds, id.into_bytes());
+        count_down(&mut cx.progress.supplied_ids, "supplied backend ids")?;
+    }
+    Ok(any)
+}

@@ -1,0 +1,260 @@
+//! Which names have or need a certificate, and when each is looked at next. Orders are in `tls_orders.rs`.
+
+use super::limits::{
+    CERTIFICATE_NAMES_MAX, OWN_CERTIFICATE_NAMES_MAX, PEM_BYTES_MAX, TLS_REVIEW_HOSTS_MAX, TLS_WAIT_MS_MAX,
+};
+use super::reads::CertificateReads;
+use super::records::{
+    AcmeAccount, AcmeConfig, OrderProgress, TlsDue, TlsName, TlsPems, TlsSettings, Validity,
+    covering_wildcard,
+};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::hosts::HostReads;
+use holdfast_tables::{StateError, Table, WEEK_MS, count_down, row_keys};
+use holdfast_types::SecretText;
+use std::collections::BTreeSet;
+
+pub(super) fn too_large() -> Outcome {
+    Outcome::Refused(Refusal::Full("the size of a certificate or of its order".to_owned()))
+}
+
+pub(super) fn tls_now_ms(cx: &Context) -> Result<u64, StateError> {
+    cx.view().tls_time_ms(cx.now_ms)
+}
+
+fn put_tls_settings(cx: &mut Context, settings: &TlsSettings) {
+    cx.txn.put(Table::Meta, row_keys::TLS.to_vec(), cx.encode(settings));
+    wake(cx, Wakeup::Tls);
+}
+
+pub(super) fn configure_acme(cx: &mut Context, acme: Option<AcmeConfig>) -> Result<Outcome, StateError> {
+    if acme.as_ref().is_some_and(|acme| acme.names.len() > CERTIFICATE_NAMES_MAX) {
+        return Ok(Outcome::Refused(Refusal::Full("the number of the cluster's names".to_owned())));
+    }
+    let mut settings = cx.view().tls_settings()?;
+    let names: BTreeSet<_> = acme.iter().chain(&settings.acme).flat_map(|it| it.names.clone()).collect();
+    let is_new = settings.acme != acme;
+    if is_new {
+        if let Some(acme) = &acme {
+            settings.account.take_if(|account| account.directory != acme.directory);
+        }
+        put_tls_settings(cx, &TlsSettings { acme, review_after: Some(String::new()), ..settings });
+    }
+    names.iter().try_for_each(|name| retry_tls_name(cx, name))?;
+    Ok(Outcome::Updated(is_new))
+}
+
+pub(super) fn review_hosts(cx: &mut Context) -> Result<Outcome, StateError> {
+    let mut settings = cx.view().tls_settings()?;
+    let Some(after) = settings.review_after.take() else { return Ok(Outcome::Updated(false)) };
+    let hosts = cx.view().hosts(&after, TLS_REVIEW_HOSTS_MAX)?;
+    settings.review_after = hosts.get(TLS_REVIEW_HOSTS_MAX - 1).map(|(last, _)| last.clone());
+    put_tls_settings(cx, &settings);
+    let of_cluster = settings.acme.iter().flat_map(|acme| &acme.names);
+    for name in hosts.iter().map(|(host, _)| host).chain(of_cluster) {
+        reschedule_tls_name(cx, name)?;
+    }
+    Ok(Outcome::Updated(true))
+}
+
+pub(super) fn set_account(
+    cx: &mut Context,
+    previous: Option<&String>,
+    account: &AcmeAccount,
+) -> Result<Outcome, StateError> {
+    if account.credentials.expose().len() > PEM_BYTES_MAX {
+        return Ok(too_large());
+    }
+    let settings = cx.view().tls_settings()?;
+    let present = settings.account.as_ref();
+    let is_accepted = settings.acme.as_ref().is_some_and(|acme| acme.directory == account.directory)
+        && (present.map(|it| &it.thumbprint) == previous || present == Some(account));
+    if is_accepted {
+        put_tls_settings(cx, &TlsSettings { account: Some(account.clone()), ..settings });
+    }
+    Ok(Outcome::Updated(is_accepted))
+}
+
+pub(super) fn install_certificate(
+    cx: &mut Context,
+    names: &BTreeSet<String>,
+    pem: &SecretText,
+    validity: Validity,
+) -> Result<Outcome, StateError> {
+    if names.len() > CERTIFICATE_NAMES_MAX || pem.expose().len() > PEM_BYTES_MAX {
+        return Ok(too_large());
+    }
+    let mut own_names = cx.view().tls_settings()?.own_names;
+    for name in names {
+        own_names += u64::from(cx.view().tls_name(name)?.is_none_or(|record| record.own.is_none()));
+    }
+    if own_names > OWN_CERTIFICATE_NAMES_MAX {
+        let what = format!("the number of names with own certificates ({OWN_CERTIFICATE_NAMES_MAX})");
+        return Ok(Outcome::Refused(Refusal::Full(what)));
+    }
+    let mut is_new = false;
+    for name in names {
+        is_new |= set_own(cx, name, Some((pem.clone(), validity)))?;
+    }
+    Ok(Outcome::Updated(is_new))
+}
+
+/// Returns whether that has changed anything.
+pub(super) fn set_own(
+    cx: &mut Context,
+    name: &str,
+    own: Option<(SecretText, Validity)>,
+) -> Result<bool, StateError> {
+    let (pem, validity) = own.unzip();
+    let mut record = load_tls_name(cx, name)?;
+    if cx.view().tls_pems(&record)?.own == pem {
+        return Ok(false);
+    }
+    let mut settings = cx.view().tls_settings()?;
+    settings.own_names += u64::from(validity.is_some());
+    if std::mem::replace(&mut record.own, validity).is_some() {
+        count_down(&mut settings.own_names, "own certificates")?;
+    }
+    if name.starts_with('*') && settings.acme.is_some() {
+        settings.review_after = Some(String::new());
+    }
+    put_tls_settings(cx, &settings);
+    change_pems(cx, name, &mut record, |pems| pems.own = pem)?;
+    put_tls_name(cx, name, record)?;
+    Ok(true)
+}
+
+/// Follows a change of the host names or of the settings. It writes nothing in a cluster that has never
+/// had certificates, and so nothing below [`holdfast_tables::codec::FORMAT_LEVEL_TLS`].
+pub(crate) fn reschedule_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
+    put_tls_name(cx, name, load_tls_name(cx, name)?)
+}
+
+/// As [`reschedule_tls_name`], and ends a back-off. The limits on orders still apply.
+pub(crate) fn retry_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
+    let mut record = load_tls_name(cx, name)?;
+    let progress = &mut record.progress;
+    if progress.failure.is_some() && progress.lease.is_none() {
+        progress.next_at_ms = progress.next_at_ms.min(tls_now_ms(cx)?).max(progress.not_before_ms);
+        progress.setbacks = 0;
+    }
+    put_tls_name(cx, name, record)
+}
+
+/// The name's record or a new one, without what has lapsed.
+pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    let mut record = cx.view().tls_name(name)?.unwrap_or_default();
+    if let Some(AcmeConfig { directory, .. }) = cx.view().tls_settings()?.acme
+        && directory != record.progress.directory
+    {
+        record.progress = OrderProgress { directory, next_at_ms: now_ms, ..OrderProgress::default() };
+    }
+    // A later time than this was written while the leader's clock was far ahead.
+    let horizon_ms = now_ms.saturating_add(2 * TLS_WAIT_MS_MAX);
+    let still_counts = |until_ms: &u64| now_ms < *until_ms && *until_ms <= horizon_ms;
+    record.issuances.retain(|(_, until_ms)| still_counts(until_ms));
+    record.progress.attempts.retain(still_counts);
+    if record.progress.next_at_ms > horizon_ms {
+        record.progress.next_at_ms = now_ms;
+        record.progress.not_before_ms = 0;
+    }
+    Ok(record)
+}
+
+/// When the next lease of this name can be taken. `None` if the cluster orders nothing for it.
+pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
+    let view = cx.view();
+    if !view.is_ordered(&view.tls_settings()?, name)? {
+        return Ok(None);
+    }
+    let wildcard = covering_wildcard(name);
+    let above = if wildcard == name { None } else { view.tls_name(&wildcard)?.and_then(|it| it.own) };
+    Ok(record
+        .own
+        .into_iter()
+        .chain(above)
+        .map(Validity::succession_ms)
+        .chain([record.progress.next_at_ms])
+        .max())
+}
+
+/// When a name that is served must be looked at next. `None` if it is not to be served.
+fn served_due_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
+    if let Some(at_ms) = order_time_ms(cx, name, record)? {
+        return Ok(Some(at_ms));
+    }
+    if record.own.is_some() {
+        return Ok(Some(u64::MAX));
+    }
+    // A certificate that is no longer renewed is served until it expires.
+    let expiry_ms = record.issued.as_ref().map_or(0, |issued| issued.validity.not_after_ms);
+    let is_in_use = record.namespace.is_none() || cx.view().host(name)?.is_some();
+    Ok((is_in_use && expiry_ms > tls_now_ms(cx)?).then_some(expiry_ms))
+}
+
+/// Stores a record under its next time, retires it, or deletes it.
+pub(super) fn put_tls_name(cx: &mut Context, name: &str, mut record: TlsName) -> Result<(), StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    if let Some(host) = cx.view().host(name)? {
+        record.namespace = Some(host.key.namespace);
+    }
+    let served_due_ms = served_due_ms(cx, name, &record)?;
+    let is_retired = served_due_ms.is_none();
+    if is_retired != record.retired_at_ms.is_some() {
+        record.retired_at_ms = is_retired.then_some(now_ms);
+        if record.revision > 0 {
+            change_pems(cx, name, &mut record, |_| ())?;
+        }
+    }
+    let old = cx.view().tls_name(name)?;
+    if let Some(old) = &old {
+        cx.txn.delete(Table::TlsDue, row_keys::timed(old.indexed_at_ms, name.as_bytes()));
+        wake(cx, Wakeup::Tls);
+    }
+    let due_ms = served_due_ms.unwrap_or(record.retired_at_ms.unwrap_or(0).saturating_add(WEEK_MS));
+    let has_history =
+        record.revision > 0 || !record.progress.attempts.is_empty() || record.progress.not_before_ms > now_ms;
+    if is_retired && (!has_history || due_ms <= now_ms) {
+        return old.map_or(Ok(()), |_| forget_tls_name(cx, name, record.revision));
+    }
+    record.indexed_at_ms = due_ms.min(now_ms.saturating_add(TLS_WAIT_MS_MAX));
+    let failed_on = record.progress.failure.as_ref().map(|failure| failure.controller);
+    let due = TlsDue { namespace: record.namespace.clone(), failed_on };
+    cx.txn.put(Table::TlsDue, row_keys::timed(record.indexed_at_ms, name.as_bytes()), cx.encode(&due));
+    cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
+    wake(cx, Wakeup::Tls);
+    Ok(())
+}
+
+fn forget_tls_name(cx: &mut Context, name: &str, revision: u64) -> Result<(), StateError> {
+    cx.txn.delete(Table::TlsNames, name.as_bytes().to_vec());
+    if revision > 0 {
+        cx.txn.delete(Table::TlsPems, revision.to_be_bytes().into());
+        let mut settings = cx.view().tls_settings()?;
+        settings.forgotten_revision = settings.forgotten_revision.max(revision);
+        put_tls_settings(cx, &settings);
+    }
+    Ok(())
+}
+
+/// Gives the name's certificates a new revision. The caller must store `record`.
+pub(super) fn change_pems(
+    cx: &mut Context,
+    name: &str,
+    record: &mut TlsName,
+    change: impl FnOnce(&mut TlsPems),
+) -> Result<(), StateError> {
+    let is_retired = record.retired_at_ms.is_some();
+    let mut pems = TlsPems { name: name.to_owned(), is_retired, ..cx.view().tls_pems(record)? };
+    change(&mut pems);
+    if record.revision > 0 {
+        cx.txn.delete(Table::TlsPems, record.revision.to_be_bytes().into());
+    }
+    let mut settings = cx.view().tls_settings()?;
+    settings.revision += 1;
+    record.revision = settings.revision;
+    cx.txn.put(Table::TlsPems, record.revision.to_be_bytes().into(), cx.encode(&pems));
+    put_tls_settings(cx, &settings);
+    Ok(())
+}

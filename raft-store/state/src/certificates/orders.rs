@@ -1,0 +1,223 @@
+//! The lease under which one controller orders a name's certificate, and the limits on orders.
+
+use super::commands::OrderStep;
+use super::limits::{
+    CERTIFICATES_PER_WEEK_MAX, FAILED_ORDERS_PER_HOUR_MAX, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS,
+    PEM_BYTES_MAX, TLS_WAIT_MS_MAX,
+};
+use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
+use super::reads::CertificateReads;
+use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
+use crate::entry::{Context, Outcome};
+use holdfast_tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
+use holdfast_types::SecretText;
+use holdfast_types::backend::message;
+use holdfast_types::backoff::Backoff;
+
+const AFTER_REFUSAL: Backoff = Backoff::from_ms(30_000, 6 * HOUR_MS);
+const AFTER_SETBACK: Backoff = Backoff::from_ms(5_000, 5 * 60_000);
+/// After this many setbacks, which take about a day, a name is tried only once an hour.
+const FREQUENT_SETBACKS_MAX: u32 = 300;
+/// Least time between two leases of a name, whatever its holder asks for.
+const WAIT_MS_MIN: u64 = 1_000;
+/// Counts of past hours that a new order deletes. It adds at most one.
+const OLD_COUNTS_PER_ORDER: usize = 4;
+
+/// A limit that allows no order for now.
+struct ReachedLimit {
+    until_ms: u64,
+    reason: String,
+}
+
+fn bounded(at_ms: u64, now_ms: u64) -> u64 {
+    at_ms.clamp(now_ms.saturating_add(WAIT_MS_MIN), now_ms.saturating_add(TLS_WAIT_MS_MAX))
+}
+
+fn end_of_hour_ms(now_ms: u64) -> u64 {
+    (now_ms - now_ms % HOUR_MS).saturating_add(HOUR_MS)
+}
+
+/// The row of `tls_orders` that an order counts in. New names must not keep a renewal waiting, so it has none
+/// unless it has failed within the last hour.
+fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
+    let renews = record.issued.as_ref().is_some_and(|issued| issued.directory == record.progress.directory);
+    if renews && record.progress.attempts.is_empty() {
+        return None;
+    }
+    Some(row_keys::timed(end_of_hour_ms(now_ms), record.namespace.as_ref()?.as_bytes()))
+}
+
+fn step_bytes(step: &OrderStep) -> usize {
+    match step {
+        OrderStep::Store(order) => {
+            order.url.len() + order.key.expose().len() + order.txt_value.as_ref().map_or(0, String::len)
+        }
+        OrderStep::Issued { chain, .. } => chain.len(),
+        _ => 0,
+    }
+}
+
+impl OrderProgress {
+    fn succeed(&mut self, next_at_ms: u64) {
+        let Self { directory, attempts, .. } = std::mem::take(self);
+        *self = Self { directory, attempts, next_at_ms, ..Self::default() };
+    }
+
+    fn fail(&mut self, failure: OrderFailure, not_before_ms: Option<u64>, now_ms: u64) {
+        self.lease = None;
+        let pause_ms = if failure.kind == FailureKind::Refused {
+            self.order = None;
+            self.refusals = self.refusals.saturating_add(1);
+            AFTER_REFUSAL.pause(self.refusals - 1).as_millis() as u64
+        } else {
+            self.setbacks = self.setbacks.saturating_add(1);
+            match self.setbacks {
+                ..=FREQUENT_SETBACKS_MAX => AFTER_SETBACK.pause(self.setbacks - 1).as_millis() as u64,
+                _ => HOUR_MS,
+            }
+        };
+        self.not_before_ms = not_before_ms.map_or(0, |at_ms| bounded(at_ms, now_ms));
+        self.next_at_ms = now_ms.saturating_add(pause_ms).max(self.not_before_ms);
+        self.failure = Some(failure);
+    }
+
+    fn wait_for(&mut self, limit: ReachedLimit, controller: u64) {
+        self.lease = None;
+        self.next_at_ms = limit.until_ms;
+        // The CA's reason tells an operator more than the limit that follows from it.
+        if self.failure.as_ref().is_none_or(|failure| failure.kind != FailureKind::Refused) {
+            self.failure =
+                Some(OrderFailure { kind: FailureKind::Limited, reason: limit.reason, controller });
+        }
+    }
+}
+
+pub(super) fn lease_order(
+    cx: &mut Context,
+    name: &str,
+    controller: u64,
+    id: u64,
+) -> Result<Outcome, StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    let mut record = load_tls_name(cx, name)?;
+    let holds = |record: &TlsName| record.progress.lease.is_some_and(|lease| lease.id == id);
+    if !holds(&record) && order_time_ms(cx, name, &record)?.is_some_and(|at_ms| at_ms <= now_ms) {
+        let needs_new_order = record.issued.is_none() && record.progress.order.is_none();
+        if needs_new_order && let Some(limit) = reached_limit(cx, &record, now_ms)? {
+            record.progress.wait_for(limit, controller);
+        } else {
+            record.progress.lease = Some(OrderLease { id, controller, has_begun: false });
+            record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
+        }
+    }
+    let is_granted = holds(&record);
+    put_tls_name(cx, name, record)?;
+    Ok(Outcome::Updated(is_granted))
+}
+
+/// A lease that has expired still counts until another is granted, so a slow holder loses no work.
+pub(super) fn order_step(
+    cx: &mut Context,
+    name: &str,
+    id: u64,
+    step: &OrderStep,
+) -> Result<Outcome, StateError> {
+    if step_bytes(step) > PEM_BYTES_MAX {
+        return Ok(too_large());
+    }
+    let now_ms = tls_now_ms(cx)?;
+    let mut record = load_tls_name(cx, name)?;
+    let Some(lease) = record.progress.lease.filter(|lease| lease.id == id) else {
+        return Ok(Outcome::Updated(false));
+    };
+    record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
+    let mut is_accepted = true;
+    match *step {
+        OrderStep::Extend => {}
+        OrderStep::Begin => is_accepted = lease.has_begun || begin_order(cx, name, &mut record, lease)?,
+        OrderStep::Store(ref order) => record.progress.order = Some(order.clone()),
+        OrderStep::Issued { ref chain, validity, renew_at_ms, next_check_ms } => {
+            let Some(order) = record.progress.order.take() else { return Ok(Outcome::Updated(false)) };
+            let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
+            change_pems(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
+            let directory = record.progress.directory.clone();
+            // A CA whose certificates last a day has to issue more than five a week.
+            let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
+            record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
+            record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
+            record.progress.attempts.pop();
+            record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
+        }
+        OrderStep::Checked { renew_at_ms, next_check_ms } => {
+            let Some(issued) = &mut record.issued else { return Ok(Outcome::Updated(false)) };
+            issued.renew_at_ms = renew_at_ms;
+            record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
+        }
+        OrderStep::Failed { kind, ref reason, not_before_ms } => {
+            // No validation starts before its order is stored, so the CA has counted no failure.
+            if kind != FailureKind::Refused && lease.has_begun && record.progress.order.is_none() {
+                record.progress.attempts.pop();
+                count_orders(cx, &record, -1)?;
+            }
+            let failure = OrderFailure { kind, reason: message(reason), controller: lease.controller };
+            record.progress.fail(failure, not_before_ms, now_ms);
+        }
+    }
+    put_tls_name(cx, name, record)?;
+    Ok(Outcome::Updated(is_accepted))
+}
+
+/// Counts a new order, or ends the lease. Returns whether the order may be made.
+fn begin_order(
+    cx: &mut Context,
+    name: &str,
+    record: &mut TlsName,
+    lease: OrderLease,
+) -> Result<bool, StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    if order_time_ms(cx, name, record)?.is_none() {
+        record.progress.lease = None;
+        return Ok(false);
+    }
+    record.progress.order = None;
+    if let Some(limit) = reached_limit(cx, record, now_ms)? {
+        record.progress.wait_for(limit, lease.controller);
+        return Ok(false);
+    }
+    record.progress.lease = Some(OrderLease { has_begun: true, ..lease });
+    count_orders(cx, record, 1)?;
+    record.progress.attempts.push(now_ms.saturating_add(HOUR_MS));
+    Ok(true)
+}
+
+fn count_orders(cx: &mut Context, record: &TlsName, change: i64) -> Result<(), StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    if let Some(row) = count_row(record, now_ms) {
+        let count = cx.view().tls_orders(&row)?.saturating_add_signed(change);
+        cx.txn.put(Table::TlsOrders, row, count.to_be_bytes().into());
+    }
+    let past = row_keys::after_time(now_ms);
+    for (row, _) in cx.txn.scan(Table::TlsOrders, &[], Some(&past), OLD_COUNTS_PER_ORDER)? {
+        cx.txn.delete(Table::TlsOrders, row);
+    }
+    Ok(())
+}
+
+fn reached_limit(cx: &Context, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
+    let OrderProgress { directory, attempts, .. } = &record.progress;
+    let issuances = record.issuances.iter().filter(|(by, _)| by == directory).map(|(_, until)| *until);
+    let (until_ms, reason) = if issuances.clone().count() >= CERTIFICATES_PER_WEEK_MAX {
+        (issuances.min(), format!("{CERTIFICATES_PER_WEEK_MAX} certificates a week for one name"))
+    } else if attempts.len() >= FAILED_ORDERS_PER_HOUR_MAX {
+        (attempts.iter().copied().min(), format!("{FAILED_ORDERS_PER_HOUR_MAX} failed orders an hour"))
+    } else if let Some(row) = count_row(record, now_ms)
+        && cx.view().tls_orders(&row)? >= NAMESPACE_ORDERS_PER_HOUR_MAX
+    {
+        let reason = format!("{NAMESPACE_ORDERS_PER_HOUR_MAX} orders an hour for one namespace");
+        (Some(end_of_hour_ms(now_ms)), reason)
+    } else {
+        return Ok(None);
+    };
+    let reason = format!("the limit of {reason} is reached");
+    Ok(until_ms.map(|until_ms| ReachedLimit { until_ms, reason }))
+}

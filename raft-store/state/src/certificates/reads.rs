@@ -1,0 +1,88 @@
+//! Reads of the certificates that proxies serve.
+
+use super::limits::{ORDER_STAND_BACK_MS, TLS_WAIT_MS_MAX};
+use super::records::{TlsDue, TlsName, TlsPems, TlsSettings, covering_wildcard};
+use crate::hosts::HostReads;
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, name_of, row_keys, text};
+use holdfast_types::time::ClusterTime;
+use std::collections::BTreeMap;
+
+/// Most due names among which `CertificateReads::due_tls_names` chooses.
+const DUE_READ_MAX: usize = 100_000;
+
+#[ext(CertificateReads)]
+pub impl<R: ReadState> View<R> {
+    /// The leader's wall clock at this cluster time, in milliseconds since 1970. All replicas agree on it.
+    fn tls_time_ms(&self, now_ms: u64) -> Result<u64, StateError> {
+        let wall = self.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms));
+        Ok(wall.map_or(now_ms, |wall| wall.wall_ms()))
+    }
+
+    fn tls_settings(&self) -> Result<TlsSettings, StateError> {
+        Ok(self.read(Table::Meta, row_keys::TLS)?.unwrap_or_default())
+    }
+
+    fn tls_name(&self, name: &str) -> Result<Option<TlsName>, StateError> {
+        self.read(Table::TlsNames, name.as_bytes())
+    }
+
+    /// Up to `limit` names that follow `after`, including retired ones.
+    fn tls_names(&self, after: &str, limit: usize) -> Result<Vec<(String, TlsName)>, StateError> {
+        let rows = self.0.scan(Table::TlsNames, &row_keys::after(after.into()), None, limit)?;
+        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+    }
+
+    fn tls_pems(&self, record: &TlsName) -> Result<TlsPems, StateError> {
+        Ok(self.read(Table::TlsPems, &record.revision.to_be_bytes())?.unwrap_or_default())
+    }
+
+    /// Up to `limit` names whose certificates have changed after a revision, each with its own revision.
+    fn tls_changes(&self, after: u64, limit: usize) -> Result<Vec<(u64, TlsPems)>, StateError> {
+        let rows = self.0.scan(Table::TlsPems, &row_keys::after_time(after), None, limit)?;
+        let revision = |key: &[u8]| row_keys::split_token(key).ok_or_else(|| damaged("a key of tls_pems"));
+        rows.into_iter().map(|(key, pems)| Ok((revision(&key)?, decode(&pems)?))).collect()
+    }
+
+    /// Whether the cluster orders a certificate for this very name, once no operator's own covers it.
+    fn is_ordered(&self, settings: &TlsSettings, name: &str) -> Result<bool, StateError> {
+        let Some(acme) = &settings.acme else { return Ok(false) };
+        Ok(acme.names.contains(name)
+            || !acme.names.contains(&covering_wildcard(name)) && self.host(name)?.is_some())
+    }
+
+    /// Up to `limit` names whose lease `controller` should ask for at the cluster time `now_ms`. Namespaces
+    /// take turns, and within each the names that have failed come last.
+    fn due_tls_names(&self, now_ms: u64, controller: u64, limit: usize) -> Result<Vec<String>, StateError> {
+        let now_ms = self.tls_time_ms(now_ms)?;
+        let mut due = Vec::new();
+        let mut collect = |entry: &[u8], value: &[u8]| -> Result<bool, StateError> {
+            let TlsDue { namespace, failed_on } = decode(value)?;
+            let at_ms = row_keys::split_timed(entry).map_or(0, |(at_ms, _)| at_ms);
+            if failed_on != Some(controller) || now_ms.abs_diff(at_ms) >= ORDER_STAND_BACK_MS {
+                due.push((failed_on.is_some(), at_ms, namespace, name_of(Table::TlsDue, entry)?));
+            }
+            Ok(due.len() < DUE_READ_MAX)
+        };
+        each_row(&self.0, Table::TlsDue, Vec::new(), Some(&row_keys::after_time(now_ms)), &mut collect)?;
+        // These were scheduled while the leader's clock was far ahead.
+        let too_late = row_keys::after_time(now_ms.saturating_add(2 * TLS_WAIT_MS_MAX));
+        each_row(&self.0, Table::TlsDue, too_late, None, &mut collect)?;
+        due.sort();
+        let mut counts = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for (has_failed, _, namespace, name) in due {
+            let is_of_key = namespace.is_some();
+            let count = counts.entry(namespace).or_insert(0_usize);
+            *count += 1;
+            ranked.push(((is_of_key, *count, has_failed), name));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        Ok(ranked.into_iter().take(limit).map(|(_, name)| name).collect())
+    }
+
+    fn tls_orders(&self, row: &[u8]) -> Result<u64, StateError> {
+        Ok(self.number(Table::TlsOrders, row, "the number of a namespace's orders")?.unwrap_or(0))
+    }
+}

@@ -1,0 +1,63 @@
+//! The checksums of the replicas differ and no majority has the same (invariant 6): no key is acquired until an operator
+//! decides.
+//!
+//! The record depends on the entries alone and not on this replica's own checksum, so even replicas that differ give the same
+//! answer to an acquisition.
+
+use super::checksums::show_values;
+use crate::entry::{Context, Outcome, Refusal, put_checksums};
+use holdfast_tables::{
+    AcceptedChecksum, CHECKSUM_SPLIT_VALUES_MAX, ChecksumSplit, ChecksumsRecord, StateError,
+};
+
+pub(crate) fn note_checksum_split(
+    cx: &mut Context,
+    index: u64,
+    values: &[(u64, u64)],
+) -> Result<Outcome, StateError> {
+    // A late entry must not reopen what an operator has decided.
+    if cx.checksums.accepted.is_some_and(|accepted| index <= accepted.index) {
+        return Ok(Outcome::Updated(false));
+    }
+    let mut split = match &cx.checksums.split {
+        None => ChecksumSplit { index, values: Vec::new() },
+        Some(known) if known.index == index => known.clone(),
+        // One decision at a time: this one says which replicas are right at later indexes too.
+        Some(_) => return Ok(Outcome::Updated(false)),
+    };
+    for (member, value) in values {
+        if let Err(at) = split.values.binary_search_by_key(member, |(known, _)| *known)
+            && split.values.len() < CHECKSUM_SPLIT_VALUES_MAX
+        {
+            split.values.insert(at, (*member, *value));
+        }
+    }
+    let changed = cx.checksums.split.as_ref() != Some(&split);
+    if changed {
+        let record = ChecksumsRecord { split: Some(split), ..cx.checksums.clone() };
+        put_checksums(cx, record);
+    }
+    Ok(Outcome::Updated(changed))
+}
+
+pub(crate) fn accept_checksum(cx: &mut Context, index: u64, value: u64) -> Result<Outcome, StateError> {
+    let refused = |why: String| Ok(Outcome::Refused(Refusal::Checksum(why)));
+    let Some(split) = &cx.checksums.split else {
+        return match cx.checksums.accepted {
+            Some(accepted) if (accepted.index, accepted.value) == (index, value) => {
+                Ok(Outcome::Updated(false))
+            }
+            _ => refused("the controllers' checksums do not differ: there is nothing to decide".to_owned()),
+        };
+    };
+    if split.index != index || !split.values.iter().any(|(_, seen)| *seen == value) {
+        return refused(format!(
+            "what is to be decided is the checksum at index {}, where {}",
+            split.index,
+            show_values(&split.values)
+        ));
+    }
+    let accepted = AcceptedChecksum { index, value, at_ms: cx.now_ms };
+    put_checksums(cx, ChecksumsRecord { split: None, accepted: Some(accepted) });
+    Ok(Outcome::Updated(true))
+}

@@ -1,0 +1,66 @@
+//! The first command of a cluster, and the one later change of what it has set.
+
+use super::commands::FormCluster;
+use super::format_level::set_format_level;
+use crate::access::{FIRST_ACCESS_TOKEN, create_access_token};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, put_cluster, wake};
+use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_tables::{ClusterRecord, StateError, Table, row_keys};
+use holdfast_types::AccessGrant;
+
+pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outcome, StateError> {
+    if cx.cluster.is_some() {
+        return Ok(Outcome::Formed(false));
+    }
+    let ceiling = form.max_ttl_ms.map_or(Ok(()), |ms| form.lease.check_max_ttl("max_ttl_ms", ms));
+    if let Err(error) = form.lease.check().and(ceiling) {
+        return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
+    }
+    if form.max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
+        return Ok(Outcome::Refused(Refusal::LevelTooLow));
+    }
+    // A restored state has a level already.
+    set_format_level(cx, form.format_level.max(cx.format_level))?;
+    let mut record = ClusterRecord {
+        cluster_id: form.cluster_id.clone(),
+        token_secret: form.token_secret,
+        lease: form.lease,
+        terminated_keep_ms: form.terminated_keep_ms,
+        key_events_kept: form.key_events_kept.max(1),
+        max_ttl_ms: form.max_ttl_ms,
+    };
+    if let Some(mut restored) = cx.view().restored()? {
+        // Id and secret of the old cluster are not kept, so that its drones and connection tokens can be told from those of
+        // this one.
+        record.lease = restored.lease;
+        record.max_ttl_ms = restored.max_ttl_ms;
+        record.terminated_keep_ms = restored.terminated_keep_ms;
+        record.key_events_kept = restored.key_events_kept;
+        let quarantine_ms = restored.quarantine_ms.max(restored.lease.expiry_ms);
+        restored.acquisitions_from_ms = Some(cx.now_ms.saturating_add(quarantine_ms));
+        cx.txn.put(Table::Meta, row_keys::RESTORED.to_vec(), cx.encode(&restored));
+    }
+    put_cluster(cx, record);
+    if let Some(digest) = &form.admin_digest {
+        create_access_token(cx, digest, FIRST_ACCESS_TOKEN, &AccessGrant::ADMIN, None, None)?;
+    }
+    wake(cx, Wakeup::Formed);
+    Ok(Outcome::Formed(true))
+}
+
+pub(crate) fn raise_max_ttl(cx: &mut Context, max_ttl_ms: u64) -> Result<Outcome, StateError> {
+    let cluster = cx.cluster()?.clone();
+    let ceiling_ms = cluster.ceiling_ms();
+    if max_ttl_ms == ceiling_ms {
+        return Ok(Outcome::Updated(false));
+    }
+    if max_ttl_ms < ceiling_ms {
+        let why = format!("max_ttl_ms is {ceiling_ms}, and only a restore can lower it");
+        return Ok(Outcome::Refused(Refusal::Lease(why)));
+    }
+    if let Err(error) = cluster.lease.check_max_ttl("max_ttl_ms", max_ttl_ms) {
+        return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
+    }
+    put_cluster(cx, ClusterRecord { max_ttl_ms: Some(max_ttl_ms), ..cluster });
+    Ok(Outcome::Updated(true))
+}

@@ -1,0 +1,39 @@
+//! The format level in force ([`holdfast_tables::codec`]).
+
+use crate::backends::backfill;
+use crate::entry::{Context, Outcome, Refusal};
+use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, check_level};
+use holdfast_tables::{StateError, Table, row_keys};
+
+/// Puts a level in force. What this entry writes from here on has its layouts.
+pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), StateError> {
+    check_level(level, || format!("the log sets the format level {level}"))?;
+    cx.txn.put(Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
+    // A restored state may lack the index whatever its level.
+    let may_lack_index = cx.cluster.is_none() || cx.format_level < FORMAT_LEVEL_TENANTS;
+    cx.format_level = level;
+    if may_lack_index && level >= FORMAT_LEVEL_TENANTS {
+        backfill(cx, None)?;
+    }
+    Ok(())
+}
+
+/// The members may have changed since they were asked, so those of this point in the log decide.
+pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) -> Result<Outcome, StateError> {
+    let refused = |why| Ok(Outcome::Refused(Refusal::FormatLevel(why)));
+    if level <= cx.format_level {
+        return match cx.format_level {
+            same if same == level => Ok(Outcome::Updated(false)),
+            now => refused(format!("the format level is {now}, and is never lowered")),
+        };
+    }
+    let members = cx.view().member_ids()?;
+    if let Some(other) = members.members().iter().find(|id| !asked.contains(id)) {
+        return refused(format!(
+            "member {other} was added meanwhile, and has not said that it knows level {level}"
+        ));
+    }
+    set_format_level(cx, level)?;
+    cx.txn.put(Table::Meta, row_keys::FORMAT_SINCE.to_vec(), cx.at.index.to_be_bytes().to_vec());
+    Ok(Outcome::Updated(true))
+}

@@ -1,0 +1,22 @@
+//! Stops and resumes a cluster that a restore has superseded ([`holdfast_tables::SuccessorsRecord`]).
+
+use super::commands::SuccessorCommand;
+use crate::entry::{Context, Outcome};
+use holdfast_tables::{StateError, Table, row_keys};
+
+/// Answers whether the record has changed.
+pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> Result<Outcome, StateError> {
+    let before = cx.view().successors()?;
+    let mut record = before.clone();
+    match command {
+        SuccessorCommand::NoteOutage(outage) => record.note(*outage),
+        SuccessorCommand::Judge { successor, wall_ms } => record.judge(successor, cx.now_ms, *wall_ms),
+        SuccessorCommand::Resume => record.superseded_by = None,
+    }
+    let changed = record != before;
+    if changed {
+        cx.txn.put(Table::Meta, row_keys::SUCCESSORS.to_vec(), cx.encode(&record));
+        cx.superseded_by = record.superseded_by;
+    }
+    Ok(Outcome::Updated(changed))
+}

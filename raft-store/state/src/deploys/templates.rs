@@ -1,0 +1,74 @@
+//! Storing a template, rolling it back, and deleting it.
+
+use crate::alarms::void_alarms;
+use crate::entry::{Context, Outcome, Refusal};
+use crate::files::{check_code, end_code_upload};
+use crate::templates::{
+    TEMPLATES_MAX, Template, TemplateReads, TemplateRecord, TemplateVersion, VersionReads, VersionState,
+    add_version, delete_versions, put_counts, put_version,
+};
+use holdfast_tables::{StateError, Table, count_down};
+
+pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> Result<Outcome, StateError> {
+    if let Some(refusal) = check_code(cx, name, template)? {
+        return Ok(Outcome::Refused(refusal));
+    }
+    let known = cx.view().template(name)?;
+    let version = cx.at.index;
+    if known.is_none() {
+        let mut counts = cx.view().template_counts()?;
+        if counts.templates >= TEMPLATES_MAX {
+            return Ok(Outcome::Refused(Refusal::Full(format!("the number of templates ({TEMPLATES_MAX})"))));
+        }
+        counts.templates += 1;
+        put_counts(cx, &counts);
+    }
+    add_version(cx, name, template, VersionState::Released)?;
+    let (first_version, kept_keys) =
+        known.map_or((version, 0), |known| (known.first_version, known.kept_keys));
+    let record = TemplateRecord { template: template.clone(), version, first_version, kept_keys };
+    cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
+    Ok(Outcome::Stored { version, kept_keys })
+}
+
+pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
+    let Some(known) = cx.view().template(name)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
+    };
+    if known.kept_keys > 0 {
+        return Ok(Outcome::Refused(Refusal::TemplateInUse(known.kept_keys)));
+    }
+    let mut counts = cx.view().template_counts()?;
+    count_down(&mut counts.templates, "templates")?;
+    put_counts(cx, &counts);
+    delete_versions(cx, name)?;
+    end_code_upload(cx, name)?;
+    void_alarms(cx, name, known.first_version)?;
+    cx.txn.delete(Table::Templates, name.into());
+    Ok(Outcome::Updated(true))
+}
+
+pub(crate) fn roll_back(
+    cx: &mut Context,
+    name: &str,
+    from: u64,
+    to: u64,
+    cause: Option<&str>,
+) -> Result<Outcome, StateError> {
+    let refused = |refusal| Ok(Outcome::Refused(refusal));
+    match cx.view().template(name)? {
+        None => return refused(Refusal::NoSuchTemplate(name.to_owned())),
+        Some(current) if current.version != from => {
+            return refused(Refusal::VersionChanged(current.version));
+        }
+        Some(_) => {}
+    }
+    let Some(target) = cx.view().template_version(name, to)? else {
+        return refused(Refusal::NoSuchVersion(to));
+    };
+    if let Some((cause, broken)) = cause.zip(cx.view().template_version(name, from)?) {
+        let state = VersionState::Failed { backend_id: None, cause: cause.to_owned() };
+        put_version(cx, name, from, &TemplateVersion { state, ..broken });
+    }
+    put_template(cx, name, &target.template)
+}

@@ -1,0 +1,113 @@
+//! The trial of a template's new version.
+//!
+//! A trial is decided here, so it ends safely even if the command that began it is interrupted.
+
+use crate::backends::{BackendRecord, DroneRecord};
+use crate::entry::{Context, Outcome, Refusal};
+use crate::files::{FileReads, check_code};
+use crate::kept::{end_back_off, is_kept};
+use crate::starts::Need;
+use crate::templates::{
+    Template, TemplateReads, Trial, VersionReads, VersionState, add_version, close_trial, put_trial,
+};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_UNDO;
+use holdfast_types::KeyConfig;
+
+/// The weight of a failure. It is only 1 on a suspect drone, and 0 on one that reports a problem.
+const STRIKES_PER_FAILURE: u32 = 2;
+/// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
+const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
+
+pub(crate) fn try_template(
+    cx: &mut Context,
+    name: &str,
+    template: &Template,
+    key: Option<KeyConfig>,
+    watch_ms: u64,
+) -> Result<Outcome, StateError> {
+    let Some(current) = cx.view().template(name)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
+    };
+    if let Some(refusal) = check_code(cx, name, template)? {
+        return Ok(Outcome::Refused(refusal));
+    }
+    add_version(cx, name, template, VersionState::OnTrial)?;
+    if let Some(key) = &key {
+        end_back_off(cx, key, name)?;
+    }
+    let version = cx.at.index;
+    put_trial(cx, name, &Trial { version, key, watch_ms, backend_id: None, strikes: 0 });
+    Ok(Outcome::Stored { version, kept_keys: current.kept_keys })
+}
+
+pub(crate) fn end_trial(
+    cx: &mut Context,
+    name: &str,
+    version: u64,
+    releases: bool,
+) -> Result<Outcome, StateError> {
+    let Some(trial) = cx.view().trial(name)?.filter(|trial| trial.version == version) else {
+        return Ok(Outcome::Updated(false));
+    };
+    if releases && !cx.view().has_passed(&trial)? {
+        return Ok(Outcome::Updated(false));
+    }
+    close_trial(cx, name, if releases { VersionState::Released } else { VersionState::Withdrawn })?;
+    Ok(Outcome::Updated(true))
+}
+
+/// Judges a backend that has just terminated, if it was trying a version.
+pub(crate) fn judge_trial(
+    cx: &mut Context,
+    id: &str,
+    backend: &BackendRecord,
+    drone: &DroneRecord,
+) -> Result<(), StateError> {
+    let Some((name, start)) = backend.template_name().zip(backend.start.as_ref()) else { return Ok(()) };
+    let Some(mut trial) = cx.view().trial(name)?.filter(|trial| trial.backend_id.as_deref() == Some(id))
+    else {
+        return Ok(());
+    };
+    // A kept key is meant to run, while any other may be a job.
+    let has_failed = backend.has_failed() || (backend.ended_unasked() && is_kept(cx, &backend.key)?);
+    // The backend of a lost drone may have died long before its lifetime was over.
+    let has_outlived = !backend.was_interrupted()
+        && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
+    // What passes for a finished job here would end the template's kept keys.
+    let is_done = backend.exited_cleanly() && cx.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
+    if !has_failed && backend.has_worked() && (is_done || has_outlived) {
+        return close_trial(cx, name, VersionState::Released);
+    }
+    if has_failed
+        && start.is_evidence
+        && drone.scheduling().condition.problem.is_none()
+        && !cx.view().lacked_files(backend, drone)?
+    {
+        let need = Need {
+            namespace: backend.key.namespace.clone(),
+            start: start.clone(),
+            files: None,
+            is_trial: true,
+            changes_version: false,
+            needs_isolation: false,
+            code_store: backend.code.and(drone.scheduling().condition.code_store()).map(str::to_owned),
+        };
+        let is_suspect = need.rank(backend.drone.id, drone, cx.now_ms).is_some_and(|rank| rank.is_suspect());
+        trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
+    }
+    // The version may have ruined this key's files. Keep it from other keys, since even an undo can fail.
+    if cx.format_level >= FORMAT_LEVEL_UNDO
+        && has_failed
+        && start.is_evidence
+        && cx.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token)
+    {
+        trial.key.get_or_insert_with(|| backend.key.clone());
+    }
+    if trial.strikes >= STRIKES_MAX {
+        let failed = VersionState::Failed { backend_id: Some(id.to_owned()), cause: backend.cause_of_end() };
+        return close_trial(cx, name, failed);
+    }
+    put_trial(cx, name, &Trial { backend_id: None, ..trial });
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! What follows from a drone's complete list of its backends ([`crate::drones::Listing`]).
+
+use super::commands::Listed;
+use super::limits::DIGESTED_BACKENDS_MAX;
+use super::reports::release_key_of;
+use crate::backends::{
+    ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, PendingAction, Presence, SpawnTarget,
+    actions_changed, backend_changed, delete_action, delete_actions_of, drone_of_session, mark_leaving,
+    put_action, put_backend, put_drone, queue_terminate, take_back_idle_end,
+};
+use crate::entry::{Context, Outcome, SPAWN_SUB};
+use crate::files::CodeReads;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, row_keys};
+use holdfast_types::planted::{Bug, planted};
+use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
+
+pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome, StateError> {
+    let drone_id = listed.drone_id;
+    let drone = drone_of_session(cx, drone_id, &listed.session)?;
+    // A retry after the list took effect would mistake backends started since then for missing ones.
+    let Some(mut drone) = drone.filter(|drone| !drone.session.is_listed) else {
+        return Ok(Outcome::Done);
+    };
+    for (id, token) in &listed.absent {
+        handle_absent(cx, drone_id, &drone, id, *token)?;
+    }
+    for id in &listed.received {
+        let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
+        // What was acquired in this session is not delivered yet.
+        if let Some(backend) = backend.filter(|backend| backend.token < drone.session.registered_index) {
+            delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
+        }
+    }
+    for id in &listed.ending {
+        let Some(mut backend) = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id) else {
+            continue;
+        };
+        let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
+        // The drone may ignore an order to end it as idle.
+        if is_leaving && take_back_idle_end(cx, &mut backend)? {
+            put_backend(cx, id, &mut backend);
+        }
+        let kill = is_leaving.then_some((TerminationKind::Hard, TerminationReason::KeyExpired));
+        if let Some((kind, reason)) = kill.or(backend.termination_asked)
+            && backend.state().status() != BackendStatus::Terminated
+            && queue_terminate(cx, id, &mut backend, kind, reason)?
+        {
+            put_backend(cx, id, &mut backend);
+        }
+    }
+    if listed.last {
+        drone.session.is_listed = true;
+        if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
+        {
+            // Once for each incarnation. Controllers compare few lists at a time, and more slowly, which paces these scans.
+            let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
+            drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
+        }
+        put_drone(cx, drone_id, &drone);
+        actions_changed(cx, drone_id);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Handles a backend that is absent from its drone's disk: the spawn is sent again, or the backend is
+/// marked as leaving. The key stays held.
+fn handle_absent(
+    cx: &mut Context,
+    drone_id: i32,
+    drone: &DroneRecord,
+    id: &str,
+    token: u64,
+) -> Result<(), StateError> {
+    let Some(mut backend) = cx.view().backend(id)? else { return Ok(()) };
+    if backend.drone.id != drone_id
+        || backend.token != token
+        || token >= drone.session.registered_index
+        || backend.state().status() == BackendStatus::Terminated
+        || backend.drone.presence == Presence::Leaving
+    {
+        return Ok(());
+    }
+    let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
+    // A drone that was downgraded would take the key's timeline for the cluster's.
+    let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
+    if is_same_disk && knows_lease && spawn_again(cx, drone_id, drone, id, &backend)? {
+        return Ok(());
+    }
+    mark_leaving(cx, id, &mut backend)?;
+    if backend.drone.data_id == drone.data_id {
+        delete_action(cx, drone_id, (token, SPAWN_SUB))?;
+    } else {
+        // This drone cannot end a backend that was started from another disk, perhaps on another machine.
+        delete_actions_of(cx, &backend)?;
+    }
+    if planted(Bug::ListFreesKeys) {
+        release_key_of(cx, id, &mut backend)?;
+    }
+    put_backend(cx, id, &mut backend);
+    backend_changed(cx, id);
+    Ok(())
+}
+
+/// Redirects a spawn that was not delivered to the drone's present incarnation. Returns whether it could.
+fn spawn_again(
+    cx: &mut Context,
+    drone_id: i32,
+    drone: &DroneRecord,
+    id: &str,
+    backend: &BackendRecord,
+) -> Result<bool, StateError> {
+    let row_key = (backend.token, SPAWN_SUB);
+    let Some(bytes) = cx.txn.get(Table::Actions, &row_keys::action(drone_id, row_key.0, row_key.1))? else {
+        return Ok(false);
+    };
+    let mut record: ActionRecord = decode(&bytes)?;
+    let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
+        return Ok(false);
+    };
+    // The drone may have been downgraded, or restarted without the flag.
+    if launch.needs_isolation() && !drone.isolates_backends() {
+        return Ok(false);
+    }
+    if !drone.can_fetch_code(cx.view().code_store(launch)?.as_deref()) {
+        return Ok(false);
+    }
+    // The same limit as in `due_actions`: a connect must not find a backend whose spawn is never sent.
+    let is_late = cx.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
+    if backend.termination_asked.is_some() || is_late || !cx.view().is_to_start(id, backend)? {
+        return Ok(false);
+    }
+    *target = SpawnTarget::Incarnation(drone.incarnation.clone());
+    put_action(cx, drone_id, row_key, &record);
+    Ok(true)
+}

@@ -1,0 +1,174 @@
+//! Compares the state with a registering drone's list of all backends that have left anything on its disk.
+//!
+//! ```text
+//!   pages of a session ──page──▶ Listing ──finish──▶ entries: Listed, Listed, … Listed { last }
+//!                                  ▲                 and backends that the drone must end
+//!             state of a replica ──┘
+//! ```
+//!
+//! The controller that has the session compares, and proposes only what differs. Apply checks the differences again
+//! (`apply/listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
+//!
+//! A drone *resumes* without a list if a list of its incarnation was applied, no other incarnation has registered since, and its
+//! digest of backends is the state's, apart from the latest spawns if those can still be sent. Then no backend is lost or unknown,
+//! and the process still knows every order that it has acknowledged. Whatever was lost with the last session is repeated as within
+//! one session.
+
+use super::commands::Listed;
+use super::limits::LISTED_PER_ENTRY_MAX;
+use crate::backends::{BackendReads, DroneReads, DroneRecord, Presence};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::{BackendStatus, ListedBackend};
+use std::collections::BTreeMap;
+
+/// The list of one session, as far as it was received.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listing {
+    drone_id: i32,
+    session: String,
+    data_id: Option<String>,
+    /// Later sessions may have no list, so an order to kill a backend that is leaving must be recorded.
+    may_resume: bool,
+    /// Backends of the drone that were not listed so far, with their tokens.
+    absent: BTreeMap<String, u64>,
+    ending: Vec<String>,
+    received: Vec<String>,
+    not_held: Vec<String>,
+    count: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Differences {
+    /// To be applied in this order. There is at least one, and only the last one has `last`.
+    pub entries: Vec<Listed>,
+    /// Backends that the drone has although they hold no key. It must end them.
+    pub not_held: Vec<String>,
+}
+
+impl Listing {
+    /// Begins the list of a session. `view` must show its registration, of which `drone` is the record.
+    pub fn begin<R: ReadState>(
+        view: &View<R>,
+        drone_id: i32,
+        drone: &DroneRecord,
+    ) -> Result<Self, StateError> {
+        let backends = view.drone_backends(drone_id, None, usize::MAX)?;
+        Ok(Self {
+            drone_id,
+            session: drone.session.id.clone(),
+            data_id: drone.data_id.clone(),
+            may_resume: drone.own_leases,
+            absent: backends
+                .into_iter()
+                .filter(|(_, token)| *token < drone.session.registered_index)
+                .collect(),
+            ..Self::default()
+        })
+    }
+
+    /// How many backends were listed so far.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    pub fn page<R: ReadState>(&mut self, view: &View<R>, page: &[ListedBackend]) -> Result<(), StateError> {
+        self.count += page.len();
+        for item in page {
+            let has_ended =
+                item.state.as_ref().is_some_and(|state| state.status() == BackendStatus::Terminated);
+            let known = view.backend(&item.backend)?.filter(|backend| {
+                backend.drone.id == self.drone_id
+                    && item.token.is_none_or(|token| token == backend.token)
+                    // What was started on another disk is not on this machine, whatever was copied here.
+                    && backend.drone.data_id == self.data_id
+            });
+            let Some(backend) = known else {
+                if !has_ended {
+                    self.not_held.push(item.backend.clone());
+                }
+                continue;
+            };
+            self.absent.remove(&item.backend);
+            let must_end = backend.state().status() == BackendStatus::Terminated
+                || backend.drone.presence == Presence::Leaving;
+            if must_end && !has_ended {
+                if self.may_resume && backend.drone.presence == Presence::Leaving {
+                    self.ending.push(item.backend.clone());
+                }
+                self.not_held.push(item.backend.clone());
+                continue;
+            }
+            if backend.termination_asked.is_some() && !must_end {
+                self.ending.push(item.backend.clone());
+            }
+            // Any report would have done the same. Without a state it may not be on the disk yet, and must not be lost with
+            // the process.
+            if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
+                self.received.push(item.backend.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Call it after the last page.
+    pub fn finish(self) -> Differences {
+        let part = || Listed { drone_id: self.drone_id, session: self.session.clone(), ..Listed::default() };
+        let absent: Vec<_> = self.absent.into_iter().collect();
+        let mut entries: Vec<Listed> = Vec::new();
+        entries
+            .extend(absent.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { absent: ids.to_vec(), ..part() }));
+        entries.extend(
+            self.ending.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { ending: ids.to_vec(), ..part() }),
+        );
+        entries.extend(
+            self.received.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { received: ids.to_vec(), ..part() }),
+        );
+        let last = entries.pop().unwrap_or_else(part);
+        entries.push(Listed { last: true, ..last });
+        Differences { entries, not_held: self.not_held }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_tables::MemState;
+
+    #[test]
+    fn differences_are_cut_into_bounded_entries_and_the_last_takes_effect() {
+        for (absent, ending, sizes) in [
+            (0, 0, vec![0]),
+            (1, 1, vec![1, 1]),
+            (LISTED_PER_ENTRY_MAX, 0, vec![LISTED_PER_ENTRY_MAX]),
+            (LISTED_PER_ENTRY_MAX + 1, 2, vec![LISTED_PER_ENTRY_MAX, 1, 2]),
+        ] {
+            let listing = Listing {
+                drone_id: 1,
+                absent: (0..absent).map(|at| (format!("a{at}"), at as u64)).collect(),
+                ending: (0..ending).map(|at| format!("e{at}")).collect(),
+                ..Listing::default()
+            };
+            let entries = listing.finish().entries;
+            assert_eq!(entries.iter().map(Listed::items).collect::<Vec<_>>(), sizes);
+            assert!(entries.iter().rev().skip(1).all(|entry| !entry.last) && entries.last().unwrap().last);
+        }
+    }
+
+    #[test]
+    fn what_the_state_does_not_know_is_to_end_unless_it_has_ended() {
+        let view = View(MemState::default());
+        let mut listing = Listing { drone_id: 1, ..Listing::default() };
+        let item = |backend: &str, state| ListedBackend { backend: backend.into(), token: None, state };
+        let ended = holdfast_types::BackendState::Terminated {
+            last_status: BackendStatus::Ready,
+            termination: None,
+            reason: None,
+            exit_code: None,
+            signal: None,
+            message: None,
+        };
+        listing.page(&view, &[item("unreadable", None), item("ended", Some(ended))]).unwrap();
+        assert_eq!(listing.count(), 2);
+        assert_eq!(listing.finish().not_held, ["unreadable"]);
+    }
+}

@@ -1,0 +1,119 @@
+//! An operator declares a drone's machine dead, which frees the keys of its backends before they expire.
+//!
+//! No one can check the operator's word. If a backend runs on after all, its key can get a second one: invariant 1 excludes
+//! this case. But nothing that the drone has sent or will send may touch the next holders of its keys:
+//!
+//! - Its session ends with this entry. Reports, lists, heartbeats and acknowledgements of a past session are ignored.
+//! - Renewals name no session. They are refused because the backends have terminated.
+//! - It gets no backend from an acquisition that is in flight, and no spawn that was not delivered.
+//! - Its incarnation never registers again. After a restart one of our own drones has another incarnation: it lists its
+//!   backends, and is ordered to kill them. Plane's drones give none, so none may use the name until the operator allows it.
+//!
+//! One entry frees a bounded number of keys. Until all are free no one else can register under the name, because a new
+//! incarnation would adopt the remaining backends.
+
+use super::commands::RegisterDrone;
+use super::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
+use crate::backends::{BackendReads, DroneReads, DroneRecord, LostDroneRecord, put_drone};
+use crate::entry::{Context, Outcome, PlatformState, Refusal, Wakeup, wake};
+use crate::files::{Departure, stop_awaiting};
+use holdfast_keys::Platform;
+use holdfast_keys::{KeyReads, release};
+use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
+
+pub(crate) fn declare_drone_lost(
+    cx: &mut Context,
+    cluster: &str,
+    name: &str,
+    incarnation: &str,
+) -> Result<Outcome, StateError> {
+    let Some((drone_id, mut drone)) = cx.view().drone_by_name(cluster, name)? else {
+        return Ok(Outcome::Refused(Refusal::NoSuchDrone(name.to_owned())));
+    };
+    let mut lost = cx.view().lost_drone(cluster, name)?.unwrap_or_default();
+    let is_known = lost.names(incarnation);
+    if drone.incarnation != incarnation {
+        // A repeated request must not reach the successor.
+        return Ok(match is_known {
+            true => Outcome::Drained { updated: false, remaining: 0 },
+            false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),
+        });
+    }
+    stop_awaiting(cx, &drone, Departure::DeclaredLost)?;
+    let updated = !is_known || !lost.refuses_plane;
+    if updated {
+        lost.incarnations.retain(|known| known != incarnation);
+        if lost.incarnations.len() >= LOST_INCARNATIONS_MAX {
+            lost.incarnations.remove(0);
+        }
+        lost.incarnations.push(incarnation.to_owned());
+        lost.refuses_plane = true;
+        lost.at_ms = cx.now_ms;
+        put_lost_drone(cx, cluster, name, &lost)?;
+        // No one has to wait for this drone's name.
+        drone.registered_at_ms = drone.heard_at_ms().min(cx.now_ms.saturating_sub(NAME_HELD_MS));
+        drone.session.id = String::new();
+        drone.heartbeat = None;
+        drone.session.is_listed = false;
+        drone.stopping = true;
+        put_drone(cx, drone_id, &drone);
+        wake(cx, Wakeup::Session { drone_id, session: String::new() });
+    }
+    for (id, _) in cx.view().drone_backends(drone_id, None, LOST_BACKENDS_PER_ENTRY_MAX)? {
+        let of = cx.view().known_backend(&id)?.key;
+        let key = cx.view().key(&of.namespace, &of.name)?.filter(|key| key.backend_id() == Some(&id));
+        let key = key.ok_or_else(|| damaged(format!("the live backend {id} holds no key")))?;
+        release(cx, &of.namespace, &of.name, &key)?;
+        PlatformState::key_freed(cx, &of.namespace, &of.name, &key)?;
+    }
+    let remaining = cx.view().known_drone(drone_id)?.backend_count;
+    Ok(Outcome::Drained { updated, remaining })
+}
+
+pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> Result<Outcome, StateError> {
+    let Some(mut lost) = cx.view().lost_drone(cluster, name)? else {
+        return Ok(match cx.view().drone_by_name(cluster, name)? {
+            Some(_) => Outcome::Updated(false),
+            None => Outcome::Refused(Refusal::NoSuchDrone(name.to_owned())),
+        });
+    };
+    let updated = std::mem::take(&mut lost.refuses_plane);
+    if updated {
+        put_lost_drone(cx, cluster, name, &lost)?;
+    }
+    Ok(Outcome::Updated(updated))
+}
+
+/// Why a drone can't register under a name that was declared lost. `old` is that name's current record.
+pub(super) fn refuse_lost(
+    cx: &Context,
+    register: &RegisterDrone,
+    old: Option<&DroneRecord>,
+) -> Result<Option<Refusal>, StateError> {
+    let Some(lost) = cx.view().lost_drone(&register.cluster, &register.name)? else { return Ok(None) };
+    let is_plane = register.data_id.is_none();
+    if lost.names(&register.incarnation) || (is_plane && lost.refuses_plane) {
+        return Ok(Some(Refusal::DeclaredLost));
+    }
+    let holds_keys = old.is_some_and(|old| old.backend_count > 0 && lost.names(&old.incarnation));
+    Ok(holds_keys.then_some(Refusal::NameTaken))
+}
+
+fn put_lost_drone(
+    cx: &mut Context,
+    cluster: &str,
+    name: &str,
+    lost: &LostDroneRecord,
+) -> Result<(), StateError> {
+    let row_key = row_keys::pair(cluster, name);
+    if cx.txn.get(Table::LostDrones, &row_key)?.is_none() {
+        let known = cx.view().lost_drones(LOST_DRONES_MAX)?;
+        if known.len() >= LOST_DRONES_MAX
+            && let Some((oldest, _)) = known.into_iter().min_by_key(|(_, lost)| lost.at_ms)
+        {
+            cx.txn.delete(Table::LostDrones, oldest);
+        }
+    }
+    cx.txn.put(Table::LostDrones, row_key, cx.encode(lost));
+    Ok(())
+}

@@ -1,0 +1,127 @@
+//! Drones report the states of their backends.
+//!
+//! A `terminated` report frees the key in the same step if it proves that nothing of the backend runs. It must come from the
+//! data directory that the backend was started from: a drone of the same name on another disk knows nothing of the backend.
+//! Two reports of Plane drones do not prove it, and the key stays held until it expires. If a spawn was sent twice, a second
+//! process may run. And `lost` says only that the drone does not know the backend, which the spawn may still reach.
+
+use super::commands::{ReportStates, StateReport};
+use super::ends::{prepare_next_start, record_state};
+use crate::backends::{
+    BackendReads, BackendRecord, DroneRecord, Presence, backend_changed, delete_action, delete_actions_of,
+    drone_of_session, index_backend_end, index_terminated, mark_leaving, put_backend, queue_terminate,
+};
+use crate::entry::{Context, Outcome, ReportOutcome, SPAWN_SUB};
+use holdfast_keys::{KeyReads, release};
+use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_types::planted::{Bug, planted};
+use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+
+pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<Outcome, StateError> {
+    let Some(drone) = drone_of_session(cx, report.drone_id, &report.session)? else {
+        return Ok(Outcome::Reported(Vec::new()));
+    };
+    let mut outcomes = Vec::with_capacity(report.reports.len());
+    // A starting backend reports several states in a row. Decode and encode its record only once.
+    for reports in report.reports.chunk_by(|a, b| a.backend_id == b.backend_id) {
+        let id = &reports[0].backend_id;
+        let Some(mut backend) = cx.view().backend(id)? else {
+            outcomes.extend(reports.iter().map(|_| ReportOutcome::Unknown));
+            continue;
+        };
+        let mut has_changed = false;
+        for one in reports {
+            let (outcome, changes) = report_one(cx, report.drone_id, &drone, one, &mut backend)?;
+            outcomes.push(outcome);
+            has_changed |= changes;
+        }
+        if has_changed {
+            put_backend(cx, id, &mut backend);
+        }
+    }
+    Ok(Outcome::Reported(outcomes))
+}
+
+/// Also returns whether the record has changed. The caller writes it.
+fn report_one(
+    cx: &mut Context,
+    drone_id: i32,
+    drone: &DroneRecord,
+    report: &StateReport,
+    backend: &mut BackendRecord,
+) -> Result<(ReportOutcome, bool), StateError> {
+    let id = &report.backend_id;
+    if backend.drone.id != drone_id
+        || report.token.is_some_and(|token| token != backend.token)
+        || backend.drone.data_id != drone.data_id
+    {
+        return Ok((ReportOutcome::NotHolder, false));
+    }
+    let status = report.state.status();
+    let is_alive = status < BackendStatus::Terminated;
+    // Any report shows that the spawn has arrived. A backend that is gone needs no orders.
+    if is_alive {
+        delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
+    } else {
+        delete_actions_of(cx, backend)?;
+    }
+    let appeared = is_alive && backend.drone.presence == Presence::Doubtful;
+    if appeared {
+        backend.drone.presence = Presence::Expected;
+        backend_changed(cx, id);
+    }
+    let has_ended = backend.state().status() == BackendStatus::Terminated;
+    let must_end = is_alive && (has_ended || backend.drone.presence == Presence::Leaving);
+    // Queued, so that the order reaches the drone even if this session breaks first.
+    let is_asked =
+        must_end && queue_terminate(cx, id, backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
+    let is_news = status > backend.state().status();
+    if is_news {
+        record_state(cx, id, backend, report.state.clone())?;
+    }
+    let is_ending = planted(Bug::EndingFreesTheKey) && status >= BackendStatus::Terminating;
+    if is_news && (!is_alive || is_ending) {
+        release_key_of(cx, id, backend)?;
+    }
+    let has_changed = is_news || appeared || is_asked;
+    if has_changed {
+        backend.ends_as_idle &= !must_end;
+        index_backend_end(cx, id, backend);
+    }
+    let outcome = match (must_end, is_news) {
+        (true, _) => ReportOutcome::Ended,
+        (false, true) => ReportOutcome::Recorded,
+        (false, false) => ReportOutcome::Old,
+    };
+    Ok((outcome, has_changed))
+}
+
+/// Frees the key of a terminated backend, if that is certain.
+pub(super) fn release_key_of(
+    cx: &mut Context,
+    id: &str,
+    backend: &mut BackendRecord,
+) -> Result<(), StateError> {
+    let is_unknown =
+        matches!(backend.state(), BackendState::Terminated { reason: Some(TerminationReason::Lost), .. });
+    if backend.drone.spawn_repeated || (backend.drone.data_id.is_none() && is_unknown) {
+        return mark_leaving(cx, id, backend);
+    }
+    index_terminated(cx, id, backend);
+    let namespace = &backend.key.namespace;
+    let name = &backend.key.name;
+    if let Some(key) = cx.view().key(namespace, name)?
+        && key.backend_id() == Some(id)
+        && key.token == backend.token
+    {
+        release(cx, namespace, name, &key)?;
+        prepare_next_start(cx, namespace, name, &key, Some(backend))?;
+        if backend.failed_to_start() {
+            cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+            backend.failed_starts = backend.failed_starts.saturating_add(1);
+        } else {
+            backend.failed_starts = 0;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! What an entry has changed, for those who wait for it.
+
+use holdfast_keys::{KeyNotice, Renewal};
+
+/// What changed, for the sessions and requests that wait for it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Wakeup {
+    /// The drone has a new pending action.
+    Actions {
+        drone_id: i32,
+    },
+    /// The state of a backend changed.
+    Backend {
+        backend_id: String,
+    },
+    KeyFreed {
+        namespace: String,
+        name: String,
+    },
+    /// There are new events in `key_events`.
+    KeyEvents,
+    /// See [`holdfast_tables::Txn::tell_renewals`].
+    Renewed(Renewal),
+    /// The drone has a newer session.
+    Session {
+        drone_id: i32,
+        session: String,
+    },
+    /// The drone has closed the socket of its newest session.
+    SessionClosed {
+        drone_id: i32,
+    },
+    /// An access token was revoked or has expired.
+    AccessTokens,
+    /// A controller has reported its addresses and those of its proxies.
+    Addresses,
+    /// A certificate, its schedule, a challenge or the ACME settings have changed.
+    Tls,
+    /// The cluster was formed.
+    Formed,
+    /// A snapshot replaced the whole state. No entry causes this one.
+    Everything,
+}
+
+impl From<KeyNotice> for Wakeup {
+    fn from(notice: KeyNotice) -> Self {
+        match notice {
+            KeyNotice::Freed { namespace, name } => Self::KeyFreed { namespace, name },
+            KeyNotice::Event => Self::KeyEvents,
+            KeyNotice::Renewed(renewal) => Self::Renewed(renewal),
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Passes each command for files to its rule.
+
+use super::changes::{OnChange, change_files};
+use super::checkpoints::apply_checkpoint;
+use super::code::apply_code;
+use super::commands::{FilesAction, FilesCommand, ReplicasCommand};
+use super::copies::{is_built_in, put_replicas};
+use super::copy_reads::CopyReads;
+use super::limits::ACCEPTED_LOSS_MS;
+use super::moves::{adopt, move_files};
+use super::reads::FileReads;
+use super::reserve::reserve_key;
+use super::stores::{await_again, note_if_late, own_store};
+use super::writes::put_store;
+use crate::entry::{Context, Outcome};
+use holdfast_tables::StateError;
+use holdfast_types::files::{ReplicaId, Verdict};
+
+pub(crate) fn apply_replicas(
+    cx: &mut Context,
+    command: &ReplicasCommand,
+    on_change: OnChange,
+) -> Result<Outcome, StateError> {
+    let mut record = cx.view().copies()?;
+    match command {
+        // A lock needs no confirmation, and the checks before a proposal would not see it in here.
+        ReplicasCommand::Confirmed { command, .. }
+            if matches!(command.action, FilesAction::Reserve { .. }) =>
+        {
+            return Ok(Outcome::Updated(false));
+        }
+        ReplicasCommand::Confirmed { copies: replicas, command } => {
+            return apply_files(cx, command, replicas, on_change);
+        }
+        ReplicasCommand::AcceptLoss { member } => {
+            record.accepted_loss = Some((*member, cx.now_ms.saturating_add(ACCEPTED_LOSS_MS)));
+        }
+        ReplicasCommand::Directory { member, directory, voters } => {
+            let known = &mut record.voters;
+            if known.directories.get(member) == directory.as_ref()
+                || !cx.view().member_ids()?.members().contains(member)
+            {
+                return Ok(Outcome::Updated(false));
+            }
+            known.directories.remove(member);
+            known.directories.extend(directory.map(|directory| (*member, directory)));
+            if known.sets.is_empty() {
+                known.sets.clone_from(voters);
+            }
+            known.index = cx.at.index;
+        }
+    }
+    put_replicas(cx, &record);
+    Ok(Outcome::Updated(true))
+}
+
+/// `replicas` have confirmed the save that the command names.
+pub(crate) fn apply_files(
+    cx: &mut Context,
+    FilesCommand { store: url, epoch, action }: &FilesCommand,
+    replicas: &[ReplicaId],
+    on_change: OnChange,
+) -> Result<Outcome, StateError> {
+    let store = cx.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
+    match (action, store) {
+        (FilesAction::Own { awaited }, None) => own_store(cx, url, *epoch, awaited),
+        (FilesAction::Own { awaited }, Some(store)) => await_again(cx, url, store, awaited),
+        (FilesAction::Reserve { key }, _) => reserve_key(cx, url, key),
+        (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
+        (FilesAction::Listed { data_id }, Some(mut store)) => {
+            if store.awaited.contains(data_id) {
+                note_if_late(cx, &mut store);
+            }
+            store.awaited.retain(|awaited| awaited != data_id);
+            put_store(cx, url, &store);
+            Ok(Outcome::Updated(true))
+        }
+        (FilesAction::Change { key, .. } | FilesAction::Checkpoint { key, .. }, None) => {
+            Ok(Outcome::Files(Verdict::Changed, Box::new(cx.view().files(key)?.unwrap_or_default())))
+        }
+        (FilesAction::Change { key, drone, change }, Some(store)) => {
+            change_files(cx, (url, store), key, drone.as_ref(), change, replicas, on_change)
+        }
+        (FilesAction::Checkpoint { key, action }, Some(store)) => {
+            apply_checkpoint(cx, url, store, key, action, replicas, on_change)
+        }
+        (FilesAction::Code { template, action }, Some(store)) => {
+            apply_code(cx, url, store, template, action, replicas, on_change)
+        }
+        (FilesAction::Code { .. }, None) => Ok(Outcome::Files(Verdict::Changed, Box::default())),
+        (FilesAction::Move { key, from, head }, Some(store)) => {
+            move_files(cx, key, from, *head, (url, store), replicas)
+        }
+        (FilesAction::Adopt { key, save, may_have_lost }, _) if is_built_in(cx, url) => {
+            adopt(cx, key, *save, *may_have_lost, replicas)
+        }
+        (FilesAction::Move { .. } | FilesAction::Adopt { .. }, _) => Ok(Outcome::Updated(false)),
+    }
+}

@@ -1,0 +1,93 @@
+//! The age and result of backups, by the wall clock: cluster time stands still while the cluster is down.
+
+use super::limits::BACKUP_TARGETS_MAX;
+use crate::entry::{Context, Outcome};
+use bincode::{Decode, Encode};
+use easy_ext::ext;
+use holdfast_tables::codec::OneVersion;
+use holdfast_tables::{ReadState, StateError, Table, View, row_keys};
+use holdfast_types::backend::message;
+use std::collections::BTreeMap;
+
+impl OneVersion for BackupsRecord {}
+
+/// `meta/backups`. A restore keeps it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct BackupsRecord {
+    /// By URL; at most [`BACKUP_TARGETS_MAX`].
+    pub targets: BTreeMap<String, BackupTarget>,
+    /// The target of the machines' backup timers. It survives [`BackupChange::Forgotten`], so that it is not
+    /// scheduled again.
+    pub scheduled: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct BackupTarget {
+    /// When the last successful run ended, or else when the target was recorded.
+    pub since_wall_ms: u64,
+    pub has_succeeded: bool,
+    /// Why the last run has failed.
+    pub failure: Option<String>,
+    /// For how long the target keeps generations.
+    pub keep_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum BackupChange {
+    /// The shared settings name the target.
+    Scheduled,
+    Started,
+    Succeeded {
+        keep_ms: Option<u64>,
+    },
+    Failed(String),
+    Forgotten,
+}
+
+impl BackupsRecord {
+    /// One target too many displaces the oldest of the others that are not scheduled.
+    pub fn change(&mut self, url: &str, wall_ms: u64, change: &BackupChange) {
+        let new = BackupTarget { since_wall_ms: wall_ms, ..BackupTarget::default() };
+        let target = self.targets.entry(url.to_owned()).or_insert_with(|| new.clone());
+        match change {
+            BackupChange::Scheduled => self.scheduled = Some(url.to_owned()),
+            BackupChange::Started => {}
+            BackupChange::Succeeded { keep_ms } => {
+                *target = BackupTarget { has_succeeded: true, keep_ms: *keep_ms, ..new }
+            }
+            BackupChange::Failed(why) => target.failure = Some(message(why)),
+            BackupChange::Forgotten => drop(self.targets.remove(url)),
+        }
+        if self.targets.len() > BACKUP_TARGETS_MAX {
+            let others =
+                self.targets.iter().filter(|(it, _)| *it != url && Some(*it) != self.scheduled.as_ref());
+            if let Some(oldest) =
+                others.min_by_key(|(_, target)| target.since_wall_ms).map(|(it, _)| it.clone())
+            {
+                self.targets.remove(&oldest);
+            }
+        }
+    }
+}
+
+#[ext(BackupReads)]
+pub impl<R: ReadState> View<R> {
+    fn backups(&self) -> Result<BackupsRecord, StateError> {
+        Ok(self.read(Table::Meta, row_keys::BACKUPS)?.unwrap_or_default())
+    }
+}
+
+pub(crate) fn record_backup(
+    cx: &mut Context,
+    target: &str,
+    wall_ms: u64,
+    change: &BackupChange,
+) -> Result<Outcome, StateError> {
+    let before = cx.view().backups()?;
+    let mut record = before.clone();
+    record.change(target, wall_ms, change);
+    if record != before {
+        cx.txn.put(Table::Meta, row_keys::BACKUPS.to_vec(), cx.encode(&record));
+    }
+    Ok(Outcome::Updated(record != before))
+}

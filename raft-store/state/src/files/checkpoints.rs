@@ -1,0 +1,173 @@
+//! The names of saves, the pause around the restore of a running key, and the commit of a fork.
+//!
+//! ```text
+//!   pause ─▶ the backend ends ─▶ its final save ─▶ a drone restores under the pause's token, which ends the pause ─▶ next backend
+//! ```
+//!
+//! A pause that is not renewed ends with cluster time alone, and the key then starts from its final save.
+
+use super::changes::{OnChange, change_files};
+use super::commands::CheckpointAction;
+use super::copies::{is_built_in, require_save};
+use super::copy_reads::CopyReads;
+use super::history::{is_reserved, is_unnamed, time_of_day_ms};
+use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
+use super::reads::FileReads;
+use super::records::{FilesStoreRecord, RESERVED_BY};
+use super::writes::put_files;
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use holdfast_keys::acquisition_blocker;
+use holdfast_tables::StateError;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{
+    CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, FilesChange, FilesRecord, Pause, ReplicaId, Save,
+    SaveFormat, SaveKind, Verdict,
+};
+
+fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
+    Ok(Outcome::Refused(Refusal::Checkpoint(why.into())))
+}
+
+fn being_replaced() -> Result<Outcome, StateError> {
+    Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
+}
+
+/// Keeps the head for [`crate::files::ASKED_SAVE_KEPT_MS`], and evicts the oldest such save if there are too many. The save
+/// is dated `now_ms`, since the files have not changed since.
+fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64) {
+    let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
+    let Some(head) = record.head.filter(|head| can_keep && head.kind != SaveKind::Delete) else { return };
+    let saves = &mut record.checkpoints.saves;
+    saves.insert(head.id.to_string(), Save { as_of_ms: head.as_of_ms.max(now_ms), ..head });
+    let unnamed = saves.iter().filter(|(name, save)| is_unnamed(name, save)).map(|(_, save)| save.id);
+    if unnamed.clone().count() > ASKED_SAVES_MAX
+        && let Some(oldest) = unnamed.min()
+    {
+        saves.remove(&oldest.to_string());
+    }
+}
+
+/// Gives the head a name, or says why it cannot have that one. `epoch` is that of the store.
+fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), String> {
+    let head = record.head.filter(|head| head.kind != SaveKind::Delete).ok_or("the key has no save yet")?;
+    let saves = &record.checkpoints.saves;
+    match saves.get(name) {
+        Some(named) if *named == head => return Ok(()),
+        Some(named) => {
+            return Err(format!("{name} already names save {}; run `holdfast files forget` first", named.id));
+        }
+        None if saves.iter().filter(|(name, save)| !is_unnamed(name, save)).count() >= CHECKPOINTS_MAX => {
+            return Err(format!(
+                "a key can have {CHECKPOINTS_MAX} named saves; run `holdfast files forget` first"
+            ));
+        }
+        None => {}
+    }
+    let problem = if !record.is_current(epoch) {
+        "the key has not run since its store was taken over, so its last save is not known; start it first"
+    } else if record.is_damaged {
+        "the key's last save is damaged; see `holdfast files show`"
+    } else if record.is_open && record.format < SaveFormat::V2 {
+        "the key was started by a drone older than version 0.5, or below format level 4; upgrade its drone, and restart it"
+    } else {
+        // A 0.4 drone would collect the save, but never starts or collects a key of this format.
+        record.format = record.format.max(SaveFormat::V2);
+        record.checkpoints.saves.insert(name.to_owned(), head);
+        return Ok(());
+    };
+    Err(problem.to_owned())
+}
+
+pub(super) fn apply_checkpoint(
+    cx: &mut Context,
+    url: &str,
+    store: FilesStoreRecord,
+    key: &KeyConfig,
+    action: &CheckpointAction,
+    replicas: &[ReplicaId],
+    on_change: OnChange,
+) -> Result<Outcome, StateError> {
+    let stored = cx.view().files(key)?;
+    let before = match (action, stored) {
+        (CheckpointAction::Fork { parent, save, .. }, stored) => {
+            if stored.is_some_and(|record| !record.is_deleted() && record.head != Some(*save)) {
+                return refused("the target already has files");
+            }
+            let replace = FilesChange::Replace { parent: *parent, save: *save };
+            match change_files(cx, (url, store.clone()), key, None, &replace, replicas, on_change)? {
+                Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => *record,
+                other => return Ok(other),
+            }
+        }
+        (_, Some(record)) if record.store == url => record,
+        _ => return refused("the key has no files in that store"),
+    };
+    let mut record = before.clone();
+    let paused_by = record.checkpoints.paused_by(cx.now_ms);
+    let until_ms = cx.now_ms.saturating_add(RESTORE_PAUSE_MS);
+    match action {
+        CheckpointAction::Name(name) => {
+            if let Err(why) = name_head(&mut record, name, store.epoch) {
+                return refused(why);
+            }
+        }
+        // A restore may be about to use that save's objects, so they must not be collected meanwhile.
+        CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
+            if paused_by.is_some() || is_reserved(cx, key)? =>
+        {
+            return being_replaced();
+        }
+        CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, time_of_day_ms(cx)?),
+        CheckpointAction::Forget(name) => {
+            if record.checkpoints.saves.remove(name).is_some() {
+                schedule_collection(cx, &mut record);
+            }
+        }
+        CheckpointAction::Pause => {
+            if let Some(refusal) = acquisition_blocker(cx)?.map(Refusal::from) {
+                return Ok(Outcome::Refused(refusal));
+            }
+            record.checkpoints.pause = Some(Pause { token: cx.at.index, until_ms });
+        }
+        CheckpointAction::RenewPause(token) if paused_by == Some(*token) => {
+            record.checkpoints.pause = Some(Pause { token: *token, until_ms });
+        }
+        CheckpointAction::RenewPause(_) => return Ok(Outcome::Refused(Refusal::NotHolder)),
+        CheckpointAction::EndPause(token) => {
+            if record.checkpoints.pause.take_if(|pause| pause.token == *token).is_some() {
+                wake(cx, Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
+            }
+        }
+        CheckpointAction::Fork { template, .. } => {
+            record.format = record.format.max(SaveFormat::V2);
+            record.checkpoints.template.clone_from(template);
+        }
+    }
+    if record.checkpoints.saves != before.checkpoints.saves {
+        announce_checkpoints(cx, key, url)?;
+    }
+    if record != before {
+        put_files(cx, key, Some(&before), &record);
+    }
+    Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+}
+
+/// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
+pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
+    if !is_built_in(cx, &record.store)
+        && let Some(anchor) = record.head_id()
+    {
+        let at_ms = cx.now_ms.saturating_add(COLLECTION_DELAY_MS);
+        record.collection.get_or_insert(Collection { at_ms, anchor });
+    }
+}
+
+/// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
+pub(super) fn announce_checkpoints(cx: &mut Context, key: &KeyConfig, url: &str) -> Result<(), StateError> {
+    if is_built_in(cx, url)
+        && let Some(required) = cx.view().required_save(key)?
+    {
+        require_save(cx, key, required)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The voters, their replicas, and the required saves. [`holdfast_types::files::Voters`] has the rules.
+
+use super::copy_reads::CopyReads;
+use super::records::{ReplicasRecord, RequiredSave};
+use crate::entry::Context;
+use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, encode};
+use holdfast_tables::{StateError, Table, Txn, View, row_keys};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{CLUSTER_STORE, FilesChange, FilesRecord, ReplicaId, Save};
+
+/// Takes the voters of a membership entry.
+pub(crate) fn set_voters(
+    txn: &mut Txn,
+    index: u64,
+    sets: Vec<Vec<u64>>,
+    members: &[u64],
+) -> Result<(), StateError> {
+    let mut record = View(&*txn).copies()?;
+    record.voters.directories.retain(|member, _| members.contains(member));
+    if record.voters.sets != sets {
+        record.voters.sets = sets;
+        record.voters.index = index;
+        record.accepted_loss = None;
+    }
+    txn.put(Table::Meta, row_keys::COPIES.to_vec(), encode(&record));
+    Ok(())
+}
+
+pub(super) fn put_replicas(cx: &mut Context, record: &ReplicasRecord) {
+    cx.txn.put(Table::Meta, row_keys::COPIES.to_vec(), encode(record));
+}
+
+pub(super) fn is_built_in(cx: &Context, url: &str) -> bool {
+    url == CLUSTER_STORE && cx.format_level >= FORMAT_LEVEL_COPIES
+}
+
+/// Whether these replicas may vouch for a save. Nothing has to be vouched for without one.
+pub(super) fn is_confirmed(
+    cx: &Context,
+    save: Option<Save>,
+    replicas: &[ReplicaId],
+) -> Result<bool, StateError> {
+    Ok(save.is_none() || cx.view().copies()?.voters.are_enough(replicas))
+}
+
+/// Replaces what is required of a key, and moves it to the end of the log that the replicas follow.
+pub(super) fn require_save(
+    cx: &mut Context,
+    key: &KeyConfig,
+    required: RequiredSave,
+) -> Result<(), StateError> {
+    let row = row_keys::pair(&key.namespace, &key.name);
+    let index = cx.at.index;
+    if let Some(earlier) = cx.view().required_save(key)? {
+        cx.txn.delete(Table::RequiredSaveLog, row_keys::timed(earlier.index, &row));
+    }
+    cx.txn.put(Table::RequiredSaveLog, row_keys::timed(index, &row), Vec::new());
+    cx.txn.put(Table::RequiredSaves, row, encode(&RequiredSave { index, ..required }));
+    put_replicas(cx, &ReplicasRecord { last_save_index: index, ..cx.view().copies()? });
+    Ok(())
+}
+
+/// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes
+/// nothing, if the change must not be applied.
+pub(super) fn require_head(
+    cx: &mut Context,
+    key: &KeyConfig,
+    change: &FilesChange,
+    record: &mut FilesRecord,
+    replicas: &[ReplicaId],
+) -> Result<bool, StateError> {
+    // Each controller collects its own replica.
+    record.collection = None;
+    let before = cx.view().required_save(key)?.unwrap_or_default();
+    let required_id = before.save.map(|save| save.id);
+    let mut required = RequiredSave { has_moved: false, ..before };
+    if record.head_id() > required_id && change.new_head() == record.head {
+        if !is_confirmed(cx, record.head, replicas)? {
+            return Ok(false);
+        }
+        required.save = record.head;
+    }
+    let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
+    // The drone's listing has missed a save, because too few of the replicas that responded had it.
+    if opens && record.is_open && record.head_id() < required_id {
+        return Ok(false);
+    }
+    match change {
+        FilesChange::Open { token, .. } if required.may_have_lost && record.generation.token == *token => {
+            record.note_lost_saves(record.head, cx.now_ms);
+            required.may_have_lost = false;
+        }
+        FilesChange::Replace { .. } => required.may_have_lost = false,
+        _ => {}
+    }
+    if required != before {
+        require_save(cx, key, required)?;
+    }
+    Ok(true)
+}

@@ -1,0 +1,63 @@
+//! What the controllers' replicas of the built-in store are to have.
+
+use super::reads::{FileReads, key_of};
+use super::records::{ReplicasRecord, RequiredSave};
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::CLUSTER_STORE;
+
+#[ext(CopyReads)]
+pub impl<R: ReadState> View<R> {
+    fn copies(&self) -> Result<ReplicasRecord, StateError> {
+        Ok(self.read(Table::Meta, row_keys::COPIES)?.unwrap_or_default())
+    }
+
+    /// Whether all keys have moved out of the built-in store, so that a controller needs no replica any more.
+    fn has_left_built_in_store(&self) -> Result<bool, StateError> {
+        let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
+            return Ok(false);
+        };
+        // After a take-over the store may have keys that are not counted yet.
+        for (_, key) in self.saved_after(self.copies()?.last_save_index.saturating_sub(1), 1)? {
+            if self.required_save(&key)?.is_some_and(|last| !last.has_moved) {
+                return Ok(false);
+            }
+        }
+        Ok(self.files_stores()?.iter().any(|(_, it)| it.cluster_id == own.cluster_id && it.epoch > own.epoch))
+    }
+
+    fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {
+        self.read(Table::RequiredSaves, &row_keys::pair(&key.namespace, &key.name))
+    }
+
+    /// Up to `limit` keys after this one, in the order of namespaces and names.
+    fn required_saves(
+        &self,
+        after: Option<&KeyConfig>,
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, RequiredSave)>, StateError> {
+        let start =
+            after.map(|key| row_keys::after(row_keys::pair(&key.namespace, &key.name))).unwrap_or_default();
+        let rows = self.0.scan(Table::RequiredSaves, &start, None, limit)?;
+        rows.iter().map(|(row, required)| Ok((key_of(row)?, decode(required)?))).collect()
+    }
+
+    /// Up to `limit` keys whose required save has last changed after this log index, each with the index of
+    /// that change, the earliest first. A key that changes again moves to the end.
+    fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
+        let rows = self.0.scan(
+            Table::RequiredSaveLog,
+            &row_keys::timed(index.saturating_add(1), &[]),
+            None,
+            limit,
+        )?;
+        let split = |entry: &[u8]| {
+            let (index, row) =
+                row_keys::split_timed(entry).ok_or_else(|| damaged("an entry of required_save_log"))?;
+            Ok((index, key_of(row)?))
+        };
+        rows.iter().map(|(entry, _)| split(entry)).collect()
+    }
+}

@@ -1,0 +1,60 @@
+//! How a change of a key's files affects the saves that are kept.
+
+use super::limits::ASKED_SAVE_KEPT_MS;
+use super::records::RESERVED_BY;
+use crate::backends::BackendReads;
+use crate::entry::Context;
+use holdfast_keys::{KeyHolder, KeyReads};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_CHECKPOINTS;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind};
+use holdfast_types::time::{ClusterTime, WallTime};
+
+/// Whether the save is kept only because it was requested. It is then listed under its id, not a name.
+pub(super) fn is_unnamed(name: &str, save: &Save) -> bool {
+    name == save.id.to_string()
+}
+
+/// Cluster time is behind the time of day, by which saves are dated.
+pub(super) fn time_of_day_ms(cx: &Context) -> Result<u64, StateError> {
+    let now = cx.view().wall_clock()?.leaders_time(ClusterTime::from_ms(cx.now_ms));
+    Ok(now.map_or(cx.now_ms, WallTime::wall_ms))
+}
+
+pub(super) fn is_reserved(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
+    let held = cx.view().key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > cx.now_ms);
+    Ok(held
+        .is_some_and(|held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)))
+}
+
+/// Adds what a change that has yielded `record` means for its checkpoints.
+pub(super) fn update_checkpoints(
+    cx: &Context,
+    key: &KeyConfig,
+    change: &FilesChange,
+    record: &mut FilesRecord,
+) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_CHECKPOINTS {
+        return Ok(());
+    }
+    if record.head.is_some_and(|head| head.kind == SaveKind::Delete) {
+        record.checkpoints.saves.clear();
+    }
+    let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
+    if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
+        let oldest_ms = time_of_day_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
+        let head = record.head_id();
+        let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || Some(save.id) == head;
+        record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));
+    }
+    match change {
+        FilesChange::Open { token, .. } if record.generation.token == *token => {
+            let backend = cx.view().last_backend(key)?.map(|(_, backend)| backend);
+            record.checkpoints.template = backend.and_then(|backend| backend.template).map(|from| from.name);
+        }
+        FilesChange::Replace { .. } => record.checkpoints.pause = None,
+        _ => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! The records of keys' files and of their stores.
+
+use super::limits::FILES_STORES_MAX;
+use super::records::FilesStoreRecord;
+use crate::backends::{BackendRecord, DroneReads, DroneRecord};
+use easy_ext::ext;
+use holdfast_tables::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES, decode};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
+
+pub(crate) fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
+    let (namespace, name) =
+        row_keys::split_pair(row).ok_or_else(|| damaged("a key of the tables of files"))?;
+    Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
+}
+
+#[ext(FileReads)]
+pub impl<R: ReadState> View<R> {
+    fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
+        self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
+    }
+
+    /// Up to `limit` records with `start <= row < end`, where a row is a [`holdfast_tables::row_keys::pair`].
+    fn files_from(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, FilesRecord)>, StateError> {
+        let rows = self.0.scan(Table::Files, start, end, limit)?;
+        rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
+    }
+
+    /// Up to `limit` keys that are open or damaged, with the data ids of their homes: of one home, or of all.
+    fn unsaved_files(
+        &self,
+        data_id: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<(String, KeyConfig)>, StateError> {
+        let start = data_id.map(|id| row_keys::pair(id, "")).unwrap_or_default();
+        let end = data_id.map(|id| [id.as_bytes(), &[1]].concat());
+        let rows = self.0.scan(Table::FilesHomes, &start, end.as_deref(), limit)?;
+        let split = |row: &[u8]| {
+            let (home, key) = row_keys::split_pair(row).ok_or_else(|| damaged("an entry of files_homes"))?;
+            Ok((home.to_owned(), key_of(key.as_bytes())?))
+        };
+        rows.iter().map(|(row, _)| split(row)).collect()
+    }
+
+    /// Up to `limit` keys of a store whose collection is due, the earliest first.
+    fn due_collections(&self, store: &str, now_ms: u64, limit: usize) -> Result<Vec<KeyConfig>, StateError> {
+        let start = row_keys::collection(store, 0, &[]);
+        let end = row_keys::collection(store, now_ms.saturating_add(1), &[]);
+        let rows = self.0.scan(Table::FilesCollections, &start, Some(&end), limit)?;
+        rows.iter().map(|(row, _)| key_of(row.get(start.len()..).unwrap_or_default())).collect()
+    }
+
+    fn files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+        self.read(Table::FilesStores, url.as_bytes())
+    }
+
+    /// Every store that this cluster, or the one of its backup, has owned.
+    fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
+        self.named_rows(Table::FilesStores, FILES_STORES_MAX)
+    }
+
+    /// The record of a store, unless it came with a backup and has not been taken over.
+    fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+        let cluster_id = self.cluster()?.map(|cluster| cluster.cluster_id);
+        Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))
+    }
+
+    /// The drone of a home, if it still runs on that data directory.
+    fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
+        let drone = self.drone_by_name(&home.cluster, &home.drone)?;
+        Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
+    }
+
+    fn home_state(&self, record: &FilesRecord, ttl_ms: u64, now_ms: u64) -> Result<HomeState, StateError> {
+        let Some(home) = &record.home else { return Ok(HomeState::Gone) };
+        let lost = self.lost_drone(&home.cluster, &home.drone)?.filter(|lost| lost.at_ms >= home.since_ms);
+        // A drone that was declared lost may have been restarted since, with its files or without.
+        let has_returned = |drone: &DroneRecord| {
+            !record.has_save_problem(SaveProblemKind::Missing)
+                && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
+        };
+        let is_present = |drone: &DroneRecord| {
+            // One that was restarted without the store can neither start the key nor close the record.
+            let at_ms =
+                if can_save(self, drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
+            Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)
+        };
+        Ok(match self.home_drone(home)? {
+            drone if lost.is_some() && !drone.as_ref().is_some_and(|(_, drone)| has_returned(drone)) => {
+                HomeState::Declared
+            }
+            Some((_, drone)) if is_present(&drone)? => HomeState::Present,
+            _ => HomeState::Gone,
+        })
+    }
+
+    /// Whether a backend may have failed for want of its files, and not by a fault of its program.
+    fn lacked_files(&self, backend: &BackendRecord, drone: &DroneRecord) -> Result<bool, StateError> {
+        if backend.was_ready() || backend.start.as_ref().is_none_or(|start| start.files.is_none()) {
+            return Ok(false);
+        }
+        let record = self.files(&backend.key)?.unwrap_or_default();
+        if record.generation.token == backend.token && !record.needs_marker {
+            return Ok(false);
+        }
+        let lacks_store = drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
+        let is_elsewhere = record.is_open && !drone.data_id.as_ref().is_some_and(|id| record.is_open_at(id));
+        let store = drone.scheduling().condition.files_store().map(|url| self.owned_files_store(url));
+        let awaits_home = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
+            && store.transpose()?.flatten().is_some_and(|it| it.epoch > 1 && !record.is_current(it.epoch));
+        Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
+    }
+
+    /// Whether a key may be waiting for this drone, so that an operator may still have to declare it lost.
+    fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+        let Some(data_id) = &drone.data_id else { return Ok(false) };
+        let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
+            && self.files_stores()?.iter().any(|(_, store)| store.awaited.contains(data_id));
+        Ok(is_awaited_by_store
+            || (!self.is_declared_lost(drone)? && !self.unsaved_files(Some(data_id), 1)?.is_empty()))
+    }
+
+    /// Whether an operator has declared the drone lost, and it has not been restarted since.
+    fn is_declared_lost(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+        Ok(self.lost_drone(&drone.cluster, &drone.name)?.is_some_and(|lost| lost.names(&drone.incarnation)))
+    }
+}
+
+/// Whether a drone uses the record's store, or an earlier store of this cluster, as it does after a move
+/// until it is switched over.
+fn can_save(
+    view: &View<impl ReadState>,
+    drone: &DroneRecord,
+    record: &FilesRecord,
+) -> Result<bool, StateError> {
+    let Some(url) = drone.scheduling().condition.files_store() else { return Ok(false) };
+    Ok(url == record.store
+        || (view.format_level()? >= FORMAT_LEVEL_UNSAVED_MOVES
+            && view.owned_files_store(url)?.is_some_and(|store| store.epoch < record.generation.epoch)))
+}

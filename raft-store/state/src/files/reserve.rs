@@ -1,0 +1,42 @@
+//! The lock under which an operator replaces a key's files.
+
+use super::reads::FileReads;
+use super::records::RESERVED_BY;
+use crate::entry::{Context, Outcome, Refusal};
+use crate::kept::{KeptReads, kept_key_started};
+use holdfast_keys::{KeyHolder, KeyReads, acquisition_blocker, hold};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_UPLOADED_RESTORES;
+use holdfast_types::KeyConfig;
+
+/// Whether a restore may take a kept key. A pause is part of the key's record in that store, so a key
+/// without one needs none.
+fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
+    if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
+        return Ok(false);
+    }
+    let record = cx.view().files(key)?.filter(|record| record.store == url);
+    Ok(record.is_none_or(|record| record.checkpoints.paused_by(cx.now_ms).is_some()))
+}
+
+/// As a lock, for which a kept key must be suspended or paused.
+pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
+    let mut held = cx.view().key(&key.namespace, &key.name)?;
+    let rules = cx.view().key_rules(&key.namespace, &key.name)?;
+    let holder = match held.take_if(|held| held.expires_at_ms > cx.now_ms).map(|held| held.holder) {
+        Some(KeyHolder::Backend { id: name, .. } | KeyHolder::Program { name, .. }) => Some(name),
+        None if rules.is_suspended || yields_to_restore(cx, url, key)? => None,
+        None => rules.keep.map(|keep| format!("template {}", keep.template)),
+    };
+    if let Some(refusal) =
+        holder.map(|holder| Refusal::Held { holder }).or(acquisition_blocker(cx)?.map(Refusal::from))
+    {
+        return Ok(Outcome::Refused(refusal));
+    }
+    let lease = cx.cluster()?.lease;
+    let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
+    let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
+    // A kept key that is resumed meanwhile must not be due before the lock has ended.
+    kept_key_started(cx, key, 0)?;
+    Ok(Outcome::Locked { token, lease })
+}

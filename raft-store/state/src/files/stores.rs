@@ -1,0 +1,94 @@
+//! Which stores the cluster owns, and which drones it awaits after a take-over.
+
+use super::limits::{FILES_AWAITED_MAX, FILES_STORES_MAX};
+use super::reads::FileReads;
+use super::records::FilesStoreRecord;
+use super::writes::put_store;
+use crate::backends::DroneRecord;
+use crate::entry::{Context, Outcome, Refusal};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_LATE_HOMES;
+use std::collections::BTreeSet;
+
+/// Why a drone's data directory will not come back.
+#[derive(PartialEq)]
+pub(crate) enum Departure {
+    DeclaredLost,
+    /// Another directory has taken its name. Counts only before the take-over, by which the operator agrees.
+    Replaced,
+}
+
+pub(super) fn own_store(
+    cx: &mut Context,
+    url: &str,
+    epoch: u64,
+    awaited: &[String],
+) -> Result<Outcome, StateError> {
+    let earlier = cx.view().files_store(url)?;
+    if earlier.is_none() && cx.view().files_stores()?.len() >= FILES_STORES_MAX {
+        return Ok(Outcome::Refused(Refusal::Full(format!(
+            "the number of stores for files ({FILES_STORES_MAX})"
+        ))));
+    }
+    let earlier = earlier.unwrap_or_default();
+    if epoch <= earlier.epoch {
+        return Ok(Outcome::Updated(false));
+    }
+    let cluster = cx.cluster()?;
+    let store = FilesStoreRecord {
+        cluster_id: cluster.cluster_id.clone(),
+        epoch,
+        awaited: awaited.iter().take(FILES_AWAITED_MAX).cloned().collect(),
+        awaited_until_ms: cx.now_ms.saturating_add(cluster.ceiling_ms()),
+        ..earlier
+    };
+    put_store(cx, url, &store);
+    Ok(Outcome::Updated(true))
+}
+
+pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
+    if cx.format_level >= FORMAT_LEVEL_LATE_HOMES && store.is_settled(cx.now_ms) {
+        store.late_index = cx.at.index;
+    }
+}
+
+/// Handles a repeated take-over, which accepts newly known drones and gives up those that are gone.
+pub(super) fn await_again(
+    cx: &mut Context,
+    url: &str,
+    mut store: FilesStoreRecord,
+    awaited: &[String],
+) -> Result<Outcome, StateError> {
+    if cx.format_level < FORMAT_LEVEL_LATE_HOMES || awaited.is_empty() {
+        return Ok(Outcome::Updated(false));
+    }
+    note_if_late(cx, &mut store);
+    let named: BTreeSet<&String> = awaited.iter().take(FILES_AWAITED_MAX).collect();
+    if store.awaited.iter().any(|data_id| !named.contains(data_id)) {
+        store.given_up_by = Some(store.cluster_id.clone());
+    }
+    store.awaited = named.into_iter().cloned().collect();
+    store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
+    put_store(cx, url, &store);
+    Ok(Outcome::Updated(true))
+}
+
+/// Stops waiting for a drone's data directory to bring files from an earlier epoch.
+pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departure) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_LATE_HOMES {
+        return Ok(());
+    }
+    let Some(data_id) = &drone.data_id else { return Ok(()) };
+    let cluster_id = cx.cluster()?.cluster_id.clone();
+    for (url, mut store) in cx.view().files_stores()? {
+        // After a restore, the declaration may come before the take-over.
+        let is_to_be_taken =
+            store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
+        if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {
+            store.awaited.retain(|awaited| awaited != data_id);
+            store.given_up_by = Some(cluster_id.clone());
+            put_store(cx, &url, &store);
+        }
+    }
+    Ok(())
+}

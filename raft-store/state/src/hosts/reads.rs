@@ -1,0 +1,19 @@
+//! Reads of host names.
+
+use super::records::HostRecord;
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
+
+#[ext(HostReads)]
+pub impl<R: ReadState> View<R> {
+    fn host(&self, host: &str) -> Result<Option<HostRecord>, StateError> {
+        self.read(Table::Hosts, host.as_bytes())
+    }
+
+    /// Up to `limit` host names that follow `after`.
+    fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
+        let rows = self.0.scan(Table::Hosts, &row_keys::after(after.into()), None, limit)?;
+        rows.into_iter().map(|(host, record)| Ok((text(host)?, decode(&record)?))).collect()
+    }
+}

@@ -1,0 +1,82 @@
+//! Reads of kept keys, and of those that are due to start.
+
+use super::records::{KeyRules, StartQueue};
+use crate::templates::TemplateReads;
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyConfig;
+
+#[ext(KeptReads)]
+pub impl<R: ReadState> View<R> {
+    fn key_rules(&self, namespace: &str, name: &str) -> Result<KeyRules, StateError> {
+        Ok(self.read(Table::KeyRules, &row_keys::pair(namespace, name))?.unwrap_or_default())
+    }
+
+    /// Up to `limit` keys that are kept or suspended, after the [`holdfast_tables::row_keys::pair`] `after`.
+    fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
+        let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
+        rows.into_iter()
+            .map(|(key, rules)| {
+                let (namespace, name) =
+                    row_keys::split_pair(&key).ok_or_else(|| damaged("a key of key_rules"))?;
+                let rules: KeyRules = decode(&rules)?;
+                let tag = rules.keep.as_ref().map(|keep| keep.tag.clone()).unwrap_or_default();
+                Ok((KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag }, rules))
+            })
+            .collect()
+    }
+
+    /// The templates that have keys in a queue.
+    fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
+        let (mut found, mut start) = (Vec::new(), Vec::new());
+        while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {
+            let (template, _) = split_due_start(&entry)?;
+            start = [template.as_bytes(), &[1]].concat();
+            found.push(template.to_owned());
+        }
+        Ok(found)
+    }
+
+    /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`. Those that wait for its
+    /// next version do not count.
+    fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
+        let end = queue_end(self, template)?;
+        Ok(self.0.scan(Table::DueStarts, &row_keys::pair(template, ""), Some(&end), limit)?.len())
+    }
+
+    /// Up to `limit` kept keys that are due to start at `now_ms` from a template, given its current version.
+    fn due_keys(
+        &self,
+        queue: StartQueue,
+        template: &str,
+        version: u64,
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<KeyConfig>, StateError> {
+        let end = row_keys::due_start(template, version, now_ms.saturating_add(1), &[])
+            .min(queue_end(self, template)?);
+        let mut found = Vec::new();
+        for (entry, _) in self.0.scan(queue.table(), &row_keys::pair(template, ""), Some(&end), limit)? {
+            let (_, (namespace, name)) = split_due_start(&entry)?;
+            if let Some(keep) = self.key_rules(namespace, name)?.keep {
+                found.push(KeyConfig {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    tag: keep.tag,
+                });
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
+    row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
+}
+
+/// Where the entries of a queue end that do not wait for the template's next version.
+fn queue_end(view: &View<impl ReadState>, template: &str) -> Result<Vec<u8>, StateError> {
+    let next = view.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
+    Ok(row_keys::due_start(template, next, 0, &[]))
+}

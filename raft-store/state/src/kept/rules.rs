@@ -1,0 +1,217 @@
+//! Kept keys, which the leader starts whenever they are free, and keys whose starts are suspended.
+//!
+//! A kept key is in its [`StartQueue`] exactly while it is free and not suspended, so a new leader knows what to start without a search.
+
+use super::limits::KEY_RULES_MAX;
+use super::reads::KeptReads;
+use super::records::{Due, Keep, KeyRules, StartQueue};
+use crate::backends::{
+    BackendReads, BackendRecord, START_FAILS_MS, back_off_ms, backend_changed, put_backend,
+    take_back_idle_end,
+};
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::templates::{TemplateReads, put_counts};
+use holdfast_keys::{KeyReads, KeyRecord};
+use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::KeyConfig;
+
+/// Whether an operator keeps the key.
+pub(crate) fn is_kept(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
+    Ok(cx.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
+}
+
+/// Changes the rules of a key, with their index and counts. Answers whether they differ now.
+pub(crate) fn change_rules(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    change: impl FnOnce(&mut KeyRules),
+) -> Result<Outcome, StateError> {
+    let old = cx.view().key_rules(namespace, name)?;
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old {
+        return Ok(Outcome::Updated(false));
+    }
+    let row = row_keys::pair(namespace, name);
+    let mut counts = cx.view().template_counts()?;
+    if new.is_by_operator() && !old.is_by_operator() {
+        if counts.key_rules >= KEY_RULES_MAX {
+            let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
+            return Ok(Outcome::Refused(Refusal::Full(what)));
+        }
+        counts.key_rules += 1;
+    } else if old.is_by_operator() && !new.is_by_operator() {
+        count_down(&mut counts.key_rules, "rules of keys")?;
+    }
+    if let Some((queue, entry)) = old.due_entry(&row) {
+        cx.txn.delete(queue.table(), entry);
+        if queue == StartQueue::Kept {
+            count_down(&mut counts.due_starts, "due starts")?;
+        }
+    }
+    if let Some((queue, entry)) = new.due_entry(&row) {
+        cx.txn.put(queue.table(), entry, Vec::new());
+        counts.due_starts += u64::from(queue == StartQueue::Kept);
+    }
+    let [from, to] = [&old, &new].map(|rules| rules.operators_keep().map(|keep| &keep.template));
+    for (template, by) in [(from, -1), (to, 1)] {
+        if from == to {
+            continue;
+        }
+        let Some(template) = template else { continue };
+        let mut record =
+            cx.view().template(template)?.ok_or_else(|| damaged("a kept key has no template"))?;
+        record.kept_keys = record.kept_keys.saturating_add_signed(by);
+        counts.kept_keys = counts.kept_keys.saturating_add_signed(by);
+        cx.txn.put(Table::Templates, template.as_bytes().to_vec(), cx.encode(&record));
+    }
+    if new == KeyRules::default() {
+        cx.txn.delete(Table::KeyRules, row);
+    } else {
+        cx.txn.put(Table::KeyRules, row, cx.encode(&new));
+    }
+    put_counts(cx, &counts);
+    Ok(Outcome::Updated(true))
+}
+
+/// Whatever holds the key now keeps it until it ends.
+pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
+    if cx.view().template_in(&key.namespace, template)?.is_none() {
+        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
+    }
+    let held = cx.view().key(&key.namespace, &key.name)?;
+    let due = held.is_none().then(Due::default);
+    let outcome = change_rules(cx, &key.namespace, &key.name, |rules| {
+        rules.is_by_alarm = false;
+        rules.keep.take_if(|keep| keep.template != template || keep.tag != key.tag);
+        rules.keep.get_or_insert_with(|| Keep {
+            template: template.to_owned(),
+            tag: key.tag.clone(),
+            due,
+            ..Keep::default()
+        });
+    })?;
+    if outcome == Outcome::Updated(true)
+        && let Some(id) = held.as_ref().and_then(KeyRecord::backend_id)
+        && let mut backend = cx.view().known_backend(id)?
+        && backend.template_name() == Some(template)
+        && backend.limits.max_idle_seconds.take().is_some()
+    {
+        backend.activity = None;
+        take_back_idle_end(cx, &mut backend)?;
+        put_backend(cx, id, &mut backend);
+        backend_changed(cx, id);
+    }
+    Ok(outcome)
+}
+
+pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Outcome, StateError> {
+    if cx.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
+        // For programs that wait for it.
+        wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
+    }
+    change_rules(cx, namespace, name, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
+}
+
+/// Suspends or resumes the starts of a key. `None` if it is not a key that starts itself: nothing then outlasts its holder.
+pub(crate) fn suspend(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    held: Option<&KeyRecord>,
+    is_suspended: bool,
+) -> Result<Option<Outcome>, StateError> {
+    let may_have_urls = match held.map(KeyRecord::backend_id) {
+        Some(Some(id)) => cx.view().known_backend(id)?.template.is_some(),
+        Some(None) => false,
+        // Key URLs are not recorded.
+        None => is_suspended && cx.view().template_counts()?.templates > 0,
+    };
+    if !may_have_urls && cx.view().key_rules(namespace, name)? == KeyRules::default() {
+        return Ok(None);
+    }
+    change_rules(cx, namespace, name, |rules| rules.is_suspended = is_suspended).map(Some)
+}
+
+/// Makes a free key due at once, if it is kept with this template.
+pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<(), StateError> {
+    let hurry = |rules: &mut KeyRules| {
+        if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
+            keep.due = keep.due.map(|_| Due::default());
+        }
+    };
+    change_rules(cx, &key.namespace, &key.name, hurry).map(drop)
+}
+
+/// Has a free kept key that its template does not serve wait for the next version, so that the leader stops proposing it and
+/// gets to the keys behind it. Returns whether that is a change.
+pub(crate) fn await_next_version(
+    cx: &mut Context,
+    key: &KeyConfig,
+    template: &str,
+) -> Result<bool, StateError> {
+    let Some(current) = cx.view().template(template)?.filter(|it| !it.template.serves(&key.namespace)) else {
+        return Ok(false);
+    };
+    let version = current.version.saturating_add(1);
+    let now_ms = cx.now_ms;
+    let defer = |rules: &mut KeyRules| {
+        if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
+            keep.due = keep.due.map(|due| Due { version, at_ms: due.at_ms.min(now_ms) });
+        }
+    };
+    Ok(change_rules(cx, &key.namespace, &key.name, defer)? == Outcome::Updated(true))
+}
+
+pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {
+    let started = |rules: &mut KeyRules| {
+        if let Some(keep) = &mut rules.keep
+            && keep.due.take().is_some_and(|due| due.version != version)
+        {
+            keep.quick_ends = 0;
+        }
+    };
+    change_rules(cx, &key.namespace, &key.name, started).map(drop)
+}
+
+/// Schedules the next start of a key that has become free, if it is kept. `ended` is its backend, if the drone reported the end.
+pub(crate) fn schedule_restart(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+    ended: Option<&BackendRecord>,
+) -> Result<(), StateError> {
+    let now_ms = cx.now_ms;
+    // Due starts are found up to the current version, which is below one on trial.
+    let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
+        Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
+            cx.view().template(template)?
+        }
+        _ => None,
+    };
+    let version_max = current.map_or(u64::MAX, |current| current.version);
+    let freed = |rules: &mut KeyRules| {
+        let Some(keep) = &mut rules.keep else { return };
+        // A job that overruns its period has not failed.
+        let ended = ended.filter(|ended| !(rules.is_by_alarm && ended.is_finished_job()));
+        let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
+        let failed = ended
+            .filter(|ended| ended.start.is_none() || !ended.was_stopped_with_its_drone())
+            .filter(|ended| (is_quick && !ended.was_interrupted()) || ended.failed_to_start())
+            .and_then(|ended| ended.template.as_ref());
+        (keep.due, keep.quick_ends) = match failed.filter(|from| from.name == keep.template) {
+            Some(from) => {
+                let at_ms = now_ms.saturating_add(back_off_ms(keep.quick_ends));
+                (
+                    Some(Due { version: from.version.min(version_max), at_ms }),
+                    keep.quick_ends.saturating_add(1),
+                )
+            }
+            None => (Some(Due { version: 0, at_ms: now_ms }), 0),
+        };
+        keep.last_backend = key.backend_id().map(str::to_owned);
+    };
+    change_rules(cx, namespace, name, freed).map(drop)
+}

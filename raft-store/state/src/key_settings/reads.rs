@@ -1,0 +1,41 @@
+//! Reads of keys' variables and host names, and the listing of all keys of which anything is stored.
+
+use super::records::KeySettings;
+use easy_ext::ext;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyConfig;
+use std::collections::BTreeSet;
+
+/// A key exists if one of these has a row for it.
+const TABLES_OF_KEYS: [Table; 6] =
+    [Table::Keys, Table::Files, Table::Alarms, Table::UnsavedAlarms, Table::KeyRules, Table::KeySettings];
+
+#[ext(SettingsReads)]
+pub impl<R: ReadState> View<R> {
+    fn key_settings(&self, namespace: &str, name: &str) -> Result<KeySettings, StateError> {
+        Ok(self.read(Table::KeySettings, &row_keys::pair(namespace, name))?.unwrap_or_default())
+    }
+
+    fn settings_bytes(&self, row: &[u8]) -> Result<u64, StateError> {
+        Ok(self.number(Table::SettingsBytes, row, "the size of keys' settings")?.unwrap_or(0))
+    }
+
+    /// Up to `limit` keys, held or not, whose [`holdfast_tables::row_keys::pair`] is from `start` to before `end`. Those with
+    /// deleted files are among them.
+    fn known_keys(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<KeyConfig>, StateError> {
+        let mut found = BTreeSet::new();
+        for table in TABLES_OF_KEYS {
+            found.extend(self.0.scan(table, start, end, limit)?.into_iter().map(|(row, _)| row));
+        }
+        let key_of = |row: &Vec<u8>| {
+            let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("the name of a key"))?;
+            Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
+        };
+        found.iter().take(limit).map(key_of).collect()
+    }
+}

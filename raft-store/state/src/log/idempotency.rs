@@ -1,0 +1,100 @@
+//! Requests with an `Idempotency-Key` can be repeated safely (invariant 8): the answer is recorded in the same step as what it
+//! tells of. The answer to [`Command::Lock`] is repeated only while the key is held under its token, because a program begins its
+//! work with it (invariant 1).
+
+use super::command::Command;
+use super::dispatch::dispatch;
+use crate::alarms::AlarmCommand;
+use crate::backends::BackendReads;
+use crate::entry::{
+    Context, IDEMPOTENCY_RECORDS_MAX, Idempotency, IdempotencyReads, IdempotencyRecord, Outcome, Refusal,
+    record_name, remember_response,
+};
+use crate::starts::Starter;
+use easy_ext::ext;
+use holdfast_keys::{KeyReads, Lock};
+use holdfast_tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
+
+#[ext(ReplayReads)]
+pub impl<R: ReadState> View<R> {
+    /// The name of a request's idempotency record at a format level, and the record, which may have expired.
+    ///
+    /// From level 2 on, each namespace has its own `Idempotency-Key`s for the commands that a tenant can propose. That is decided
+    /// here and not by the proposer, which may not know yet that the level was raised.
+    fn recorded(
+        &self,
+        command: &Command,
+        Idempotency { key, body_digest }: &Idempotency,
+        level: u32,
+    ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
+        let name = match command {
+            _ if level < FORMAT_LEVEL_TENANTS => None,
+            // The same request by another access token revokes other tokens, so it needs its own record.
+            Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
+                let name = format!("{namespace}\0{key}\0{issuer}");
+                return self.idempotency(&name).map(|record| (name, record));
+            }
+            Command::Terminate { backend_id, .. } => {
+                self.backend(backend_id)?.map(|backend| record_name(&backend.key.namespace, key))
+            }
+            Command::Alarm(
+                AlarmCommand::Wake { key: KeyConfig { namespace, .. }, .. }
+                | AlarmCommand::Cancel { namespace, .. },
+            ) => Some(record_name(namespace, key)),
+            _ => command.acquired_key().map(|of| record_name(&of.namespace, key)),
+        };
+        let name = name.unwrap_or_else(|| key.clone());
+        let mut record = self.idempotency(&name)?;
+        if record.is_none() && name != *key {
+            // The first attempt may have been recorded at level 1. No request of another namespace has its digest.
+            record = self.idempotency(key)?.filter(|record| record.body_digest == *body_digest);
+        }
+        Ok((name, record))
+    }
+}
+
+/// Runs a command unless an answer is recorded under its key.
+pub(super) fn run_once(
+    cx: &mut Context,
+    idempotency: &Idempotency,
+    command: &Command,
+) -> Result<Outcome, StateError> {
+    let refused = |refusal| Ok(Outcome::Refused(refusal));
+    let (name, known) = cx.view().recorded(command, idempotency, cx.format_level)?;
+    let is_full = known.is_none() && cx.progress.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
+    if let Some(record) = known.filter(|record| record.expires_at_ms > cx.now_ms) {
+        if record.body_digest != idempotency.body_digest {
+            return refused(Refusal::IdempotencyMismatch);
+        }
+        if !is_still_held(cx, command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
+            return refused(Refusal::NotHolder);
+        }
+        cx.replayed = true;
+        return Ok(record.outcome);
+    }
+    // Repeating one of these would start another backend, or find the key held by the caller itself.
+    let needs_record = matches!(command, Command::Lock(_))
+        || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
+        || matches!(command, Command::Acquire(acquire) if acquire.is_generated);
+    if is_full && needs_record && cx.format_level < FORMAT_LEVEL_CLAIMS {
+        return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
+    }
+    let outcome = dispatch(cx, command)?;
+    // A request that was refused or has to wait may get another answer when it is repeated.
+    if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
+        remember_response(cx, &name, idempotency.body_digest, &outcome)?;
+    }
+    Ok(outcome)
+}
+
+/// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
+fn is_still_held(cx: &Context, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
+    let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
+        return Ok(true);
+    };
+    let held = cx.view().key(&key.namespace, &key.name)?;
+    Ok(held.is_some_and(|held| held.token == *token && held.expires_at_ms > cx.now_ms))
+}

@@ -1,0 +1,107 @@
+//! The commands for keys that need more than one of the keys' own rules.
+
+use crate::drones::BATCH_ITEMS_MAX;
+use crate::entry::{
+    Context, IDEMPOTENCY_RECORDS_MAX, IdempotencyReads, Outcome, Refusal, forget_response, record_name,
+    remember_response,
+};
+use crate::kept::suspend;
+use holdfast_keys::{
+    KeyReads, Lock, LockClient, RenewMode, RenewRound, RenewStep, Renewer, Withdrawal, claim_lock,
+    mark_managed, renew_keys, renew_round, set_allow_renew, withdraw,
+};
+use holdfast_tables::StateError;
+
+/// The idempotency record that marks a claim as withdrawn. No caller's `Idempotency-Key` contains a space.
+fn tombstone(claim: u128) -> String {
+    format!("claim {claim:x}")
+}
+
+pub(super) fn apply_claim(
+    cx: &mut Context,
+    lock: &Lock,
+    id: u128,
+    attempt: u64,
+) -> Result<Outcome, StateError> {
+    if cx.progress.idempotency_records > 0 && cx.view().idempotency(&tombstone(id))?.is_some() {
+        return Ok(Outcome::Refused(Refusal::NotHolder));
+    }
+    claim_lock(cx, lock, id, attempt).map(Outcome::from)
+}
+
+pub(super) fn apply_managed_claim(
+    cx: &mut Context,
+    lock: &Lock,
+    id: u128,
+    attempt: u64,
+) -> Result<Outcome, StateError> {
+    let outcome = apply_claim(cx, lock, id, attempt)?;
+    // A replay marks the key too, since the first attempt may have come before the level was raised.
+    if matches!(outcome, Outcome::Locked { .. }) {
+        mark_managed(cx, &lock.key)?;
+    }
+    Ok(outcome)
+}
+
+pub(super) fn apply_withdrawal(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    what: &Withdrawal,
+) -> Result<Outcome, StateError> {
+    let is_freed = withdraw(cx, namespace, name, what)?;
+    match what {
+        // A retry then acquires the key afresh, instead of being told that it has lost it.
+        Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
+            forget_response(cx, &record_name(namespace, record))?
+        }
+        // An attempt may still be on its way, or wait behind a proxy that hides the closed connection.
+        Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
+            remember_response(cx, &tombstone(*id), [0; 16], &Outcome::Done)?;
+        }
+        _ => {}
+    }
+    Ok(Outcome::Updated(is_freed))
+}
+
+pub(super) fn apply_round(
+    cx: &mut Context,
+    renewer: Renewer,
+    round: &RenewRound,
+) -> Result<Outcome, StateError> {
+    Ok(renew_round(cx, renewer, round)?.map_or(Outcome::Updated(false), |all| Outcome::Renewed(vec![all])))
+}
+
+pub(super) fn renew_locks(
+    cx: &mut Context,
+    client: &LockClient,
+    steps: &[RenewStep],
+) -> Result<Outcome, StateError> {
+    if steps.iter().map(RenewStep::items).sum::<usize>() > BATCH_ITEMS_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
+    }
+    let outcomes = steps.iter().map(|step| match step {
+        RenewStep::Round(round) => apply_round(cx, client.into(), round),
+        RenewStep::ByName(keys) => {
+            renew_keys(cx, client.into(), keys, RenewMode::JoinRounds).map(Outcome::Renewed)
+        }
+    });
+    Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
+}
+
+/// Also suspends or resumes the starts of the key, whether it is held or not.
+pub(super) fn apply_allow_renew(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    allow: bool,
+) -> Result<Outcome, StateError> {
+    let held = cx.view().key(namespace, name)?;
+    let suspension = suspend(cx, namespace, name, held.as_ref(), !allow)?;
+    let key = match held {
+        Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
+        _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
+    };
+    let is_change = set_allow_renew(cx, namespace, name, key, allow)?;
+    Ok(Outcome::Updated(is_change || suspension == Some(Outcome::Updated(true))))
+}

@@ -1,0 +1,196 @@
+//! Which commands renew the keys that a drone or a client has named.
+//!
+//! A drone names every key that it wants renewed. Its controller compares the names with the members of the drone's
+//! [rounds](Round) and proposes the difference, so a drone whose keys stay the same costs the log a few bytes.
+//!
+//! Nothing is remembered from one request to the next, so a key that the drone stops naming leaves its round, whatever the reason.
+//! The state that is read may be stale or may change meanwhile. `apply` then refuses the round, and its keys are renewed by name.
+//!
+//! The same holds for a client and its locks.
+
+use super::command::Command;
+use crate::drones::{FromDrone, Renew};
+use crate::entry::Outcome;
+use holdfast_keys::{
+    KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
+    Renewable, Renewer, Round, page_number,
+};
+use holdfast_tables::codec::FORMAT_LEVEL_ROUNDS;
+use holdfast_tables::{ReadState, StateError, View};
+
+/// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
+const KEYS_PER_COMMAND_MAX: usize = 1024;
+
+/// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.
+#[derive(Debug, Clone)]
+pub struct RenewalPlan<Owner = i32> {
+    /// A drone's id, or a [`LockClient`].
+    owner: Owner,
+    joins: bool,
+    /// Rounds come first: a key that joins one would void its command.
+    parts: Vec<Part>,
+    outcomes: Vec<RenewOutcome>,
+}
+
+/// One command, and the keys that it renews.
+#[derive(Debug, Clone)]
+struct Part {
+    /// `None` to name the keys.
+    round: Option<RenewRound>,
+    positions: Vec<usize>,
+}
+
+/// A page, and which of its leases were named.
+#[derive(Default)]
+struct NamedPage {
+    page: LeasePage,
+    is_named: Vec<bool>,
+}
+
+impl RenewalPlan {
+    /// Names every key and adds none to a round. For a drone that asks for each key by itself.
+    pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
+        let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
+        plan.name(keys, (0..keys.len()).collect());
+        plan
+    }
+
+    pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
+        if view.format_level()? < FORMAT_LEVEL_ROUNDS {
+            return Ok(Self::by_name(drone_id, keys));
+        }
+        Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
+    }
+
+    /// What to propose next, in this order. Each may be applied twice.
+    pub fn commands(&self, keys: &[&RenewKey]) -> Vec<FromDrone> {
+        let drone_id = self.owner;
+        let command = |step| match step {
+            RenewStep::Round(round) => FromDrone::RenewRound { drone_id, round },
+            RenewStep::ByName(keys) if self.joins => FromDrone::RenewAndJoin(Renew { drone_id, keys }),
+            RenewStep::ByName(keys) => FromDrone::Renew(Renew { drone_id, keys }),
+        };
+        self.steps(keys).map(command).collect()
+    }
+}
+
+impl RenewalPlan<LockClient> {
+    /// Needs [`holdfast_tables::codec::FORMAT_LEVEL_LOCK_ROUNDS`]. Renew a lock singly if its outcome is `Unknown`.
+    pub fn of_locks<R: ReadState>(
+        view: &View<R>,
+        client: &LockClient,
+        keys: &[&RenewKey],
+    ) -> Result<Self, StateError> {
+        Self::empty(client.clone(), keys).in_rounds(view, client.into(), keys)
+    }
+
+    /// What to propose next. It may be applied twice.
+    pub fn command(&self, keys: &[&RenewKey]) -> Command {
+        Command::RenewLocks { client: self.owner.clone(), steps: self.steps(keys).collect() }
+    }
+}
+
+impl<Owner> RenewalPlan<Owner> {
+    /// Renews each round of which at least half is named, and names the other keys.
+    fn in_rounds<R: ReadState>(
+        mut self,
+        view: &View<R>,
+        renewer: Renewer,
+        keys: &[&RenewKey],
+    ) -> Result<Self, StateError> {
+        // Read the rounds before the pages. If a round still has this serial when its command is applied, the
+        // pages have then shown its members.
+        let rounds = view.rounds(renewer)?.rounds;
+        let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
+        for (row_key, page) in view.lease_pages(renewer)? {
+            if let Some(named) = row_key.last().and_then(|number| pages.get_mut(usize::from(*number))) {
+                *named = NamedPage { is_named: vec![false; page.leases.len()], page };
+            }
+        }
+        let mut of_rounds = vec![Vec::new(); rounds.len()];
+        let mut others = Vec::new();
+        for (position, key) in keys.iter().enumerate() {
+            let page = &mut pages[usize::from(page_number(&key.id))];
+            page.mark(key, &rounds).map_or(&mut others, |round| &mut of_rounds[round]).push(position);
+        }
+        for (round, positions) in rounds.iter().zip(of_rounds) {
+            match renew_round(round, &pages) {
+                Some(round) => self.parts.push(Part { round: Some(round), positions }),
+                None => others.extend(positions),
+            }
+        }
+        self.name(keys, others);
+        Ok(self)
+    }
+
+    fn empty(owner: Owner, keys: &[&RenewKey]) -> Self {
+        Self { owner, joins: true, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
+    }
+
+    /// Adds commands that name these keys, sorted by page so that no command reads and writes all pages.
+    fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
+        positions.sort_by_cached_key(|at| page_number(&keys[*at].id));
+        let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
+        self.parts.extend(pieces.map(|piece| Part { round: None, positions: piece.to_vec() }));
+    }
+
+    fn steps(&self, keys: &[&RenewKey]) -> impl Iterator<Item = RenewStep> {
+        self.parts.iter().map(|Part { round, positions }| match round {
+            Some(round) => RenewStep::Round(round.clone()),
+            None => RenewStep::ByName(positions.iter().map(|at| keys[*at].clone()).collect()),
+        })
+    }
+
+    /// Takes the outcomes of what was proposed. The error is one that its command cannot have.
+    pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), Box<Outcome>> {
+        if outcomes.len() != self.parts.len() {
+            return Err(Box::new(Outcome::Batch(outcomes)));
+        }
+        let mut refused = Vec::new();
+        for (Part { round, positions }, outcome) in std::mem::take(&mut self.parts).into_iter().zip(outcomes)
+        {
+            match (round, outcome) {
+                (Some(_), Outcome::Updated(false)) => refused.extend(positions),
+                (Some(_), Outcome::Renewed(all)) if all.len() == 1 => {
+                    positions.into_iter().for_each(|at| self.outcomes[at] = all[0]);
+                }
+                (None, Outcome::Renewed(each)) if each.len() == positions.len() => {
+                    positions.into_iter().zip(each).for_each(|(at, outcome)| self.outcomes[at] = outcome);
+                }
+                (_, other) => return Err(Box::new(other)),
+            }
+        }
+        self.name(keys, refused);
+        Ok(())
+    }
+
+    /// The outcome of each key, once nothing is left to propose. That takes two turns at most.
+    pub fn outcomes(&self) -> Option<&[RenewOutcome]> {
+        self.parts.is_empty().then_some(&self.outcomes)
+    }
+}
+
+impl NamedPage {
+    /// Marks a key as named if it is a member under that token, and returns the position of its round.
+    fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
+        let at = self.page.find(&key.id).ok()?;
+        let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;
+        let round =
+            rounds.iter().position(|round| lease.renewable == Renewable::InRound(round.own_ttl_ms))?;
+        self.is_named[at] = true;
+        Some(round)
+    }
+}
+
+/// `None` if most members were not named. Such a request is a repetition or is for new keys, and the others would join again.
+fn renew_round(round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
+    let &Round { own_ttl_ms, serial, .. } = round;
+    let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));
+    let all = leases.filter(|(lease, _)| lease.renewable == Renewable::InRound(own_ttl_ms));
+    let members = u32::try_from(all.clone().filter(|(_, is_named)| **is_named).count()).ok()?;
+    if members == 0 || members < round.members.div_ceil(2) {
+        return None;
+    }
+    let leave = all.filter(|(_, is_named)| !**is_named).map(|(lease, _)| lease.id.as_str().to_owned());
+    Some(RenewRound { own_ttl_ms, serial, leave: leave.collect(), members })
+}

@@ -1,0 +1,59 @@
+//! The commands for machines. Secrets appear only as their SHA-256 digests.
+
+use bincode::{Decode, Encode};
+use holdfast_tables::codec::{FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_RETIRED_ISSUERS};
+use holdfast_types::machine::{MachineRole, ProgramToken};
+use std::collections::BTreeSet;
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum MachineCommand {
+    CreateJoinToken {
+        digest: String,
+        name: String,
+        roles: BTreeSet<MachineRole>,
+        /// How many machines may join as controllers.
+        controllers: u32,
+        expires_in_ms: u64,
+    },
+    RevokeJoinToken {
+        name: String,
+    },
+    /// Records a machine and creates its access tokens. A repetition changes nothing.
+    Join(Join),
+    /// Forgets the machine whose token has this digest, and revokes its access tokens and their key URLs.
+    Remove {
+        digest: String,
+    },
+    /// As [`Self::Remove`], but the key URLs stay valid.
+    Retire {
+        digest: String,
+    },
+    /// Revokes the key URLs of all retired machines of this name.
+    RevokeKeyUrls {
+        name: String,
+    },
+}
+
+impl MachineCommand {
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Retire { .. } | Self::RevokeKeyUrls { .. } => FORMAT_LEVEL_RETIRED_ISSUERS,
+            _ => FORMAT_LEVEL_MACHINES,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Join {
+    /// Digest of the join token.
+    pub join_token: String,
+    /// Digest of the machine's own token.
+    pub digest: String,
+    pub name: String,
+    pub address: String,
+    /// The cluster that its drone and its proxy serve.
+    pub cluster: String,
+    pub roles: BTreeSet<MachineRole>,
+    /// Digests of access tokens. Those of roles that the machine does not have are ignored.
+    pub tokens: Vec<(ProgramToken, String)>,
+}

@@ -1,0 +1,136 @@
+//! What proxies say: which backends are in use, that they are connected, and that they obtain a certificate.
+
+use super::commands::CertificateRequest;
+use super::limits::{
+    CERTIFICATE_KEEP_MS, CERTIFICATE_LEASE_MS, CERTIFICATES_MAX, KEEP_ALIVES_PER_ENTRY_MAX, PROXIES_KEEP_MS,
+    PROXIES_PER_CONTROLLER_MAX, PROXY_ADDRESSES_MAX,
+};
+use super::reads::ProxyReads;
+use super::records::{CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
+use crate::backends::{BackendReads, put_backend};
+use crate::certificates::CertificateReads;
+use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use holdfast_tables::{StateError, Table, row_keys};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Records that backends with an idle limit are in use.
+pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> Result<Outcome, StateError> {
+    if backend_ids.len() > KEEP_ALIVES_PER_ENTRY_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of keep-alives in one entry".to_owned())));
+    }
+    for id in backend_ids {
+        let Some(mut backend) = cx.view().backend(id)? else { continue };
+        if backend.limits.max_idle_seconds.is_some() && !backend.is_ending() {
+            backend.activity.get_or_insert_default().kept_alive_at_ms = Some(cx.now_ms);
+            put_backend(cx, id, &mut backend);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Records the proxies that a controller serves, and forgets those of controllers that have stopped.
+pub(crate) fn record_proxies(
+    cx: &mut Context,
+    controller: u64,
+    proxies: &[ConnectedProxy],
+) -> Result<Outcome, StateError> {
+    if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of proxies of a controller".to_owned())));
+    }
+    for (id, record) in cx.view().proxies()? {
+        if id == controller || cx.now_ms.saturating_sub(record.at_ms) > PROXIES_KEEP_MS {
+            cx.txn.delete(Table::Proxies, row_keys::member(id));
+        }
+    }
+    if !proxies.is_empty() {
+        let record = ProxiesRecord { at_ms: cx.now_ms, proxies: proxies.to_vec() };
+        cx.txn.put(Table::Proxies, row_keys::member(controller), cx.encode(&record));
+    }
+    Ok(Outcome::Done)
+}
+
+/// A proxy that is not named stays on record: it may have another controller, or none for a while.
+pub(crate) fn record_addresses(
+    cx: &mut Context,
+    controller: u64,
+    own: &BTreeSet<IpAddr>,
+    proxies: &BTreeSet<ProxyAddresses>,
+) -> Result<Outcome, StateError> {
+    if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
+        return Ok(Outcome::Refused(Refusal::Full("the number of proxies of a controller".to_owned())));
+    }
+    let mut record = cx.view().addresses(cx.now_ms)?;
+    record.controllers.insert(controller, own.clone());
+    record.proxies.extend(proxies.iter().map(|proxy| (proxy.clone(), cx.now_ms)));
+    let mut latest_first = Vec::from_iter(record.proxies);
+    latest_first.sort_by_key(|(_, at_ms)| Reverse(*at_ms));
+    record.proxies = latest_first.into_iter().take(PROXY_ADDRESSES_MAX).collect();
+    cx.txn.put(Table::Meta, row_keys::ADDRESSES.to_vec(), cx.encode(&record));
+    wake(cx, Wakeup::Addresses);
+    Ok(Outcome::Done)
+}
+
+/// As Plane does it: a second request within the minute is refused, the holder's too, and the TXT record may be set for
+/// as long as no other proxy has taken over.
+pub(crate) fn lease_certificate(
+    cx: &mut Context,
+    cluster: &str,
+    proxy: &str,
+    request: &CertificateRequest,
+) -> Result<Outcome, StateError> {
+    let known = cx.view().certificate(cluster)?;
+    let accepted = match (request, known) {
+        (CertificateRequest::Lease { id }, Some(known)) if known.lease_id == *id => true,
+        (CertificateRequest::Lease { id }, known) => {
+            let is_leased = known
+                .as_ref()
+                .is_some_and(|known| cx.now_ms <= known.leased_at_ms.saturating_add(CERTIFICATE_LEASE_MS));
+            let is_free = !is_leased && (known.is_some() || has_room_for_a_certificate(cx)?);
+            if is_free {
+                let record = CertificateRecord {
+                    proxy: proxy.to_owned(),
+                    lease_id: id.clone(),
+                    leased_at_ms: cx.now_ms,
+                    txt_value: known.and_then(|known| known.txt_value),
+                };
+                put_certificate(cx, cluster, &record);
+            }
+            is_free
+        }
+        (CertificateRequest::SetTxtRecord { txt_value }, Some(known)) if known.proxy == proxy => {
+            put_certificate(cx, cluster, &CertificateRecord { txt_value: Some(txt_value.clone()), ..known });
+            true
+        }
+        (CertificateRequest::Release, Some(known)) if known.proxy == proxy => {
+            cx.txn.delete(Table::Certificates, cluster.as_bytes().to_vec());
+            true
+        }
+        _ => false,
+    };
+    // Our proxies then answer DNS queries with this TXT value too.
+    if accepted && cx.view().tls_settings()?.acme.is_some() {
+        wake(cx, Wakeup::Tls);
+    }
+    Ok(Outcome::Updated(accepted))
+}
+
+fn put_certificate(cx: &mut Context, cluster: &str, record: &CertificateRecord) {
+    cx.txn.put(Table::Certificates, cluster.as_bytes().to_vec(), cx.encode(record));
+}
+
+/// Whether another cluster can have a record. If there are too many, the old ones are deleted.
+fn has_room_for_a_certificate(cx: &mut Context) -> Result<bool, StateError> {
+    let records = cx.view().certificates(CERTIFICATES_MAX)?;
+    let old =
+        |record: &CertificateRecord| cx.now_ms.saturating_sub(record.leased_at_ms) >= CERTIFICATE_KEEP_MS;
+    let old: Vec<_> = records.iter().filter(|(_, record)| old(record)).map(|(cluster, _)| cluster).collect();
+    if records.len() < CERTIFICATES_MAX {
+        return Ok(true);
+    }
+    for cluster in &old {
+        cx.txn.delete(Table::Certificates, cluster.as_bytes().to_vec());
+    }
+    Ok(!old.is_empty())
+}

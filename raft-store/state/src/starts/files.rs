@@ -1,0 +1,168 @@
+//! What a key's files demand of its next start.
+
+use super::limits::UNDO_WAIT_MS;
+use super::ranks::{FilesNeed, Need};
+use crate::backends::{BackendReads, Demand, DroneRecord, is_eligible};
+use crate::entry::Refusal;
+use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
+use easy_ext::ext;
+use holdfast_tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::files::{
+    FilesConfig, FilesRecord, Handover, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope, Usage,
+};
+use holdfast_types::{KeyConfig, Labels};
+
+/// What a start asks for.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    pub cluster: &'a str,
+    pub pool: &'a str,
+    pub labels: &'a Labels,
+    pub files: Option<&'a FilesConfig>,
+    pub demand: &'a Demand,
+}
+
+impl Wanted<'_> {
+    pub(crate) fn fits(&self, drone: &DroneRecord) -> bool {
+        drone.cluster == self.cluster && drone.pool == self.pool && drone.offer.has(self.labels)
+    }
+}
+
+#[ext(StartFilesReads)]
+pub impl<R: ReadState> View<R> {
+    /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do.
+    fn need_files(
+        &self,
+        key: &KeyConfig,
+        need: &mut Need,
+        wanted: Wanted<'_>,
+        now_ms: u64,
+    ) -> Result<Option<Refusal>, StateError> {
+        let Some(config) = wanted.files else { return Ok(None) };
+        if self.format_level()? < FORMAT_LEVEL_FILES {
+            return Ok(Some(Refusal::LevelTooLow));
+        }
+        need.start.files = Some(config.clone());
+        let on_loss = config.on_loss;
+        let record = self.files(key)?;
+        if !need.start.suspects.is_empty()
+            && let Some(previous) = need.start.previous.as_ref()
+            && self.backend(previous)?.map(|backend| backend.token)
+                != record.as_ref().map(|it| it.generation.token)
+        {
+            // That start never got its files, which says nothing about the program on its drone.
+            need.start.suspects.pop();
+        }
+        if record.as_ref().is_some_and(|record| record.checkpoints.paused_by(now_ms).is_some()) {
+            let cause = "an earlier save is being restored".to_owned();
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
+        }
+        let format = record.as_ref().map_or(SaveFormat::V1, |it| it.format).max(config.needed_format());
+        let Some(record) = record.filter(|record| !record.is_deleted()) else {
+            let may_have_newer_saves = self.files_stores()?.iter().any(|(_, store)| store.epoch > 1);
+            need.files = Some(FilesNeed { format, may_have_newer_saves, ..FilesNeed::default() });
+            return Ok(None);
+        };
+        let Some(store) = self.owned_files_store(&record.store)? else {
+            let cause =
+                format!("{} belongs to another cluster; see `holdfast files take-over`", record.store);
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: false }));
+        };
+        let is_overdue = store.handover(now_ms, self.format_level()?, None) == Handover::Overdue;
+        if is_overdue && on_loss == OnLoss::Wait && !record.is_current(store.epoch) {
+            let cause = "they may be on a drone that has not reported since the take-over, and the key waits for it; see \
+                `holdfast cluster status`";
+            return Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief: false }));
+        }
+        if let Some(refusal) = held_back_by_deploy(self, key, &record, need, now_ms)? {
+            return Ok(Some(refusal));
+        }
+        let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
+        let files = FilesNeed {
+            store: Some(record.store.clone()),
+            home: home.as_ref().map(|(id, _)| *id),
+            is_only_at_home: false,
+            format,
+            may_have_newer_saves: !record.is_current(store.epoch),
+            size: record.head.as_ref().map(Usage::of_save).unwrap_or_default(),
+        };
+        need.files = Some(files.clone());
+        let can_start = home.as_ref().is_some_and(|(id, drone)| {
+            wanted.fits(drone)
+                && need
+                    .rank(*id, drone, now_ms)
+                    .and(is_eligible(drone, now_ms, wanted.demand, None))
+                    .is_some()
+        });
+        let has_failed = files.home.is_some() && need.start.failed_on.last() == files.home.as_ref();
+        let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
+        let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
+        need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
+        // Only a drone can see whether the store has outdated a record from a backup. If it has not, the start fails there.
+        let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
+        Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
+    }
+}
+
+fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
+    let drone = record.home.as_ref().map_or("", |home| &home.drone);
+    let restore = "`holdfast files restore` goes on from the last save";
+    let (why, is_brief) = match &record.save_problem {
+        _ if state != HomeState::Present => {
+            (format!("is lost; the key waits for it, and `holdfast drones lost {drone}` or {restore}"), false)
+        }
+        Some(save_problem) if save_problem.kind == SaveProblemKind::Pending => {
+            (format!("is still saving them: {}", save_problem.message), true)
+        }
+        // Declaring a drone lost that lives could give each of its other keys a second backend.
+        Some(save_problem) => {
+            (format!("can neither start the key nor save them: {}; {restore}", save_problem.message), false)
+        }
+        None if on_loss == OnLoss::Wait => ("has not saved them yet".to_owned(), true),
+        None => ("has not saved them yet, and is not counted as lost yet".to_owned(), true),
+    };
+    Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
+}
+
+/// Why a start with files must wait because of a change of version. If a trial's refusal is not brief, the
+/// proposer starts the current version instead.
+fn held_back_by_deploy(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+    record: &FilesRecord,
+    need: &Need,
+    now_ms: u64,
+) -> Result<Option<Refusal>, StateError> {
+    if view.format_level()? < FORMAT_LEVEL_UNDO {
+        return Ok(None);
+    }
+    if let Some(undo) = view.undo(key)?
+        && let Some((backend, _)) = view.undo_subject(key, &undo)?
+        && record.generation == undo.generation
+        && (!has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS))
+    {
+        let cause = format!("a version on trial never became ready, so save {} is being restored", undo.save);
+        return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
+    }
+    if !record.is_open || !(need.is_trial || need.changes_version) {
+        return Ok(None);
+    }
+    let last = view.last_backend(key)?.map(|(_, last)| last);
+    let is_brief = match &last {
+        Some(last) => view.is_being_saved(record, last, now_ms)?,
+        None => false,
+    };
+    let cause = if need.is_trial {
+        "a version on trial starts only after the previous backend's final save"
+    } else if is_brief
+        // No other version can start instead, so the wait must have a deadline.
+        && last.as_ref().is_some_and(has_ended)
+        && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
+    {
+        "another version starts after the previous backend's final save"
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief }))
+}

@@ -1,0 +1,120 @@
+//! Who may start a template for a key.
+
+use super::commands::Starter;
+use crate::access::{AccessReads, RevocationReads, issuer_id};
+use crate::alarms::AlarmReads;
+use crate::backends::BackendReads;
+use crate::entry::{Outcome, Refusal};
+use crate::kept::KeptReads;
+use crate::templates::{TemplateReads, TemplateRecord, VersionReads};
+use easy_ext::ext;
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
+
+/// What a [`crate::log::Command::Start`] would come to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is returned and matched at once, and both variants are large"
+)]
+pub enum StartDecision {
+    /// The key's holder, or a refusal.
+    Settled(Outcome),
+    /// The key can be acquired with this template, if there is a drone.
+    Free(TemplateRecord),
+}
+
+#[ext(StartReads)]
+pub impl<R: ReadState> View<R> {
+    /// The template, unless it is missing or excludes the key's namespace, or the starter's token is void.
+    fn template_for(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        by: &Starter,
+        now_ms: u64,
+    ) -> Result<Result<TemplateRecord, Refusal>, StateError> {
+        let template = match planted(Bug::StartIgnoresNamespaces) {
+            true => self.template(name)?,
+            false => self.template_in(&key.namespace, name)?,
+        };
+        let Starter::Url { user, issuer, issued_index, expires_at_ms } = by else {
+            return Ok(template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned())));
+        };
+        if now_ms >= *expires_at_ms {
+            return Ok(Err(Refusal::UrlExpired));
+        }
+        let has_issuer = match issuer {
+            Some(digest) => match self.access_token(digest)? {
+                Some(token) => token.expires_at_ms.is_none_or(|at_ms| now_ms < at_ms),
+                None => self.is_retired_issuer(digest)?,
+            },
+            None => true,
+        };
+        let issuer = issuer.as_deref().map(issuer_id);
+        let is_valid = has_issuer && !self.is_revoked(key, user.as_deref(), issuer, *issued_index)?;
+        Ok(template
+            .filter(|template| is_valid && template.first_version <= *issued_index)
+            .ok_or(Refusal::UrlRevoked))
+    }
+
+    /// Predicts a start from a template at `now_ms`. `apply` decides by it, and proposers avoid a log entry.
+    fn start_decision(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        by: &Starter,
+        now_ms: u64,
+    ) -> Result<StartDecision, StateError> {
+        let refused = |refusal| Ok(StartDecision::Settled(Outcome::Refused(refusal)));
+        let template = match self.template_for(key, name, by, now_ms)? {
+            Ok(template) => template,
+            Err(refusal) => return refused(refusal),
+        };
+        if let Some(held) = self.find_backend(key, now_ms)? {
+            if let Outcome::Found(holder) | Outcome::HeldFor { holder, .. } = &held
+                && self.known_backend(&holder.backend_id)?.template_name() != Some(name)
+            {
+                return refused(Refusal::OtherTemplate);
+            }
+            return Ok(StartDecision::Settled(held));
+        }
+        let mut rules = self.key_rules(&key.namespace, &key.name)?;
+        // The alarms of a deleted template are deleted in batches.
+        if rules.is_by_alarm && self.alarm(&key.namespace, &key.name)?.is_none() {
+            rules.keep = None;
+        }
+        let refusal = match rules.keep {
+            _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
+            None if *by == Starter::Leader => Some(Refusal::NotKept),
+            None if has_failed_with(self, key, name, template.version)? => self.backs_off(key, now_ms)?,
+            None => None,
+            Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
+            Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {
+                0 => None,
+                wait_ms => {
+                    let id = keep.last_backend.unwrap_or_default();
+                    let last = self.backend(&id)?;
+                    let cause = last.map_or_else(|| "cause unknown".to_owned(), |last| last.failure(&id));
+                    Some(Refusal::BacksOff { wait_ms, failed_starts: keep.quick_ends, cause })
+                }
+            },
+        };
+        refusal.map_or(Ok(StartDecision::Free(template)), refused)
+    }
+}
+
+/// Whether the last backend of a free key has failed to start from this version of a template, or from one that is still on
+/// trial. A newer one gets a fresh try.
+fn has_failed_with(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+    name: &str,
+    version: u64,
+) -> Result<bool, StateError> {
+    let Some(of) = view.failed_start(key)?.and_then(|failed| failed.template_version()) else {
+        return Ok(false);
+    };
+    Ok(of == version || view.trial(name)?.is_some_and(|trial| trial.version == of))
+}

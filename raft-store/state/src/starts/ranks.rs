@@ -1,0 +1,204 @@
+//! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
+
+use super::limits::FAILED_ON_MAX;
+use crate::backends::{BackendReads, BackendRecord, DroneRecord, StartRecord, Workload};
+use crate::templates::{VersionReads, was_failing};
+use easy_ext::ext;
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::files::{SaveFormat, Usage};
+use holdfast_types::{KeyConfig, StartCause};
+
+/// After this many failed starts in a row, a key also tries drones whose reported problem may not affect it.
+const FAILURES_BEFORE_UNWELL: u32 = 3;
+
+/// What a start needs of its drone, besides pool and labels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Need {
+    pub namespace: String,
+    /// What the backend's record will have.
+    pub start: StartRecord,
+    /// Set by `StartFilesReads::need_files`.
+    pub files: Option<FilesNeed>,
+    /// The backend is to run a version that is on trial.
+    pub is_trial: bool,
+    /// The key's last backend ran another version.
+    pub changes_version: bool,
+    /// See [`crate::backends::Launch::needs_isolation`].
+    pub needs_isolation: bool,
+    /// See `CodeReads::code_store`.
+    pub code_store: Option<String>,
+}
+
+/// What a key with files needs of its drone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FilesNeed {
+    /// `None` if any store will do.
+    pub store: Option<String>,
+    /// The id of the drone that has had the files last.
+    pub home: Option<i32>,
+    pub is_only_at_home: bool,
+    /// The drone must read this format.
+    pub format: SaveFormat,
+    /// After a take-over, the store may have saves of any format that the log does not know of.
+    pub may_have_newer_saves: bool,
+    /// What a download takes.
+    pub size: Usage,
+}
+
+/// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// Its own checks have failed, or no other machine can reach its backends.
+    is_unwell: bool,
+    /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
+    lacks_store: bool,
+    /// The drone reads only format 1, and the key's format is unknown. At worst the start fails harmlessly.
+    may_not_read_saves: bool,
+    /// 0 unless the key has just failed there. Later failures rank higher, so a failing key rotates drones.
+    failed_here: usize,
+    /// The drone's disk is low, or may not fit the download. This is an estimate, so a failure weighs more.
+    lacks_room: bool,
+    is_demoted: bool,
+    was_cut_short_here: bool,
+    is_short_of_memory: bool,
+    is_overcommitted: bool,
+    is_away_from_files: bool,
+}
+
+impl Rank {
+    /// Whether the drone has no known problem, and suits as well as the key's home but for the download.
+    pub fn is_worth_a_move_from(self, home: Self) -> bool {
+        let with_files = Self { is_away_from_files: false, ..self };
+        !self.is_suspect() && with_files <= home
+    }
+
+    /// Whether a failure on that drone says little about the program.
+    pub(crate) fn is_suspect(self) -> bool {
+        self.is_unwell || self.lacks_store || self.lacks_room || self.is_demoted || self.is_short_of_memory
+    }
+}
+
+impl Need {
+    /// `last` is the key's previous backend, and `version` that of the template that is started now.
+    fn new(
+        key: &KeyConfig,
+        workload: Workload,
+        version: Option<u64>,
+        memory_bytes: u64,
+        last: Option<(String, BackendRecord)>,
+    ) -> Self {
+        let mut start = StartRecord {
+            workload,
+            memory_bytes,
+            previous: None,
+            failed_on: Vec::new(),
+            cut_short_on: None,
+            suspects: Vec::new(),
+            never_ready: 0,
+            crashes: 0,
+            is_evidence: false,
+            files: None,
+            cause: StartCause::Connect,
+        };
+        let last_version = last.as_ref().and_then(|(_, last)| last.template_version());
+        if let Some((id, last)) = last {
+            start.previous = Some(id);
+            start.never_ready = last.never_ready();
+            let then = last.start.as_ref();
+            let is_same = last.template_version() == version
+                && then.is_some_and(|then| then.workload == start.workload);
+            start.crashes = if is_same { last.crashes(u64::MAX) } else { 0 };
+            if last.was_cut_short() {
+                start.cut_short_on = Some(last.drone.id);
+            } else if !last.has_worked() || (last.has_failed() && last.was_short_lived()) {
+                start.failed_on = with_latest(then.map(|then| &then.failed_on), last.drone.id);
+                if is_same && !last.was_ready() {
+                    start.suspects = with_latest(then.map(|then| &then.suspects), last.drone.id);
+                }
+            }
+        }
+        Self {
+            namespace: key.namespace.clone(),
+            start,
+            files: None,
+            is_trial: false,
+            changes_version: last_version.zip(version).is_some_and(|(last, next)| last != next),
+            needs_isolation: false,
+            code_store: None,
+        }
+    }
+
+    /// `None` if the drone's memory limit, its lack of isolation, the code or the key's files forbid it.
+    pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
+        if self.needs_isolation && !drone.isolates_backends() {
+            return None;
+        }
+        if !drone.can_fetch_code(self.code_store.as_deref()) {
+            return None;
+        }
+        let scheduling = drone.scheduling();
+        let start = &self.start;
+        let is_away = self.files.as_ref().is_some_and(|files| files.home != Some(drone_id));
+        if let Some(files) = &self.files {
+            let offered = scheduling.condition.files_store()?;
+            if files.store.as_ref().is_some_and(|store| store != offered)
+                || files.format > scheduling.condition.files_format()
+                || (files.is_only_at_home && is_away)
+            {
+                return None;
+            }
+        }
+        let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
+        // A key that has just failed, and a version on trial, need a drone that is known to work.
+        let may_probe = start.failed_on.is_empty() && !start.is_evidence;
+        let demotion = scheduling.demotion(&self.namespace, &start.workload);
+        (has_memory || !scheduling.condition.limits_memory).then(|| Rank {
+            is_unwell: drone.offers_only_loopback()
+                || (scheduling.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
+            lacks_store: (is_away || (self.files.is_none() && self.code_store.is_some()))
+                && scheduling.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
+            lacks_room: self.files.as_ref().zip(scheduling.condition.files.as_ref()).is_some_and(
+                |(files, offered)| !offered.has_room_for(if is_away { files.size } else { Usage::default() }),
+            ),
+            may_not_read_saves: self.files.as_ref().is_some_and(|files| files.may_have_newer_saves)
+                && scheduling.condition.files_format() == SaveFormat::V1,
+            failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),
+            is_demoted: demotion.is_some_and(|demotion| !may_probe || now_ms < demotion.probe_at_ms),
+            was_cut_short_here: start.cut_short_on == Some(drone_id),
+            is_short_of_memory: scheduling.condition.is_short_of_memory,
+            is_overcommitted: !has_memory,
+            is_away_from_files: is_away,
+        })
+    }
+}
+
+fn with_latest(drones: Option<&Vec<i32>>, latest: i32) -> Vec<i32> {
+    let mut drones: Vec<i32> = drones.into_iter().flatten().copied().filter(|id| *id != latest).collect();
+    drones.push(latest);
+    drones.split_off(drones.len().saturating_sub(FAILED_ON_MAX))
+}
+
+#[ext(NeedReads)]
+pub impl<R: ReadState> View<R> {
+    /// What the next start of a key needs. `version` is that of its template.
+    fn need(
+        &self,
+        key: &KeyConfig,
+        workload: Workload,
+        version: Option<u64>,
+        memory_bytes: u64,
+    ) -> Result<Need, StateError> {
+        let last = self.last_backend(key)?;
+        let on_trial = match (&workload, version) {
+            (Workload::Template(name), Some(_)) => self.trial(name)?.map(|trial| trial.version),
+            _ => None,
+        };
+        let tried = if version == on_trial { version } else { None };
+        let is_evidence =
+            tried.is_some_and(|version| last.as_ref().is_none_or(|(_, last)| !was_failing(last, version)));
+        let mut need = Need::new(key, workload, version, memory_bytes, last);
+        need.start.is_evidence = is_evidence;
+        need.is_trial = tried.is_some();
+        Ok(need)
+    }
+}

@@ -1,0 +1,28 @@
+//! Reads of templates.
+
+use super::records::{TemplateCounts, TemplateRecord};
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
+
+#[ext(TemplateReads)]
+pub impl<R: ReadState> View<R> {
+    fn template_counts(&self) -> Result<TemplateCounts, StateError> {
+        Ok(self.read(Table::Meta, row_keys::TEMPLATE_COUNTS)?.unwrap_or_default())
+    }
+
+    fn template(&self, name: &str) -> Result<Option<TemplateRecord>, StateError> {
+        self.read(Table::Templates, name.as_bytes())
+    }
+
+    /// The template, if it exists for the keys of a namespace.
+    fn template_in(&self, namespace: &str, name: &str) -> Result<Option<TemplateRecord>, StateError> {
+        Ok(self.template(name)?.filter(|record| record.template.serves(namespace)))
+    }
+
+    /// Up to `limit` templates whose names follow `after`.
+    fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {
+        let rows = self.0.scan(Table::Templates, &row_keys::after(after.into()), None, limit)?;
+        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+    }
+}

@@ -1,0 +1,98 @@
+//! Reads of a template's versions, and the rules of a trial.
+
+use super::limits::{TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
+use super::reads::TemplateReads;
+use super::records::Template;
+use super::version_records::{TemplateVersion, Trial, VersionState};
+use crate::backends::{BackendReads, BackendRecord, DroneReads};
+use easy_ext::ext;
+use holdfast_tables::codec::decode;
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyConfig;
+
+#[ext(VersionReads)]
+pub impl<R: ReadState> View<R> {
+    /// The versions that are kept of a template, newest first. The current one is among them.
+    fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
+        let start = row_keys::template_version(name, 0);
+        let end = row_keys::template_version(name, u64::MAX);
+        let mut versions = Vec::new();
+        for (row, value) in
+            self.0.scan(Table::TemplateVersions, &start, Some(&end), TEMPLATE_VERSIONS_MAX + 1)?
+        {
+            let number = row.last_chunk().ok_or_else(|| damaged("a key of template_versions"))?;
+            versions.push((u64::from_be_bytes(*number), decode(&value)?));
+        }
+        // A version that was stored below format level 3 has no row until the next one is stored.
+        if versions.is_empty()
+            && let Some(current) = self.template(name)?
+        {
+            let state = VersionState::Released;
+            versions.push((
+                current.version,
+                TemplateVersion { template: current.template, stored_at_ms: None, state },
+            ));
+        }
+        versions.reverse();
+        Ok(versions)
+    }
+
+    fn template_version(&self, name: &str, version: u64) -> Result<Option<TemplateVersion>, StateError> {
+        self.read(Table::TemplateVersions, &row_keys::template_version(name, version))
+    }
+
+    fn trial(&self, name: &str) -> Result<Option<Trial>, StateError> {
+        self.read(Table::Trials, name.as_bytes())
+    }
+
+    /// All trials, with the names of their templates.
+    fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
+        self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
+    }
+
+    /// The version on trial, if the next start of this free key may try it. Both it and the current version must serve the key.
+    fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
+        let is_for_key = |trial: &Trial| {
+            trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
+        };
+        let Some(trial) = self.trial(name)?.filter(|trial| trial.backend_id.is_none() && is_for_key(trial))
+        else {
+            return Ok(None);
+        };
+        // A key that was failing tries it too, since the version may be the cure. But no failure of that key ends the trial, so
+        // it gets the current version every other time. So does a key that no one has chosen: it may fail with any version.
+        let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
+            last.template_version() == Some(trial.version)
+                && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
+        });
+        if has_just_tried || self.template_in(&key.namespace, name)?.is_none() {
+            return Ok(None);
+        }
+        let stored = self.template_version(name, trial.version)?;
+        Ok(stored
+            .filter(|stored| stored.template.serves(&key.namespace))
+            .map(|stored| (trial.version, stored.template)))
+    }
+
+    /// Whether the backend of a trial has been ready for long enough. Its drone must have been heard of since: a dead one
+    /// reports no failure.
+    fn has_passed(&self, trial: &Trial) -> Result<bool, StateError> {
+        let Some(id) = &trial.backend_id else { return Ok(false) };
+        let Some(backend) = self.backend(id)?.filter(|backend| !backend.is_waited_for()) else {
+            return Ok(false);
+        };
+        let heard_at_ms =
+            self.drone(backend.drone.id)?.and_then(|drone| drone.heartbeat).map_or(0, |beat| beat.at_ms);
+        Ok(backend.ready_at_ms().is_some_and(|at_ms| at_ms.saturating_add(trial.watch_ms) <= heard_at_ms))
+    }
+}
+
+/// Whether the key of this backend was failing before it tried a version.
+pub(crate) fn was_failing(last: &BackendRecord, trial_version: u64) -> bool {
+    if last.template_version() == Some(trial_version) {
+        last.start.as_ref().is_none_or(|start| !start.is_evidence)
+    } else {
+        last.has_failed()
+            || last.start.as_ref().is_some_and(|start| !last.has_worked() && start.never_ready > 0)
+    }
+}

@@ -1,0 +1,48 @@
+//! The last versions of a template, and the trial of a new one.
+
+use super::records::Template;
+use bincode::{Decode, Encode};
+use holdfast_tables::codec::OneVersion;
+use holdfast_types::KeyConfig;
+
+impl OneVersion for TemplateVersion {}
+impl OneVersion for Trial {}
+
+/// `template_versions/{name}\0{version}`.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct TemplateVersion {
+    pub template: Template,
+    /// `None` if it was stored below format level 3.
+    pub stored_at_ms: Option<u64>,
+    pub state: VersionState,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum VersionState {
+    /// All starts get this version, or once did.
+    Released,
+    OnTrial,
+    /// Its trial was cancelled, or another version was stored meanwhile.
+    Withdrawn,
+    /// The version failed its trial, or was rolled back as broken.
+    Failed {
+        /// The last backend that showed it.
+        backend_id: Option<String>,
+        /// For people.
+        cause: String,
+    },
+}
+
+/// `trials/{name}`: one backend at a time gets a new version, while all other starts get the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Trial {
+    pub version: u64,
+    /// The only key that tries it. `None` leaves that to whichever key starts next.
+    pub key: Option<KeyConfig>,
+    /// The version passes once a backend has been ready for so long.
+    pub watch_ms: u64,
+    /// The backend that tries it now.
+    pub backend_id: Option<String>,
+    /// The weight of the failures so far.
+    pub strikes: u32,
+}

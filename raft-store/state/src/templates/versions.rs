@@ -1,0 +1,78 @@
+//! Writes of a template's versions and of its trial.
+
+use super::limits::TEMPLATE_VERSIONS_MAX;
+use super::reads::TemplateReads;
+use super::records::{Template, TemplateCounts};
+use super::version_reads::VersionReads;
+use super::version_records::{TemplateVersion, Trial, VersionState};
+use crate::entry::Context;
+use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_tables::{StateError, Table, damaged, row_keys};
+
+pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
+    cx.txn.put(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), cx.encode(counts));
+}
+
+/// Adds the version of this entry to a template's history, before the template's own record changes.
+pub(crate) fn add_version(
+    cx: &mut Context,
+    name: &str,
+    template: &Template,
+    state: VersionState,
+) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_VERSIONS {
+        return Ok(());
+    }
+    close_trial(cx, name, VersionState::Withdrawn)?;
+    let current = cx.view().template(name)?.map(|record| record.version);
+    let mut versions = cx.view().template_versions(name)?;
+    if let [(number, only)] = versions.as_slice() {
+        put_version(cx, name, *number, only);
+    }
+    if versions.len() >= TEMPLATE_VERSIONS_MAX {
+        // Failed trials must not displace the version that a rollback needs.
+        let is_earlier = |(number, stored): &&(u64, TemplateVersion)| {
+            Some(*number) != current && stored.state == VersionState::Released
+        };
+        let earlier = versions.iter().find(is_earlier).map(|(number, _)| *number);
+        versions.retain(|(number, _)| ![current, earlier].contains(&Some(*number)));
+        if let Some((oldest, _)) = versions.last() {
+            cx.txn.delete(Table::TemplateVersions, row_keys::template_version(name, *oldest));
+        }
+    }
+    let version = TemplateVersion { template: template.clone(), stored_at_ms: Some(cx.now_ms), state };
+    put_version(cx, name, cx.at.index, &version);
+    Ok(())
+}
+
+pub(crate) fn delete_versions(cx: &mut Context, name: &str) -> Result<(), StateError> {
+    if cx.format_level >= FORMAT_LEVEL_VERSIONS {
+        for (number, _) in cx.view().template_versions(name)? {
+            cx.txn.delete(Table::TemplateVersions, row_keys::template_version(name, number));
+        }
+        cx.txn.delete(Table::Trials, name.into());
+    }
+    Ok(())
+}
+
+pub(crate) fn put_version(cx: &mut Context, name: &str, number: u64, version: &TemplateVersion) {
+    cx.txn.put(Table::TemplateVersions, row_keys::template_version(name, number), cx.encode(version));
+}
+
+pub(crate) fn put_trial(cx: &mut Context, name: &str, trial: &Trial) {
+    cx.txn.put(Table::Trials, name.into(), cx.encode(trial));
+}
+
+/// Ends a template's trial, if there is one. A version that is released becomes the current one.
+pub(crate) fn close_trial(cx: &mut Context, name: &str, state: VersionState) -> Result<(), StateError> {
+    let Some(trial) = cx.view().trial(name)? else { return Ok(()) };
+    let found = cx.view().template_version(name, trial.version)?.zip(cx.view().template(name)?);
+    let (stored, mut record) = found.ok_or_else(|| damaged("a trial has no version"))?;
+    cx.txn.delete(Table::Trials, name.into());
+    if state == VersionState::Released {
+        (record.template, record.version) = (stored.template.clone(), trial.version);
+        cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
+    }
+    put_version(cx, name, trial.version, &TemplateVersion { state, ..stored });
+    Ok(())
+}

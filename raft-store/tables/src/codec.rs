@@ -1,0 +1,310 @@
+//! The encoding of what is stored and sent: a version byte, then standard bincode. Tests pin the bytes.
+//!
+//! Every version of Holdfast can be followed by the next (invariant 10). Controllers are replaced one after another, so
+//! for a while members of two versions apply the same log, and must write the same bytes. The *format level* makes them
+//! agree: a replicated number that says which commands, layouts, tables and rules every member understands. What is
+//! written depends on the level in force, never on the program. An operator raises the level once all members run the
+//! new version; until then each of them can be replaced by the earlier one again.
+//!
+//! # How to change a format
+//!
+//! The new level is the first that was not released (`docs/operating/upgrade.md`). Most changes below take effect at it,
+//! none before.
+//!
+//! - **A field of a command** that acquires a key or registers a drone is added to its struct, and appended with its level to the
+//!   struct's list in `command/extensible.rs`. Its default value must mean what the command meant without it. A command that sets it
+//!   has that level, and a program that does not know the field refuses the command too. To extend another command, list its struct
+//!   there, and have `command/released.rs`, which reads and writes the layout of levels 1 and 2, convert it.
+//! - **A field of a record.** A last field that is `None` or `false` below the new level needs only
+//!   `appended_field!`. For any other, keep the struct as it was under another name, and implement [`Format`]
+//!   instead of [`OneVersion`]: write the old struct below the new level, and read both. Below the new level
+//!   the field must always have the value with which an old record is read, since other replicas do not store
+//!   it. A type that is only a part of others has no version: each type that holds it gets a new one, or it
+//!   marks its own new layout with a byte that the old one cannot have, as `added_fields.rs` in
+//!   `holdfast-types` does.
+//! - **A variant** is appended to its enum, and needs no new version. `Command::level` names the first
+//!   level at which a command (or one that holds the new variant) may be proposed. `apply` refuses it before, also in programs
+//!   that do not know it. Proposers check the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
+//! - **A table** is appended to [`crate::Table`], and is written only from the new level on. All programs open and copy
+//!   tables that they do not know, and make those that are missing.
+//! - **A rule** of `apply` that changes asks for the level in force.
+//! - **A message** between members depends on the *peer protocol* of its connection instead, which is the newest that both
+//!   sides speak. `raft-store`'s `transport::wire` has its rules.
+//! - What a replica stores for itself alone (its vote, its name) may change at a new level too.
+//!
+//! Programs read every layout that was ever written, however old: records are written again only when they change, and a proposer
+//! may not know yet that the level was raised. An entry in the layout of a level that is not in force is refused, whatever its
+//! command. No level that was released is ever dropped. The log is purged up to the entry that raises the level, so a member that
+//! is added later applies no entry from before it.
+
+use crate::state_error::{StateError, damaged};
+use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
+use bincode::error::DecodeError;
+use bincode::{Decode, Encode};
+use holdfast_types::files::FilesRecord;
+use std::cell::Cell;
+use std::fmt::Display;
+
+/// Version of this program.
+pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
+/// The format level that is in force until a cluster is formed.
+pub const FORMAT_LEVEL_FIRST: u32 = 1;
+/// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
+pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
+/// From this level on, a key may have a timeline of its own, up to the cluster's ceiling.
+pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
+/// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
+/// revocation of connection tokens never expires.
+pub const FORMAT_LEVEL_TENANTS: u32 = 2;
+/// From this level on there are templates, kept keys, key URLs, and access tokens restricted to templates.
+pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
+/// From this level on, proposals have the layout in which commands can gain fields.
+pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
+/// From this level on, placement knows of failed starts, of memory and of drones' own checks.
+pub const FORMAT_LEVEL_PLACEMENT: u32 = 3;
+/// From this level on, templates keep their last versions, and a new one can be tried on one key.
+pub const FORMAT_LEVEL_VERSIONS: u32 = 3;
+/// From this level on, the leader records how far cluster time is behind its wall clock.
+pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
+/// From this level on, keys can have files.
+pub const FORMAT_LEVEL_FILES: u32 = 3;
+/// From this level on, keys can have alarms.
+pub const FORMAT_LEVEL_ALARMS: u32 = 3;
+/// From this level on, templates can name origins and namespaces, and a revocation can have an issuer or close connections.
+pub const FORMAT_LEVEL_SITES: u32 = 3;
+/// From this level on, there are join tokens and machines.
+pub const FORMAT_LEVEL_MACHINES: u32 = 3;
+/// From this level on, a drone's keys of one ttl can be renewed as a round.
+pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
+/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a
+/// take-over.
+pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
+/// From this level on, access tokens are indexed by name.
+pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
+/// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the
+/// run that ended it are lost.
+pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
+/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes
+/// ready.
+pub const FORMAT_LEVEL_UNDO: u32 = 4;
+/// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
+pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
+/// From this level on, saves have format 2, and a key's files can have `exclude` and `"save": "always"`.
+pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
+/// From this level on, the state records the voters and their directories, for the built-in store.
+pub const FORMAT_LEVEL_COPIES: u32 = 4;
+/// From this level on, saves can have names, starts can wait for a restore, and a key's files can be forked.
+pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
+/// From this level on, keys can have variables and host names of their own, and can be deleted.
+pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
+/// From this level on, key URLs outlast the machine whose access token has issued them.
+pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
+/// From this level on, the longest ttl of a running cluster can be raised.
+pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
+/// From this level on, a client's locks can be renewed as a round.
+pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
+/// From this level on, the state has the age and the result of backups.
+pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
+/// From this level on, a key can move to another store while its home has unsaved changes.
+pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
+/// From this level on, controllers tell each other which saves are being read, and to verify their replicas.
+pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
+/// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
+pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
+/// From this level on, a start can have `drain_seconds`.
+pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
+/// From this level on, controllers relay a command's directory, variables and timeout, and its data in bulk.
+pub const FORMAT_LEVEL_EXEC_OPTIONS: u32 = 5;
+/// From this level on, a start can have `probe_as_visitor`.
+pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
+/// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
+pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
+/// From this level on, the state has the certificates that proxies serve.
+pub const FORMAT_LEVEL_TLS: u32 = 5;
+/// From this level on, a template can have code.
+pub const FORMAT_LEVEL_CODE: u32 = 5;
+/// From this level on, a key waits for its final save before any change of version, not only before a trial.
+pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
+/// From this level on, a lock can be marked as managed, and can be stopped.
+pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
+/// From this level on, a kept key can be reserved while its starts are paused, or while it has no files.
+pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
+/// From this level on, a cluster records its outages, and stops when a restore has superseded it.
+pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
+/// The newest format level that this program knows.
+pub const FORMAT_LEVEL_MAX: u32 = 6;
+/// The version byte of types that have had one layout only.
+const VERSION: u8 = 1;
+/// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.
+pub const UNKNOWN_FIELD: &str = "an unknown field";
+/// Most memory that decoding one value may allocate. Without it a damaged length could abort the process.
+pub const DECODED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The same for [`decode_small`].
+const SMALL_BYTES_MAX: usize = 1024 * 1024;
+const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODED_BYTES_MAX>> =
+    standard().with_limit::<DECODED_BYTES_MAX>();
+/// A thread keeps its buffer for encoding unless it has grown above this size.
+const SCRATCH_BYTES_MAX: usize = 64 * 1024;
+
+thread_local! {
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// A type that is stored or sent by itself, in any number of layouts.
+pub trait Format: Sized {
+    /// Appends the version byte and the layout that belong to `level`: see [`write_version`].
+    fn write(&self, level: u32, to: &mut Vec<u8>);
+    /// Reads the layout of that version ([`read_body`]), and says how many bytes follow. An unknown one is [`newer`].
+    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError>;
+}
+
+/// A [`Format`] that has had one layout only.
+pub trait OneVersion: Encode + Decode<()> {}
+
+/// A [`Format`] whose bytes depend on the value alone.
+pub trait SameAtAllLevels: Format {}
+
+impl OneVersion for FilesRecord {}
+impl<T: OneVersion> SameAtAllLevels for T {}
+
+impl<T: OneVersion> Format for T {
+    fn write(&self, _level: u32, to: &mut Vec<u8>) {
+        write_version(VERSION, self, to);
+    }
+
+    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
+        if version == VERSION { read_body(body) } else { Err(newer(version)) }
+    }
+}
+
+/// Implements [`Format`] for a struct whose later layouts each append one field, an `Option`, a `bool` or a number. A field that is
+/// `None`, `false` or 0 is a single zero byte, and a value is written in the first layout that has all of its other fields.
+#[macro_export]
+macro_rules! appended_field {
+    ($record:ty, $($field:ident: $type:ty),+) => {
+        impl $crate::codec::SameAtAllLevels for $record {}
+
+        impl $record {
+            const LAST_VERSION: u8 = 1 + [$(stringify!($field)),+].len() as u8;
+
+            fn version(&self) -> u8 {
+                let are_set = [$(self.$field != <$type>::default()),+];
+                are_set.iter().rposition(|is_set| *is_set).map_or(1, |at| at as u8 + 2)
+            }
+        }
+
+        impl $crate::codec::Format for $record {
+            fn write(&self, _level: u32, to: &mut Vec<u8>) {
+                $crate::codec::write_version(self.version(), self, to);
+                to.truncate(to.len() - usize::from(Self::LAST_VERSION - self.version()));
+            }
+
+            fn read(version: u8, body: &[u8]) -> Result<(Self, usize), $crate::StateError> {
+                let (record, left): (Self, usize) = match version {
+                    Self::LAST_VERSION => $crate::codec::read_body(body)?,
+                    1..Self::LAST_VERSION => {
+                        let unset = &[0; Self::LAST_VERSION as usize][usize::from(version)..];
+                        $crate::codec::read_body(&[body, unset].concat())?
+                    }
+                    _ => return Err($crate::codec::newer(version)),
+                };
+                if record.version() != version {
+                    return Err($crate::damaged("a record does not have the fields of its version"));
+                }
+                Ok((record, left))
+            }
+        }
+    };
+}
+
+/// Appends a version byte and a layout.
+pub fn write_version(version: u8, layout: &impl Encode, to: &mut Vec<u8>) {
+    to.push(version);
+    write_body(layout, to);
+}
+
+pub fn write_body(layout: &impl Encode, to: &mut Vec<u8>) {
+    // Encoding into a Vec fails only for types that refuse to be encoded, and none of our types does.
+    if let Err(error) = bincode::encode_into_std_write(layout, to, CONFIG) {
+        unreachable!("encoding into memory failed: {error}");
+    }
+}
+
+/// Reads a layout, and says how many bytes follow.
+pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
+    read_within(body, CONFIG)
+}
+
+fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usize), StateError> {
+    match bincode::decode_from_slice(body, limit) {
+        Ok((value, read)) => Ok((value, body.len() - read)),
+        Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => {
+            Err(unknown(format!("variant {found} of {type_name}")))
+        }
+        Err(DecodeError::Other(UNKNOWN_FIELD)) => Err(unknown(UNKNOWN_FIELD)),
+        Err(error) => Err(damaged(format!("a record does not decode: {error}"))),
+    }
+}
+
+/// The error of a version that this program does not know.
+pub fn newer(version: u8) -> StateError {
+    unknown(format!("version {version}"))
+}
+
+/// The error of a record that has something that this program does not know.
+pub fn unknown(what: impl Display) -> StateError {
+    StateError::Format(format!(
+        "a record has {what}: it was written by a newer version of Holdfast, or is damaged"
+    ))
+}
+
+/// Refuses a format level at which this program can't be a member. `what` says what has it.
+pub fn check_level(level: u32, what: impl FnOnce() -> String) -> Result<(), StateError> {
+    if (FORMAT_LEVEL_FIRST..=FORMAT_LEVEL_MAX).contains(&level) {
+        return Ok(());
+    }
+    let what = what();
+    Err(StateError::Format(format!(
+        "{what}; this is holdfast {PROGRAM}, which reads up to {FORMAT_LEVEL_MAX}"
+    )))
+}
+
+/// Encodes a value for `level`. The vector has no spare capacity, since most values are kept in memory.
+pub fn encode_at(value: &impl Format, level: u32) -> Vec<u8> {
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    value.write(level, &mut scratch);
+    let bytes = scratch.as_slice().to_vec();
+    if scratch.capacity() <= SCRATCH_BYTES_MAX {
+        SCRATCH.set(scratch);
+    }
+    bytes
+}
+
+/// Encodes a value that looks the same at all levels.
+pub fn encode<T: SameAtAllLevels>(value: &T) -> Vec<u8> {
+    encode_at(value, FORMAT_LEVEL_FIRST)
+}
+
+/// Fails if bytes are left over.
+pub fn decode<T: Format>(bytes: &[u8]) -> Result<T, StateError> {
+    let (version, body) = bytes.split_first().ok_or_else(|| damaged("a record is empty"))?;
+    whole(T::read(*version, body)?)
+}
+
+/// As [`decode`], for a small message whose sender is not known yet. A length in it is allocated and zeroed before the bytes
+/// are found missing, so the usual limit would let a few bytes occupy a thread and much memory.
+pub fn decode_small<T: OneVersion>(bytes: &[u8]) -> Result<T, StateError> {
+    match bytes.split_first() {
+        Some((&VERSION, body)) => whole(read_within(body, standard().with_limit::<SMALL_BYTES_MAX>())?),
+        Some((version, _)) => Err(newer(*version)),
+        None => Err(damaged("a message is empty")),
+    }
+}
+
+fn whole<T>(read: (T, usize)) -> Result<T, StateError> {
+    match read {
+        (value, 0) => Ok(value),
+        (_, left) => Err(damaged(format!("{left} bytes too many in a record"))),
+    }
+}

@@ -1,0 +1,39 @@
+//! The tables of the replicated state: how rows are stored, encoded, read, and written in a transaction.
+//!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
+//! The state is a set of ordered [tables](Table) behind the trait [`ReadState`]: RocksDB on a replica, a `BTreeMap` in tests. A log
+//! entry writes into a [`Txn`], which the replica commits as one batch. [`codec`] has the format of rows and the format levels, and
+//! [`clock`] the cluster's time. The crate also has the records of the whole cluster, which every entry reads.
+
+pub mod clock;
+pub mod codec;
+mod kv;
+mod limits;
+mod members;
+mod meta;
+pub mod row_keys;
+mod running_checksum;
+mod state_error;
+mod successors;
+mod txn;
+mod view;
+mod wall_clock;
+
+pub use kv::{MemState, ReadState, Row, Table, Writes, format_level};
+pub use limits::*;
+pub use members::MemberIdsRecord;
+pub use meta::{
+    AcceptedChecksum, ChecksumSplit, ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord,
+};
+pub use state_error::StateError;
+pub use successors::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
+pub use txn::{Head, Position, Txn};
+pub use view::View;
+pub use wall_clock::WallClockRecord;
+
+pub use kv::{each_row, name_of};
+pub use limits::DAY_MS;
+pub use running_checksum::seal;
+pub use state_error::{count_down, damaged, ensure};
+pub use view::text;

@@ -1,0 +1,196 @@
+//! The transaction in which entries are applied.
+
+use crate::codec::{FORMAT_LEVEL_SUCCESSORS, decode, encode_at};
+use crate::kv::{ReadState, Row, Table, Writes, format_level};
+use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord};
+use crate::row_keys;
+use crate::state_error::StateError;
+use crate::successors::SuccessorsRecord;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+/// Where an entry stands in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    pub term: u64,
+    pub index: u64,
+}
+
+/// The records that every entry reads. A transaction keeps them decoded from one entry to the next.
+#[derive(Debug, Clone)]
+pub struct Head {
+    pub format_level: u32,
+    pub cluster: Option<ClusterRecord>,
+    pub progress: ProgressRecord,
+    pub checksums: ChecksumsRecord,
+    /// See [`SuccessorsRecord::superseded_by`].
+    pub superseded_by: Option<String>,
+}
+
+impl Head {
+    /// The format level in force.
+    pub fn format_level(&self) -> u32 {
+        self.format_level
+    }
+}
+
+/// Reads a state as if the writes of the transaction were already in it. The caller commits them.
+pub struct Txn<'a> {
+    base: &'a dyn ReadState,
+    writes: Writes,
+    /// Writes since [`Txn::begin_entry`], for the checksum.
+    entry_writes: Writes,
+    /// Replaces `meta/progress` once an entry was applied. The other two are also written when they change.
+    head: Option<Head>,
+    tells_renewals: bool,
+    /// The row that is being looked for, so that no read allocates a key.
+    wanted: RefCell<(Table, Vec<u8>)>,
+}
+
+impl<'a> Txn<'a> {
+    /// An empty transaction on `base`.
+    pub fn new(base: &'a dyn ReadState) -> Self {
+        let writes = Writes::new();
+        let entry_writes = Writes::new();
+        let wanted = RefCell::new((Table::Meta, Vec::new()));
+        Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
+    }
+
+    /// Begins the next entry, for [`Self::entry_writes`].
+    pub fn begin_entry(&mut self) {
+        let done = std::mem::take(&mut self.entry_writes);
+        if self.writes.is_empty() {
+            self.writes = done;
+        } else {
+            self.writes.extend(done);
+        }
+    }
+
+    /// What the current entry has written so far.
+    pub fn entry_writes(&self) -> &Writes {
+        &self.entry_writes
+    }
+
+    pub fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
+        self.entry_writes.insert((table, key), Some(value));
+    }
+
+    pub fn delete(&mut self, table: Table, key: Vec<u8>) {
+        self.entry_writes.insert((table, key), None);
+    }
+
+    /// Continues after a transaction whose writes are in `base` now; `head` is that of its end.
+    pub fn after(base: &'a dyn ReadState, head: Option<Head>) -> Self {
+        Self { head, ..Self::new(base) }
+    }
+
+    /// Lets every renewal of a key or a round give a `Wakeup::Renewed`. There are so many that they are told only while
+    /// someone wants to know. What is written does not depend on it.
+    pub fn tell_renewals(&mut self) {
+        self.tells_renewals = true;
+    }
+
+    pub fn tells_renewals(&self) -> bool {
+        self.tells_renewals
+    }
+
+    /// See [`crate::row_keys::after`].
+    pub fn head(&self) -> Option<Head> {
+        self.head.clone()
+    }
+
+    /// Takes the head for one entry, which returns it by [`Self::put_head`] unless it fails.
+    pub fn take_head(&mut self) -> Result<Head, StateError> {
+        if let Some(head) = self.head.take() {
+            return Ok(head);
+        }
+        let read = |key| self.get(Table::Meta, key);
+        let format_level = format_level(read(row_keys::FORMAT)?.as_deref())?;
+        let cluster = read(row_keys::CLUSTER)?.map(|bytes| decode(&bytes)).transpose()?;
+        let progress = read(row_keys::PROGRESS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
+        let checksums =
+            read(row_keys::CHECKSUMS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
+        let successors =
+            if format_level < FORMAT_LEVEL_SUCCESSORS { None } else { read(row_keys::SUCCESSORS)? };
+        let successors: Option<SuccessorsRecord> = successors.map(|bytes| decode(&bytes)).transpose()?;
+        let superseded_by = successors.and_then(|record| record.superseded_by);
+        Ok(Head { format_level, cluster, progress, checksums, superseded_by })
+    }
+
+    pub fn put_head(&mut self, head: Head) {
+        self.head = Some(head);
+    }
+
+    /// What this transaction has made of a row: a value, deleted, or nothing.
+    fn written(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
+        let at = &mut *self.wanted.borrow_mut();
+        at.0 = table;
+        key.clone_into(&mut at.1);
+        self.entry_writes.get(at).or_else(|| self.writes.get(at)).cloned()
+    }
+
+    fn progress_row(&self) -> Option<Vec<u8>> {
+        self.head.as_ref().map(|head| encode_at(&head.progress, head.format_level))
+    }
+
+    /// All writes, for the commit.
+    pub fn into_writes(mut self) -> Writes {
+        self.begin_entry();
+        if let Some(progress) = self.progress_row() {
+            self.writes.insert((Table::Meta, row_keys::PROGRESS.to_vec()), Some(progress));
+        }
+        self.writes
+    }
+}
+
+impl ReadState for Txn<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        if table == Table::Meta && key == row_keys::PROGRESS && self.head.is_some() {
+            return Ok(self.progress_row());
+        }
+        self.written(table, key).map_or_else(|| self.base.get(table, key), Ok)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Row>, StateError> {
+        if end.is_some_and(|end| end <= start) || limit == 0 {
+            return Ok(Vec::new());
+        }
+        let lower = (table, start.to_vec());
+        let in_range =
+            |key: &(Table, Vec<u8>)| key.0 == table && end.is_none_or(|end| key.1.as_slice() < end);
+        let mut overlay: BTreeMap<&[u8], Option<&Vec<u8>>> = BTreeMap::new();
+        for writes in [&self.writes, &self.entry_writes] {
+            for (key, value) in writes.range(lower.clone()..).take_while(|(key, _)| in_range(key)) {
+                overlay.insert(&key.1, value.as_ref());
+            }
+        }
+        let progress = if table == Table::Meta { self.progress_row() } else { None };
+        if progress.is_some() && row_keys::PROGRESS >= start && end.is_none_or(|end| row_keys::PROGRESS < end)
+        {
+            overlay.insert(row_keys::PROGRESS, progress.as_ref());
+        }
+        // Every deletion on top can hide one row below, so ask for that many more.
+        let hidden = overlay.values().filter(|v| v.is_none()).count();
+        let base = self.base.scan(table, start, end, limit.saturating_add(hidden))?;
+        let base_full = base.len() == limit.saturating_add(hidden);
+        let base_last = base.last().map(|(key, _)| key.clone());
+        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
+        for (key, value) in overlay {
+            // The base is unknown past the last row read, but what lies there is beyond the limit anyway.
+            if base_full && base_last.as_deref().is_some_and(|last| key > last) {
+                continue;
+            }
+            match value {
+                Some(value) => rows.insert(key.to_vec(), value.clone()),
+                None => rows.remove(key),
+            };
+        }
+        Ok(rows.into_iter().take(limit).collect())
+    }
+}

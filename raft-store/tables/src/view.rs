@@ -1,0 +1,80 @@
+//! Typed reads of a state. Each feature adds its own with an extension trait.
+
+use crate::codec::{Format, decode};
+use crate::kv::{ReadState, Table, format_level};
+use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord};
+use crate::row_keys;
+use crate::state_error::{StateError, damaged};
+use crate::successors::SuccessorsRecord;
+
+/// Typed reads of a state.
+pub struct View<R: ReadState>(pub R);
+
+impl<R: ReadState> View<R> {
+    /// The record in a row.
+    pub fn read<T: Format>(&self, table: Table, key: &[u8]) -> Result<Option<T>, StateError> {
+        self.0.get(table, key)?.map(|bytes| decode(&bytes)).transpose()
+    }
+
+    /// The first rows of a table whose keys are text.
+    pub fn named_rows<T: Format>(&self, table: Table, limit: usize) -> Result<Vec<(String, T)>, StateError> {
+        let rows = self.0.scan(table, &[], None, limit)?;
+        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+    }
+
+    /// A row that holds one number. `what` names it if it is damaged.
+    pub fn number(&self, table: Table, key: &[u8], what: &str) -> Result<Option<u64>, StateError> {
+        let Some(row) = self.0.get(table, key)? else { return Ok(None) };
+        row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged(what))
+    }
+
+    /// The format level in force ([`crate::codec`]).
+    pub fn format_level(&self) -> Result<u32, StateError> {
+        format_level(self.0.get(Table::Meta, row_keys::FORMAT)?.as_deref())
+    }
+
+    /// Index of the entry that raised the format level last; 0 if it was never raised.
+    pub fn format_since(&self) -> Result<u64, StateError> {
+        let index =
+            self.number(Table::Meta, row_keys::FORMAT_SINCE, "the index of a format level is no number")?;
+        Ok(index.unwrap_or(0))
+    }
+
+    /// `None` until the cluster is formed.
+    pub fn cluster(&self) -> Result<Option<ClusterRecord>, StateError> {
+        self.read(Table::Meta, row_keys::CLUSTER)
+    }
+
+    pub fn progress(&self) -> Result<ProgressRecord, StateError> {
+        Ok(self.read(Table::Meta, row_keys::PROGRESS)?.unwrap_or_default())
+    }
+
+    /// `None` unless the cluster was made from a backup.
+    pub fn restored(&self) -> Result<Option<RestoredRecord>, StateError> {
+        self.read(Table::Meta, row_keys::RESTORED)
+    }
+
+    /// How much longer a restored cluster refuses to grant keys; `None` if keys can be acquired.
+    pub fn quarantine_left_ms(&self, now_ms: u64) -> Result<Option<u64>, StateError> {
+        let from_ms = self.restored()?.and_then(|restored| restored.acquisitions_from_ms).unwrap_or(0);
+        Ok(from_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0))
+    }
+
+    pub fn checksums(&self) -> Result<ChecksumsRecord, StateError> {
+        Ok(self.read(Table::Meta, row_keys::CHECKSUMS)?.unwrap_or_default())
+    }
+
+    pub fn successors(&self) -> Result<SuccessorsRecord, StateError> {
+        Ok(self.read(Table::Meta, row_keys::SUCCESSORS)?.unwrap_or_default())
+    }
+
+    /// Whether a time index has an entry at or before `until_ms`.
+    pub fn is_due(&self, table: Table, until_ms: u64) -> Result<bool, StateError> {
+        Ok(!self.0.scan(table, &[], Some(&row_keys::after_time(until_ms)), 1)?.is_empty())
+    }
+}
+
+/// A name that is stored as UTF-8.
+pub fn text(bytes: Vec<u8>) -> Result<String, StateError> {
+    String::from_utf8(bytes).map_err(|_| damaged("a name is not UTF-8"))
+}
