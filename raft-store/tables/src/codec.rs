@@ -12,9 +12,9 @@
 //! none before.
 //!
 //! - **A field of a command** that acquires a key or registers a drone is added to its struct, and appended with its level to the
-//!   struct's list in `command/extensible.rs`. Its default value must mean what the command meant without it. A command that sets it
-//!   has that level, and a program that does not know the field refuses the command too. To extend another command, list its struct
-//!   there, and have `command/released.rs`, which reads and writes the layout of levels 1 and 2, convert it.
+//!   `extensible!` list beside it. Its default value must mean what the command meant without it. A command that sets it
+//!   has that level, and a program that does not know the field refuses the command too. To extend another command, give its struct
+//!   such a list, and have `log/released.rs` in `holdfast-state`, which reads and writes the layout of levels 1 and 2, convert it.
 //! - **A field of a record.** A last field that is `None` or `false` below the new level needs only
 //!   `appended_field!`. For any other, keep the struct as it was under another name, and implement [`Format`]
 //!   instead of [`OneVersion`]: write the old struct below the new level, and read both. Below the new level

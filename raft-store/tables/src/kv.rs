@@ -1,8 +1,9 @@
-//! The tables of the state, their keys, and how they are read.
+//! The tables of the state, and how they are read. [`crate::row_keys`] builds their keys. Most of their records are defined in
+//! `holdfast-keys` and `holdfast-state`.
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
-//! | `meta` | the name of a single record, such as `cluster` | `ClusterRecord`, `ProgressRecord`, … (`records`) |
+//! | `meta` | the name of a single record, such as `cluster` | `ClusterRecord`, `ProgressRecord`, … |
 //! | `keys` | `{namespace}\0{name}` | `KeyRecord` |
 //! | `key_expiry` | `{expires_at_ms: u64 BE}{namespace}\0{name}` | token, u64 BE; one for each key that is in no page |
 //! | `backends` | `{backend id}` | `BackendRecord` |

@@ -5,7 +5,7 @@
 //! be late. This model has three voters and one more process, programs of two versions, and the entries that are appended
 //! and not applied yet. It asks whether a voter ever runs a program that does not know the level in force.
 //!
-//! The rules are those of `apply/raise_format_level.rs` in `raft-store/state`, repeated here since one program cannot be
+//! The rules are those of `raft-store/state/src/cluster/format_level.rs`, repeated here since one program cannot be
 //! two versions. The test `the_level_is_raised_only_if_all_members_know_it_and_never_lowered` checks the original.
 //!
 //! The level changes no rule of a lease, and what a lower level lacks is refused on all replicas alike. So this model needs

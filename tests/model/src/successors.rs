@@ -1,5 +1,5 @@
 //! A model of the stop of a cluster that a restore has superseded, with the real decision of
-//! `raft-store/state/src/records/successors.rs`.
+//! `raft-store/tables/src/successors.rs`.
 //!
 //! The old cluster is idle, and up to twice loses its leader or only its quorum. One restore is made at any
 //! time, and the old leader learns of it at any later time, also repeatedly. One thing may go wrong: a wall

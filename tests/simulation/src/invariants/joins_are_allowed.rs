@@ -2,7 +2,7 @@
 //! controller only while the token has admitted fewer than it was made for. The `machine/NAME/…` access tokens are exactly those
 //! of the present machines' roles.
 //!
-//! The rules are stated again here from the committed commands, so that a bug in `View::admission` cannot hide itself.
+//! The rules are stated again here from the committed commands, so that a bug in `MachineReads::admission` cannot hide itself.
 
 use super::{Check, Committed};
 use holdfast_state::access::AccessReads;
