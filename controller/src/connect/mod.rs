@@ -37,10 +37,7 @@ use holdfast_state::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch};
 use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
 use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
-    FORMAT_LEVEL_VISITOR_PROBES,
-};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
 use placement::Placement;
 use serde_json::Value;
 use std::time::Duration;
@@ -316,14 +313,11 @@ pub async fn connect(
     if let Some(config) = plan.spawn.as_ref().and_then(|spawn| spawn.config.files.as_ref()) {
         require_level(app, config).await?;
     }
-    if plan.spawn.as_ref().is_some_and(|spawn| spawn.config.probe_as_visitor) {
-        app.require_level(FORMAT_LEVEL_VISITOR_PROBES).await?;
-    }
-    if plan.spawn.as_ref().is_some_and(|spawn| !spawn.config.allow.is_empty()) {
-        app.require_level(FORMAT_LEVEL_ALARMS).await?;
-    }
-    if plan.spawn.as_ref().is_some_and(|spawn| spawn.config.drain_seconds.is_some()) {
-        app.require_level(FORMAT_LEVEL_DRAIN_TIMEOUT).await?;
+    // Most connects need no level, and are spared the read.
+    if let Some(level) = plan.spawn.as_ref().map(|spawn| spawn.launch.required_level())
+        && level > FORMAT_LEVEL_FIRST
+    {
+        app.require_level(level).await?;
     }
     let deadline = Instant::now() + plan.wait;
     let mut may_restart_idle = !plan.key_is_generated;

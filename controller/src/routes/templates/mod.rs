@@ -31,10 +31,6 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::CodeReads;
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads, TemplateRecord};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION,
-    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VISITOR_PROBES,
-};
 use holdfast_tables::{ReadState, View};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -202,31 +198,10 @@ impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
         let (template, code) = parse(body, &app.settings)?;
-        match &template.launch.options().files {
-            Some(files) => crate::files::settings::require_level(app, files).await?,
-            None => app.require_level(FORMAT_LEVEL_TEMPLATES).await?,
+        if let Some(files) = &template.launch.options().files {
+            crate::files::settings::require_level(app, files).await?;
         }
-        if !template.launch.options().allow.is_empty() {
-            app.require_level(FORMAT_LEVEL_ALARMS).await?;
-        }
-        if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
-            app.require_level(FORMAT_LEVEL_SITES).await?;
-        }
-        if template.launch.options().probe_as_visitor {
-            app.require_level(FORMAT_LEVEL_VISITOR_PROBES).await?;
-        }
-        if template.launch.needs_isolation() {
-            app.require_level(FORMAT_LEVEL_ISOLATION).await?;
-        }
-        if template.launch.options().drain_seconds.is_some() {
-            app.require_level(FORMAT_LEVEL_DRAIN_TIMEOUT).await?;
-        }
-        if template.allows_checkpoints {
-            app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
-        }
-        if !template.key_env.is_empty() || template.allows_hosts {
-            app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
-        }
+        app.require_level(template.required_level()).await?;
         let view = app.read(Consistency::Linearizable).await?.view;
         let mut template = code.add_to(template, &view, name)?;
         let code_store = view.code_store(&template.launch)?;

@@ -11,9 +11,9 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::{
-    FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION,
-    FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
-    FORMAT_LEVEL_VISITOR_PROBES,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST,
+    FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES,
+    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VISITOR_PROBES,
 };
 use holdfast_types::files::{Code, FilesConfig, SaveFormat};
 use holdfast_types::offer::BackendKind;
@@ -138,6 +138,16 @@ impl Launch {
         match self.files_format() {
             SaveFormat::V1 => of_layout,
             SaveFormat::V2 => of_layout.max(FORMAT_LEVEL_PAGED_SAVES),
+        }
+    }
+
+    /// The lowest format level at which a caller may ask for its options. Most of those of the typed layout work at any
+    /// level, inside the executable.
+    pub fn required_level(&self) -> u32 {
+        match self.options.level() {
+            level if level > FORMAT_LEVEL_TYPED_OPTIONS => level,
+            _ if !self.options.allow.is_empty() => FORMAT_LEVEL_ALARMS,
+            _ => FORMAT_LEVEL_FIRST,
         }
     }
 

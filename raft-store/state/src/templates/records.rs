@@ -1,10 +1,13 @@
-//! Templates.
+//! The record of a template, and the counts of the bounded tables that refer to templates and keys.
 
 use crate::backends::Launch;
+use crate::entry::Extensible;
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_tables::codec::{FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES};
+use holdfast_tables::codec::{
+    FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+};
 use holdfast_types::Labels;
 
 // The order is the format: append optional fields, and change nothing else.
@@ -20,7 +23,7 @@ extensible!(Template {
 encode_with_mask!(Template);
 appended_field!(TemplateCounts, issuer_revocations: u64);
 
-/// A stored `spawn_config`. Most fields are those of [`crate::backends::Spawn`]. `command/extensible.rs` encodes it.
+/// A stored `spawn_config`. Most fields are those of [`crate::backends::Spawn`]. `entry/extensible.rs` encodes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Template {
     pub cluster: String,
@@ -48,13 +51,18 @@ pub struct Template {
 }
 
 impl Template {
+    /// The lowest format level at which a caller may store it.
+    pub fn required_level(&self) -> u32 {
+        self.level().max(self.launch.required_level()).max(FORMAT_LEVEL_TEMPLATES)
+    }
+
     /// Whether the keys of a namespace may use it. For all other keys it does not exist.
     pub fn serves(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
     }
 }
 
-/// `templates/{name}`. Its layouts are in `command/released.rs`.
+/// `templates/{name}`. Its layouts are in `log/released.rs`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateRecord {
     pub template: Template,
@@ -66,7 +74,8 @@ pub struct TemplateRecord {
     pub kept_keys: u64,
 }
 
-/// `meta/template_counts`: the rows of the bounded tables in this module. Keys that only their alarm keeps do not count.
+/// `meta/template_counts`: the rows of the bounded tables of templates, kept keys and revocations. Keys that only their alarm
+/// keeps do not count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateCounts {
     pub templates: u64,
