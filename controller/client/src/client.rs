@@ -21,7 +21,7 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock};
+use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, ReleaseResult};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
 use holdfast_tls::ClientTls;
@@ -279,7 +279,7 @@ impl Client {
 
     /// As [`Self::release_lock`], and can tell the cluster's metrics that the lock was lost.
     pub async fn release_lock_with(&self, request: &ReleaseLock) -> Result<bool, ClientError> {
-        let done: DrainResult = self.run(&self.post(["ctrl", "key", "release"], request)?).await?.json()?;
+        let done: ReleaseResult = self.run(&self.post(["ctrl", "key", "release"], request)?).await?.json()?;
         Ok(done.updated)
     }
 

@@ -9,7 +9,7 @@ use crate::http::args::{Clients, Write, id_header};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_1, Operation, Route};
-use crate::http::responses::{Replayable, Updated, update};
+use crate::http::responses::{Replayable, update};
 use crate::http::waited::Waited;
 use crate::reporting::metrics::HolderKind;
 use crate::routes::keys::check_key;
@@ -18,9 +18,11 @@ use attempt::{Attempt, claim_id};
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use holdfast_api::http::{CLAIM_HEADER, DrainResult, MANAGED_HEADER};
+use holdfast_api::http::{CLAIM_HEADER, MANAGED_HEADER};
 use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, ReleaseLock, STOPPED_STATUS, WithdrawClaim};
+use holdfast_api::lock::{
+    AcquireLock, HeldLock, LockLease, ReleaseLock, ReleaseResult, STOPPED_STATUS, WithdrawClaim,
+};
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
@@ -77,12 +79,12 @@ pub fn routes() -> Vec<Route> {
         round::route(),
         Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
             .body::<ReleaseLock>()
-            .answers::<DrainResult>("`updated` indicates whether the token was holding the key.")
+            .answers::<ReleaseResult>("`updated` indicates whether the token was holding the key.")
             .serve(Users::Connectors, release),
         Operation::post("/ctrl/key/withdraw", "withdrawClaim", "Abandon an acquisition whose token never arrived")
             .about("Frees the key if the claim holds it, and rejects later attempts with the same claim.")
             .body::<WithdrawClaim>()
-            .answers::<DrainResult>("`updated` indicates whether the claim was holding the key.")
+            .answers::<ReleaseResult>("`updated` indicates whether the claim was holding the key.")
             .refuses(409, LEVEL_1)
             .serve(Users::Connectors, withdraw),
     ]
@@ -256,11 +258,18 @@ fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
 }
 
 /// POST `/ctrl/key/release`. Answers whether the token held the key until now.
-async fn release(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+type Released = Result<Replayable<Json<ReleaseResult>>, Failure>;
+
+async fn free(app: &App, command: Command, write: Write) -> Released {
+    let Replayable { body, replayed } = update(app, command, write).await?;
+    Ok(Replayable { body: Json(ReleaseResult { updated: body.updated }), replayed })
+}
+
+async fn release(State(app): State<App>, caller: Caller, write: Write) -> Released {
     let ReleaseLock { name, namespace, token, lost } = write.json()?;
     let held = held(&caller, HeldLock { name, namespace, token })?;
     let was_stopped = is_stopped(&app, &held.namespace, &held.name)?;
-    let released = update(&app, Command::Unlock(held), Write { idempotency: None, ..write }).await?;
+    let released = free(&app, Command::Unlock(held), Write { idempotency: None, ..write }).await?;
     if was_stopped {
         sleep(STANDBYS_FIRST).await;
     }
@@ -272,13 +281,13 @@ async fn release(State(app): State<App>, caller: Caller, write: Write) -> Update
 }
 
 /// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
-async fn withdraw(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+async fn withdraw(State(app): State<App>, caller: Caller, write: Write) -> Released {
     let WithdrawClaim { name, namespace, claim } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
     app.require_level(FORMAT_LEVEL_CLAIMS).await?;
     let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
-    update(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
+    free(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
 }
 
 #[cfg(test)]

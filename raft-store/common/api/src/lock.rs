@@ -76,6 +76,13 @@ pub struct HeldLock {
 /// clients understand.
 pub const STOPPED_STATUS: u16 = 410;
 
+/// The response to POST `/ctrl/key/release` and `/ctrl/key/withdraw`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReleaseResult {
+    /// Whether the token or claim held the key until now.
+    pub updated: bool,
+}
+
 /// POST `/ctrl/key/release`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReleaseLock {
