@@ -1,4 +1,4 @@
-//! Access tokens and revocations.
+//! The records of access tokens and revocations.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;

@@ -1,4 +1,4 @@
-//! Passes each command for alarms to its rule.
+//! The commands for alarms, and `unkeep`, which also ends an alarm that would restart its key.
 
 use super::commands::AlarmCommand;
 use super::reads::AlarmReads;

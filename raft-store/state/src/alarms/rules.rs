@@ -5,11 +5,11 @@
 //! ```
 //!
 //! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
-//! of any kept key (`key_rules.rs`). A key that an operator keeps stays as it is.
+//! of any kept key ([`crate::kept`]). A key that an operator keeps stays as it is.
 //!
 //! From [`holdfast_tables::codec::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
 //! that was due before its start and has not been set since, and by a request also one that it has set or
-//! read. `unsaved_alarms.rs` brings an alarm back if the backend's files are lost.
+//! read. `unsaved.rs` brings an alarm back if the backend's files are lost.
 //!
 //! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
 //! would read the tombstone of every alarm that has rung since the last compaction.

@@ -1,4 +1,4 @@
-//! The record of a drone. Times (`…_at_ms`) are cluster time.
+//! The records of a drone, and of one that was declared lost. Times (`…_at_ms`) are cluster time.
 
 use super::placement_record::SchedulingState;
 use bincode::{Decode, Encode};

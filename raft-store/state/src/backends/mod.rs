@@ -1,6 +1,6 @@
 //! Backends, the drones that run them, and the orders that wait for a drone.
 //!
-//! The features above this one start backends and learn of their ends.
+//! [`crate::starts`] starts backends, and [`crate::drones`] records their ends.
 
 mod action_record;
 mod actions;

@@ -1,4 +1,4 @@
-//! The record of a backend. Times (`…_at_ms`) are cluster time.
+//! The records of a backend and of its subdomain. Times (`…_at_ms`) are cluster time.
 
 use super::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
 use super::placement_record::StartRecord;
@@ -181,7 +181,7 @@ impl BackendRecord {
     }
 
     /// When a backend of one of Plane's drones reaches its idle limit. Such a drone sees no connections, so only proxies say
-    /// that the backend is in use. Our own drones end idle backends by their notices (`apply/time_limits.rs`).
+    /// that the backend is in use. Our own drones end idle backends by their notices (`drones/time_limits.rs`).
     fn unused_until_ms(&self) -> Option<u64> {
         if self.drone.data_id.is_some() {
             return None;

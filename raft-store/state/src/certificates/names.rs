@@ -1,4 +1,4 @@
-//! Which names have or need a certificate, and when each is looked at next. Orders are in `tls_orders.rs`.
+//! Which names have or need a certificate, and when each is looked at next. Orders are in `orders.rs`.
 
 use super::limits::{
     CERTIFICATE_NAMES_MAX, OWN_CERTIFICATE_NAMES_MAX, PEM_BYTES_MAX, TLS_REVIEW_HOSTS_MAX, TLS_WAIT_MS_MAX,

@@ -1,4 +1,4 @@
-//! The end of a backend, and what follows when a key becomes free.
+//! The end of a backend and what follows when a key becomes free, with the keys' [`Platform`].
 
 use crate::alarms::finish_alarm;
 use crate::backends::{

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The controller that has the session compares, and proposes only what differs. Apply checks the differences again
-//! (`apply/listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
+//! (`listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
 //!
 //! A drone *resumes* without a list if a list of its incarnation was applied, no other incarnation has registered since, and its
 //! digest of backends is the state's, apart from the latest spawns if those can still be sent. Then no backend is lost or unknown,

@@ -184,7 +184,7 @@ pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Re
             continue;
         }
         if drone.heartbeat.is_none() {
-            // Its actions have waited for this ([`crate::view::View::due_actions`]).
+            // Its actions have waited for this (`ActionReads::due_actions`).
             actions_changed(cx, item.drone_id);
         }
         drone.heartbeat = Some(HeartbeatRecord {

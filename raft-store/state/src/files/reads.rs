@@ -1,4 +1,4 @@
-//! The records of keys' files and of their stores.
+//! Reads of keys' files, of their stores, and of the drones that are their homes.
 
 use super::limits::FILES_STORES_MAX;
 use super::records::FilesStoreRecord;

@@ -131,7 +131,7 @@ pub enum Command {
     RenewLock(LockToken),
     /// Frees such a key.
     Unlock(LockToken),
-    /// An operator declares that the machine of a drone is dead (`apply/lost_drones.rs`). Frees up to
+    /// An operator declares that the machine of a drone is dead (`drones/lost.rs`). Frees up to
     /// [`crate::drones::LOST_BACKENDS_PER_ENTRY_MAX`] keys; the proposer repeats it while some are left.
     DeclareDroneLost {
         cluster: String,
@@ -158,7 +158,7 @@ pub enum Command {
     RevokeAccessToken {
         name: String,
     },
-    /// As [`Lock`], and stores with the key which request acquired it (`apply/claims.rs`).
+    /// As [`Lock`], and stores with the key which request acquired it ([`holdfast_keys::claim_lock`]).
     Claim {
         lock: Lock,
         /// The same in all attempts of one request.

@@ -1,4 +1,4 @@
-//! Join tokens and machines, and which machine may join.
+//! Reads of join tokens and machines, and which machine may join.
 
 use super::commands::Join;
 use super::limits::{JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};

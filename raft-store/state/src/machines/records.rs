@@ -1,4 +1,4 @@
-//! Join tokens, and the machines that have joined with them.
+//! The records of join tokens and machines.
 
 use crate::access::AccessTokenRecord;
 use bincode::{Decode, Encode};

@@ -1,4 +1,4 @@
-//! Join tokens, and the machines that join with them.
+//! Creating and revoking join tokens, and joining, removing and retiring machines.
 
 use super::commands::{Join, MachineCommand};
 use super::limits::JOIN_TOKENS_MAX;
