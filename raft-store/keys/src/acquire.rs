@@ -20,7 +20,7 @@ pub fn hold(
     key: &KeyConfig,
     expired: Option<KeyRecord>,
     holder: KeyHolder,
-    expiry_ms: u64,
+    ttl_ms: u64,
     claim: Option<Claim>,
 ) -> Result<u64, StateError> {
     let token = if planted(Bug::TokenFromTheClock) { cx.now_ms } else { cx.at.index };
@@ -31,7 +31,7 @@ pub fn hold(
         })?;
         expire(cx, &key.namespace, &key.name, &expired)?;
     }
-    let expires_at_ms = cx.now_ms.saturating_add(expiry_ms);
+    let expires_at_ms = cx.now_ms.saturating_add(ttl_ms);
     let change = KeyChange::Acquired { tag: key.tag.clone(), holder: holder.clone() };
     record_event(cx, &key.namespace, &key.name, token, change)?;
     let record = KeyRecord {

@@ -9,7 +9,7 @@ pub struct Lock {
     pub key: KeyConfig,
     /// What the program calls itself.
     pub holder: String,
-    /// Expiry after the acquisition and each renewal, in cluster time; by default the cluster's, and at most its ceiling.
+    /// The ttl: how long the key is held after the acquisition and each renewal; by default the cluster's, and at most its ceiling.
     pub expiry_ms: Option<u64>,
 }
 
@@ -52,7 +52,7 @@ pub struct RenewRound {
     pub serial: u64,
     /// The [ids](RenewKey::id) of the keys that keep the expiry that they have now.
     pub leave: Vec<String>,
-    /// How many members were named, which is how many must stay.
+    /// How many members must remain after those in `leave` have left.
     pub members: u32,
 }
 
@@ -60,7 +60,7 @@ pub struct RenewRound {
 pub struct RenewKey {
     /// The id of a backend, or the name of a lock.
     pub id: String,
-    /// `None` from a Plane drone.
+    /// `None` from a Plane drone, which has no tokens. A lock client must give one.
     pub token: Option<u64>,
 }
 

@@ -4,7 +4,8 @@
 //!
 //! A key has at most one *holder*: a *backend*, which a *drone* runs, or a program that holds the key as a *lock*. Every decision
 //! about a key is an entry in a Raft log, and each replica applies the same entries with the functions of this crate. It has no IO, no
-//! clock, no randomness and no async. `raft-store/examples/failover.rs` shows it at work on three replicas.
+//! clock, no randomness and no async. The caller checks that the format level allows a command.
+//! `raft-store/examples/failover.rs` shows it at work on three replicas.
 //!
 //! # The life of a key
 //!

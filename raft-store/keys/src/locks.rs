@@ -112,7 +112,7 @@ pub fn mark_managed(
     Ok(())
 }
 
-/// The key and its expiry, if a program has it under this token. A backend's key is freed only when the backend has ended.
+/// The key and its ttl, if a program has it under this token, even if it has expired. A backend's key is freed only when the backend has ended.
 fn find_lock(
     cx: &EntryContext<impl Platform>,
     held: &LockToken,

@@ -10,10 +10,11 @@ pub trait Platform: Sized {
     /// Who has reserved a free key, so that no program may lock it.
     fn reserved_by(cx: &EntryContext<Self>, key: &KeyConfig) -> Result<Option<String>, StateError>;
 
-    /// Finds a backend by its id, which is how a drone names the keys that it renews.
+    /// Finds a backend by its id, which is how a drone names the keys that it renews. It must find every
+    /// backend that holds a key.
     fn backend_lease(cx: &EntryContext<Self>, id: &str) -> Result<Option<BackendLease>, StateError>;
 
-    /// A key was unlocked or has expired. If a backend held it, that backend is lost.
+    /// A key was unlocked, withdrawn, revoked or has expired. If a backend held it, that backend is lost.
     fn key_freed(
         cx: &mut EntryContext<Self>,
         namespace: &str,

@@ -36,7 +36,7 @@ pub struct KeyRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Claim {
     pub id: u128,
-    /// The attempt that acquired the key, until the first renewal. So long no other attempt can have handed out the token.
+    /// The attempt that acquired the key, until the first renewal. Until then, no other attempt can have handed out the token.
     pub only_attempt: Option<u64>,
 }
 

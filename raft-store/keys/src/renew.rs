@@ -157,8 +157,8 @@ pub(crate) fn put_renewability(
 
 /// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
 ///
-/// A backend that is ending still renews its key, which it needs until none of its processes is left. One that its drone did
-/// not list does not.
+/// A backend that is ending still renews its key, which it needs until none of its processes is left. The platform decides when it
+/// no longer may ([`crate::BackendLease::renewed_by`]).
 fn renew_by_records<P: Platform>(
     cx: &mut EntryContext<P>,
     renewer: Renewer,

@@ -1,7 +1,7 @@
 //! Rounds: one write renews all keys of a drone or a client that have one ttl.
 //!
 //! ```text
-//!   renewable in its page ──RenewAndJoin──▶ member ◀──RenewRound──┐
+//!   renewable in its page ───JoinRounds───▶ member ◀──RenewRound──┐
 //!            ▲                                │ └─────────────────┘
 //!            └────────────────────────────────┘ not named, invalidated, freed, or the round has expired
 //! ```
