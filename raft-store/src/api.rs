@@ -4,6 +4,8 @@ use crate::identity::naming::DiskIdentity;
 use crate::state::handle::{DatedState, StateHandle};
 use crate::state::memory::StateMemory;
 use bincode::{Decode, Encode};
+use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
+use holdfast_state::backends::TERMINATED_KEEP_MS_DEFAULT;
 use holdfast_state::entry::Outcome;
 use holdfast_tables::View;
 use holdfast_tls::PeerTls;
@@ -35,6 +37,24 @@ pub struct StoreConfig {
     pub state_memory: StateMemory,
     /// Certificates for connections between members. All members have some, or none.
     pub peer_tls: Option<PeerTls>,
+}
+
+impl StoreConfig {
+    /// The settings of a replica without an HTTP API, TLS or a disk reserve. Its election timeout suits a busy machine.
+    pub fn new(data_dir: PathBuf, peer_listen: SocketAddr) -> Self {
+        Self {
+            data_dir,
+            peer_listen,
+            advertise_url: String::new(),
+            terminated_keep_ms: TERMINATED_KEEP_MS_DEFAULT,
+            key_events_kept: KEY_EVENTS_KEPT_DEFAULT,
+            election_timeout_ms: 1_000,
+            snapshot_every: 10_000,
+            disk_reserve_bytes: 0,
+            state_memory: StateMemory::default(),
+            peer_tls: None,
+        }
+    }
 }
 
 /// The replica can't be opened. Nothing was changed.

@@ -1,6 +1,6 @@
 //! A replica: the key state machine of [`holdfast_state`], replicated by openraft over RocksDB.
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! This crate is an unpublished part of the programs, and its items may change. `examples/failover.rs` shows how to use it.
 //!
 //! ```text
 //!        propose / linearizable                    peers (binary streams, own listener)

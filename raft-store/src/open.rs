@@ -66,6 +66,17 @@ pub enum Opened {
     Waiting(Waiting),
 }
 
+impl Waiting {
+    /// Waits until this process is named, and then runs it as that member. Like [`Self::close`], it waits for all clones to be
+    /// dropped.
+    pub async fn into_member(self) -> Result<Store, OpenError> {
+        self.named().await;
+        let config = self.shared.config.clone();
+        self.close().await;
+        Store::open_member(config).await
+    }
+}
+
 impl Store {
     /// Opens the data directory: as the member that its disk is, or as a process that waits to be named.
     pub async fn open(config: StoreConfig) -> Result<Opened, OpenError> {

@@ -30,7 +30,7 @@ async fn replace(cluster: &mut Cluster, lost: u64) -> u64 {
     let any = cluster.stores.values().next().unwrap();
     any.change_members(MemberChange::Remove { id: lost }, DEADLINE).await.unwrap();
     let added = cluster.admit(lost).await;
-    let store = common::become_member(waiting, &cluster.config(lost)).await;
+    let store = waiting.into_member().await.unwrap();
     assert_eq!(store.id(), added);
     cluster.stores.insert(added, store);
     added

@@ -91,7 +91,7 @@ async fn a_member_that_is_added_after_a_raise_gets_no_earlier_entry() {
     let waiting = common::wait(&added).await;
     let peer_addr = added.peer_listen.to_string();
     store.change_members(MemberChange::Add { peer_addr }, DEADLINE).await.unwrap();
-    let added = common::become_member(waiting, &added).await;
+    let added = waiting.into_member().await.unwrap();
     added.linearizable(DEADLINE).await.unwrap();
     assert_eq!(added.status().format_level, 2);
     for store in [store, added] {

@@ -136,7 +136,7 @@ async fn a_snapshot_arrives_over_a_link_that_keeps_breaking(
     // The emptied one, under the id 4.
     let waiting = common::wait(&cluster.config(3)).await;
     cluster.admit(3).await;
-    let added = common::become_member(waiting, &cluster.config(3)).await;
+    let added = waiting.into_member().await.unwrap();
     cluster.stores.insert(3, added);
     while proxy.cuts.load(Ordering::Relaxed) < 2 {
         assert!(began.elapsed() < DEADLINE, "no transfer has begun");

@@ -40,6 +40,14 @@ pub struct InitRequest {
     pub admin_digest: Option<String>,
 }
 
+impl InitRequest {
+    /// Asks for a cluster with the default lease, at the highest format level of its members, and without access tokens.
+    pub fn new(members: Vec<String>) -> Self {
+        let lease = LeaseConfig::default();
+        Self { members, lease, max_ttl_ms: None, format_level_max: None, admin_digest: None }
+    }
+}
+
 /// A cluster that is formed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {

@@ -33,7 +33,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// A waiting process. Each clone keeps the data directory open; [`Waiting::close`] waits for all of them.
 #[derive(Clone)]
 pub struct Waiting {
-    pub(super) shared: Arc<WaitingInner>,
+    pub(crate) shared: Arc<WaitingInner>,
 }
 
 /// A handle of a waiting process that does not keep the data directory open.

@@ -55,16 +55,10 @@ pub fn no_raft_thread_waited_for_a_disk() {
 /// The settings of member `id`, whose data directory is below `dir`.
 pub fn config(dir: &Path, id: u64, peer_listen: SocketAddr, election_timeout_ms: u64) -> StoreConfig {
     StoreConfig {
-        data_dir: dir.join(id.to_string()),
-        peer_listen,
         advertise_url: format!("http://controller-{id}"),
-        terminated_keep_ms: 3_600_000,
         key_events_kept: 1_000,
         election_timeout_ms,
-        snapshot_every: 10_000,
-        disk_reserve_bytes: 0,
-        state_memory: Default::default(),
-        peer_tls: None,
+        ..StoreConfig::new(dir.join(id.to_string()), peer_listen)
     }
 }
 
@@ -84,32 +78,17 @@ pub async fn reopen(config: &StoreConfig) -> Store {
     }
 }
 
-/// Runs a process on as the member that it has become.
-pub async fn become_member(waiting: Waiting, config: &StoreConfig) -> Store {
-    waiting.named().await;
-    waiting.close().await;
-    reopen(config).await
-}
-
 /// Forms a cluster of new directories; peers reach each at its address in `dialled`. Ids are 1..n in this order.
 pub async fn form(configs: &[StoreConfig], dialled: Vec<String>, lease: LeaseConfig) -> Vec<Store> {
     let mut all = Vec::new();
     for config in configs {
         all.push(wait(config).await);
     }
-    all[0]
-        .init(&InitRequest {
-            members: dialled,
-            lease,
-            max_ttl_ms: None,
-            format_level_max: Some(1),
-            admin_digest: None,
-        })
-        .await
-        .unwrap();
+    let request = InitRequest { lease, format_level_max: Some(1), ..InitRequest::new(dialled) };
+    all[0].init(&request).await.unwrap();
     let mut stores = Vec::new();
-    for (waiting, config) in all.into_iter().zip(configs) {
-        stores.push(become_member(waiting, config).await);
+    for waiting in all {
+        stores.push(waiting.into_member().await.unwrap());
     }
     stores
 }

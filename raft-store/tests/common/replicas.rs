@@ -84,7 +84,7 @@ impl Cluster {
         for id in ids {
             let waiting = common::wait(&self.config(id)).await;
             assert_eq!(self.admit(id).await, id);
-            let store = common::become_member(waiting, &self.config(id)).await;
+            let store = waiting.into_member().await.unwrap();
             self.stores.insert(id, store);
         }
     }
