@@ -12,9 +12,9 @@
 //! 1. **Acquire.** [`hold`] gives a free key to a holder. The log index of that entry is the *fencing token*.
 //! 2. **Renew.** The key expires 60 s after its last renewal, and its holder renews it every 10 s, with [`renew_lock`] or
 //!    [`renew_keys`]. The token stays. A key may choose another *ttl* when it is acquired, which scales these times.
-//! 3. **Release.** When the holder has ended its work, [`unlock`] or [`release`] frees the key.
+//! 3. **Release.** When the holder has ended its work, [`unlock`] or [`release()`] frees the key.
 //! 4. **Or expire.** A holder that cannot renew stops by its own clock. Its key is freed by the next acquisition, by [`revoke_key`], or
-//!    by a [`sweep`].
+//!    by a [`sweep()`].
 //!
 //! Each change of holder is recorded as a [`KeyEventRecord`], for those who watch.
 //!
