@@ -1,4 +1,4 @@
-//! Templates' code, as far as a controller deals with it. `apply/code.rs` in the core has the rules.
+//! Templates' code, as far as a controller deals with it. `files/code.rs` in `holdfast-state` has the rules.
 
 pub mod fetch;
 pub mod relay;

@@ -262,7 +262,7 @@ impl Tracker {
 }
 
 /// Whether an action may be sent twice on one session. A drone of Plane's may start a backend for each spawn that
-/// reaches it, so that needs an entry first (`apply/drones.rs` in the core).
+/// reaches it, so that needs an entry first (`drones/registration.rs` in `holdfast-state`).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
         || planted(Bug::PlaneSpawnResentUnrecorded)

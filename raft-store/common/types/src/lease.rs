@@ -1,4 +1,4 @@
-//! The lease timeline and the rule that makes it safe. The head of `holdfast-state` explains both.
+//! The lease timeline and the rule that makes it safe. The head of `holdfast-keys` explains both.
 
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};
