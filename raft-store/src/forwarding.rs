@@ -152,6 +152,18 @@ async fn propose_here(
     replica.write_in(Some(slot), Proposed::new(proposal, replica.stamper.clone(), None), deadline).await
 }
 
+/// Has the known leader confirm a group of reads. `None` if there is none, or if it does not respond or is replaced.
+pub async fn confirm_reads(replica: &Replica) -> Option<ReadIndexReply> {
+    let leader = replica.leader.borrow().as_ref()?.id;
+    let timeout = replica.election.timing.lease();
+    tokio::select! {
+        biased;
+        at = read_index_at(replica, leader, timeout) => at,
+        () = replaced(replica.leader.subscribe(), leader) => None,
+        () = tokio::time::sleep(timeout) => None,
+    }
+}
+
 /// Has that leader confirm a read, be it this replica or another.
 pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) -> Option<ReadIndexReply> {
     if leader == replica.id() {

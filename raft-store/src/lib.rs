@@ -26,7 +26,7 @@
 //! | --- | --- |
 //! | `open`, `store`, `orders`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
 //! | `peer_server` | serves what peers send |
-//! | `forwarding` | proposals and reads, on their way to the leader |
+//! | `forwarding`, `read_groups` | proposals and reads, on their way to the leader |
 //! | `tasks`, `checksums`, `format_level` | what a running replica does by itself, or when the leader is asked |
 //! | `membership` | forming the cluster, and changing its members |
 //! | `replica` | a running replica, as all of the above share it |
@@ -73,6 +73,7 @@ mod pace;
 mod peer_server;
 mod raft;
 mod raft_rpc;
+mod read_groups;
 mod replica;
 mod rocksdb;
 mod snapshot;
@@ -152,6 +153,7 @@ pub mod simulated {
         JointChange, LeaderId, LogEntry, LogId, Member, Membership, Payload, Proposed, Response,
         SnapshotMeta, StoredMembership, TypeConfig, Vote,
     };
+    pub use crate::read_groups::{ReadQueue, read_queue};
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
     pub use crate::system::disk_fitness::{DiskSample, Judge as DiskJudge, Waits as DiskWaits};

@@ -10,6 +10,7 @@ use crate::data_dir::lock::lock_whole_dir;
 use crate::election;
 use crate::election::shared::Election;
 use crate::election::timing::Timing;
+use crate::forwarding::confirm_reads;
 use crate::identity::naming::{DiskIdentity, Founding, Me, founders};
 use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
@@ -22,9 +23,10 @@ use crate::raft::lanes::Lane;
 use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, Responder, proposal_queue};
 use crate::raft::role_changes::RoleChanges;
 use crate::raft::stamper::Stamper;
-use crate::raft::types::Member;
+use crate::raft::types::{Member, TypeConfig};
 use crate::raft_rpc::network::PeerFactory;
 use crate::raft_rpc::probes::Probes;
+use crate::read_groups::{ReadGroups, read_queue};
 use crate::replica::{Replica, Storage, leads_with_quorum};
 use crate::snapshot::receive::{SnapshotReceiver, Turns};
 use crate::snapshot::store::Snapshots;
@@ -107,12 +109,16 @@ impl Store {
         replica.life.tasks.spawn(leader_duties::run(replica.clone()));
         replica.life.tasks.spawn(compare::run(replica.clone()));
         replica.life.tasks.spawn(successors::run(replica.clone()));
+        // Beside the readers, so that a group costs one wakeup from another thread, not one for each read.
+        let (reads, read_groups) = read_queue();
+        replica.life.tasks.spawn(confirm_read_groups(replica.clone(), read_groups));
         // Not on the raft thread either, which is one of those that it watches.
         let watch = disk_watch::start(&replica).map_err(|e| starting(&e))?;
         let scrub = scrub::start(&replica).map_err(|e| starting(&e))?;
         Ok(Self {
             replica,
             in_flight,
+            reads,
             wakeups,
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             thread: Arc::new(Mutex::new(Some(thread))),
@@ -338,6 +344,10 @@ async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
         raft.client_write_ff(proposed, Some(responder)).await.is_ok()
     };
     replica.life.cancel.run_until_cancelled(groups.run(GROUP_WAIT_MAX, write)).await;
+}
+
+async fn confirm_read_groups(replica: Arc<Replica>, groups: ReadGroups) {
+    replica.life.cancel.run_until_cancelled(groups.run::<TypeConfig, _>(|| confirm_reads(&replica))).await;
 }
 
 async fn elect(replica: Arc<Replica>, spares: Arc<Spares>) {

@@ -2,9 +2,10 @@
 
 use crate::api::{Answer, LeaderInfo, ProposeError, ReadError, ReadPoint};
 use crate::forwarding::{self, LeaderSearch};
-use crate::in_flight::{InFlight, replaced};
+use crate::in_flight::InFlight;
 use crate::membership::hand_over::hand_over;
 use crate::raft::lanes::Lane;
+use crate::read_groups::ReadQueue;
 use crate::replica::{Channel, Replica};
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
@@ -30,6 +31,7 @@ pub const PROPOSAL_BYTES_MAX: usize = 4 << 20;
 pub struct Store {
     pub(crate) replica: Arc<Replica>,
     pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) reads: ReadQueue,
     pub(crate) wakeups: Arc<Wakeups>,
     /// Permits for backups.
     pub(crate) backups: Arc<Semaphore>,
@@ -91,17 +93,7 @@ impl Store {
             if left.is_zero() {
                 return Err(ReadError::NoLeader);
             }
-            let timeout = left.min(replica.election.timing.lease());
-            let known = search.known();
-            let confirm = async {
-                let leader = known?;
-                tokio::select! {
-                    biased;
-                    at = forwarding::read_index_at(replica, leader, timeout) => at,
-                    () = replaced(self.leader(), leader) => None,
-                }
-            };
-            let Some(at) = tokio::time::timeout(timeout, confirm).await.ok().flatten() else {
+            let Ok(Some(at)) = tokio::time::timeout(left, self.reads.confirmed()).await else {
                 search.changed().await;
                 continue;
             };
@@ -130,6 +122,9 @@ impl Store {
 
     /// Waits until this replica has applied `index` (so that a follower that proposed sees its own write).
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<(), ReadError> {
+        if self.replica.applied.borrow().index >= index {
+            return Ok(());
+        }
         let mut applied = self.replica.applied.clone();
         let reached = applied.wait_for(|to| to.index >= index);
         tokio::select! {

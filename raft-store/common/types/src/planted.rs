@@ -92,6 +92,8 @@ bugs! {
     RefusalCountsAsAcknowledgement,
     /// A leader answers reads without asking a majority.
     ReadsAskNoMajority,
+    /// A read takes the result of a confirmation that had begun before it arrived.
+    ReadJoinsBegunConfirmation,
     /// A proposal that took too long is called not done.
     TimeoutCalledNotDone,
     /// A member that has lost its disk keeps its id.

@@ -113,8 +113,7 @@ pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndex
         if left.is_zero() || controller.stopped().is_some() {
             return None;
         }
-        let within = left.min(controller.election.timing.lease());
-        match SimRuntime::timeout(within, confirm(controller, within)).await {
+        match SimRuntime::timeout(left, controller.reads.confirmed()).await {
             Ok(Some(at)) => {
                 observe(|it| it.read_confirmed(at.index, at_least));
                 return controller.state.reaches(at.index, search.left()).await.then_some(ReadIndexReply {
@@ -125,6 +124,12 @@ pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndex
             _ => search.changed().await,
         }
     }
+}
+
+/// Has the known leader confirm a group of reads.
+pub async fn confirm_reads(controller: &Controller) -> Option<ReadIndexReply> {
+    let within = controller.election.timing.lease();
+    SimRuntime::timeout(within, confirm(controller, within)).await.ok()?
 }
 
 async fn confirm(controller: &Controller, within: Duration) -> Option<ReadIndexReply> {

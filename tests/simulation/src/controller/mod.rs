@@ -16,7 +16,7 @@ pub use files::{
     ALARM_FILES_KEY, BUCKET_URL, STORE_EPOCH, are_writes_saved, files_command, files_key, respond_to_query,
     settle_alarms,
 };
-pub use leader::{propose, read, submit};
+pub use leader::{confirm_reads, propose, read, submit};
 pub use starts::{keep_keys, start_if_free};
 
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
@@ -26,8 +26,8 @@ use bytes::Bytes;
 use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
-    ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
-    vote_despite_lease,
+    ReadIndexReply, ReadQueue, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
+    until_acknowledged, vote_despite_lease,
 };
 use holdfast_state::backends::Launch;
 use holdfast_types::files::FilesConfig;
@@ -48,6 +48,7 @@ pub struct Controller {
     pub state: SharedState,
     pub endpoint: Arc<Endpoint>,
     pub leader_link: LeaderLink,
+    pub reads: ReadQueue,
     pub stamper: Arc<Stamper>,
     pub election: Arc<Election>,
     pub disk: Mutex<DiskJudge>,

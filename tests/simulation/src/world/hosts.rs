@@ -2,13 +2,15 @@
 
 use super::copies::{SharedCopy, StoreCopy};
 use super::{Job, SECOND, World};
-use crate::controller::{Controller, follow_saves, keep_keys, lead, settle_alarms, watch};
+use crate::controller::{Controller, confirm_reads, follow_saves, keep_keys, lead, settle_alarms, watch};
 use crate::dice::Dice;
-use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
+use crate::raft::{
+    Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, Simulated, StateMachine, shared,
+};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
     Disk as DiskName, DiskJudge, Election, Endpoint, Me, Member, MembershipView, Naming, Stamper, Timing,
-    elect, elect_early, raft_config,
+    elect, elect_early, raft_config, read_queue,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use parking_lot::MutexGuard;
@@ -175,6 +177,7 @@ impl World {
             let raft = Raft::new(owner.member, Arc::new(config), links, log.clone(), machine).await;
             // The disk fails. If a log and a state did not fit together, the cluster would not heal.
             let Ok(raft) = raft else { return super::later(move |world| world.has_failed(owner)) };
+            let (reads, read_groups) = read_queue();
             let controller = Arc::new(Controller {
                 owner,
                 raft: raft.clone(),
@@ -182,6 +185,7 @@ impl World {
                 state,
                 endpoint,
                 leader_link: Default::default(),
+                reads,
                 stamper,
                 election,
                 disk: DiskJudge::new(0, timeout_ms).into(),
@@ -195,6 +199,11 @@ impl World {
             let follower = controller.clone();
             spawn_in(process, async move { elect(&*elector).await });
             spawn_in(process, async move { elect_early(&*follower).await });
+            let reader = controller.clone();
+            spawn_in(
+                process,
+                async move { read_groups.run::<Simulated, _>(|| confirm_reads(&reader)).await },
+            );
             spawn_in(process, watch(controller.clone()));
             if settles_alarms {
                 spawn_in(process, settle_alarms(controller.clone()));
