@@ -1,31 +1,34 @@
 #!/usr/bin/env bash
-# `make test-planted-torture`: bugs in saving a running backend's files and in the built-in store, planted in the real programs. The
-# torture must pass without a bug, and with each it must report the violation beside it. A run stops at its first violation. Needs root.
+# `make test-planted-torture`: bugs in reads, in saving a running backend's files and in the built-in store, planted in the real
+# programs. The torture must pass without a bug, and with each it must report the violation beside it. Needs root.
 #
 #   tests/planted/torture.sh TORTURE_COMMAND...
 set -euo pipefail
 
 torture=("$@")
 
-# run STORE MINUTES
+# run KIND MINUTES. The runs with a store stop at their first violation.
 run() {
     local flags=(--focus files --minutes "$2")
-    [ "$1" = s3 ] || flags+=(--built-in-store)
+    case $1 in
+        built-in) flags+=(--built-in-store) ;;
+        slow-peers) flags=(--schedule tests/planted/slow-peers.json --minutes 1) ;;
+    esac
     "${torture[@]}" "${flags[@]}" 2>&1 </dev/null
 }
 
-for store in s3 built-in; do
-    if ! said=$(run "$store" 1); then
-        echo "the torture does not pass on the $store store without a bug: $said" >&2
+for kind in slow-peers s3 built-in; do
+    if ! said=$(run "$kind" 1); then
+        echo "the torture does not pass with $kind without a bug: $said" >&2
         exit 1
     fi
 done
 failed=0
 echo "| bug | the torture reports | after |"
 echo "| --- | --- | --- |"
-while read -r bug store violation; do
+while read -r bug kind violation; do
     SECONDS=0
-    said=$(PLANTED_BUG=$bug run "$store" 5) || true
+    said=$(PLANTED_BUG=$bug run "$kind" 5) || true
     if grep -q "^- $violation" <<<"$said"; then
         echo "| \`$bug\` | $violation | $SECONDS s |"
     else
@@ -34,6 +37,7 @@ while read -r bug store violation; do
         failed=1
     fi
 done <<'BUGS'
+ReadJoinsBegunConfirmation slow-peers a read has missed an acknowledged acquisition
 ResponseDoesNotWait s3 an acknowledged write is lost
 SaveBeginsTooEarly s3 an acknowledged write is lost
 CaptureWithoutStop s3 files that never existed

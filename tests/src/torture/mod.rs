@@ -19,6 +19,7 @@
 //!   must find all writes that were acknowledged, at the end also after every copy on a drone is destroyed.
 //!   Under `save: always` it must also find all that a read or a WebSocket has shown (`file_sockets`). No
 //!   drone may report a change that it has missed.
+//! - Locks `fresh/…` are read at every controller just after their acquisition (`fresh_reads`).
 //! - Commands run in the backend of one of them, and count as a part of it in every check (`file_commands`).
 //! - Beside them, a tenant fills its keys beyond their limit and rings many alarms (`greedy`).
 //! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time
@@ -36,6 +37,7 @@ mod file_commands;
 mod file_faults;
 mod file_keys;
 mod file_sockets;
+mod fresh_reads;
 mod greedy;
 mod guards;
 mod holders;

@@ -3,6 +3,7 @@
 use super::clients::Client;
 use super::faults::Made;
 use super::file_keys::FileKeys;
+use super::fresh_reads::FreshReads;
 use super::greedy::GreedyTenant;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
@@ -251,8 +252,14 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         stop.store(true, Ordering::Relaxed);
         made
     };
-    let (made, _, visits, (), ()) =
-        tokio::join!(faults, clients, template_keys.visit(&stop), file_keys.write(&stop), greedy.run(&stop));
+    let (made, _, fresh_reads, visits, (), ()) = tokio::join!(
+        faults,
+        clients,
+        FreshReads::run(&site, &stop),
+        template_keys.visit(&stop),
+        file_keys.write(&stop),
+        greedy.run(&stop)
+    );
     let made = made?;
     for holder in holders {
         holder.await.map_err(io::Error::other)?;
@@ -265,6 +272,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let looks = site.checker.processes.looks();
     let operations = site.history.operations();
     let seen = RunRecord { operations: &operations, made: &made, began_us, ended_us, looks };
+    let of_reads = fresh_reads.judge(&mut problems);
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
     let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems)
         + &greedy.judge(&mut problems);
@@ -279,7 +287,8 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
-    let report = seen.report(&judged, &format!("{of_templates}\n{of_files}\n{of_power}"), &problems);
+    let report =
+        seen.report(&judged, &format!("{of_reads}\n{of_templates}\n{of_files}\n{of_power}"), &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
     Ok((report, problems.is_empty()))

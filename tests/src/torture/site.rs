@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The lease of all keys: it ends within seconds, and a busy machine still renews and kills in time.
-const LEASE: LeaseConfig =
+pub(super) const LEASE: LeaseConfig =
     LeaseConfig { renew_ms: 1_000, soft_terminate_ms: 3_000, hard_terminate_ms: 4_000, expiry_ms: EXPIRY_MS };
 /// When a key that is not renewed expires, in milliseconds.
 pub(super) const EXPIRY_MS: u64 = 6_500;
