@@ -1,10 +1,9 @@
 //! A connect counts as use of the backend that it finds, so that its URL still works when a browser opens it.
 
-use super::Plan;
+use super::{Plan, held};
 use crate::app::App;
 use crate::error::Failure;
-use holdfast_keys::KeyReads;
-use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::backends::BackendRecord;
 use holdfast_state::entry::Idempotency;
 use std::time::Duration;
 
@@ -13,43 +12,34 @@ const RESTARTS_PER_LIMIT: u64 = 10;
 /// Longest that a connect is delayed by it. Reads can work while writes do not.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Restarts the idle time of the key's backend, unless the connect will be refused. Returns whether it has tried. Call it before the
-/// key is read: the backend is then either ending, which the read shows, or has nine tenths of its limit left.
-pub(super) async fn restart(
+/// Restarts the idle timer of a backend. Read the key again afterwards: the backend is then either ending, which the read shows,
+/// or has nine tenths of its limit left.
+pub(super) async fn restart(app: &App, backend_id: String) {
+    let _ = Box::pin(tokio::time::timeout(RESTART_WAIT_MAX, app.proposals.keep_alive_now(backend_id))).await;
+}
+
+/// The same for a connect with an `Idempotency-Key`, which reads the key only by its proposal. This replica's state decides
+/// whether the timer is due.
+pub(super) async fn restart_before_proposal(
     app: &App,
     plan: &Plan,
-    idempotency: Option<&Idempotency>,
-) -> Result<bool, Failure> {
-    let id = {
-        let local = app.store.local();
-        let key = &plan.key;
-        let held = local.view.key(&key.namespace, &key.name)?.filter(|held| held.tag == key.tag);
-        let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else { return Ok(false) };
-        if !local
-            .view
-            .backend(id)?
-            .is_some_and(|backend| is_due(&backend, local.now_ms) && fits(plan, &backend))
-        {
-            return Ok(false);
-        }
-        if let Some(own) = idempotency
-            && plan.recorded(&local, own)?.is_some_and(|earlier| earlier.body_digest != own.body_digest)
-        {
-            return Ok(false);
-        }
-        id.to_owned()
-    };
-    let _ = tokio::time::timeout(RESTART_WAIT_MAX, app.proposals.keep_alive_now(id)).await;
-    Ok(true)
+    idempotency: &Idempotency,
+) -> Result<(), Failure> {
+    let local = app.store.local();
+    // The proposal reports any refusal.
+    let Ok(Some(found)) = held::find(plan, &local) else { return Ok(()) };
+    if is_due(plan, &found.backend, local.now_ms)
+        && plan
+            .recorded(&local, idempotency)?
+            .is_none_or(|earlier| earlier.body_digest == idempotency.body_digest)
+    {
+        restart(app, found.backend_id).await;
+    }
+    Ok(())
 }
 
-/// Whether the connect would get a token for this backend.
-fn fits(plan: &Plan, backend: &BackendRecord) -> bool {
-    plan.template.as_ref().is_none_or(|template| backend.template_name() == Some(template.name.as_str()))
-        && (backend.access.static_token.is_none() || plan.visitor.check_static().is_ok())
-}
-
-fn is_due(backend: &BackendRecord, now_ms: u64) -> bool {
+/// Whether this connect must restart the timer. One that gets no token for the backend does not.
+pub(super) fn is_due(plan: &Plan, backend: &BackendRecord, now_ms: u64) -> bool {
     let Some(limit_seconds) = backend.limits.max_idle_seconds.filter(|limit| *limit > 0) else {
         return false;
     };
@@ -57,5 +47,7 @@ fn is_due(backend: &BackendRecord, now_ms: u64) -> bool {
     let Some(ready_at_ms) = backend.ready_at_ms() else { return false };
     let restarted_at_ms = backend.activity.as_ref().and_then(|activity| activity.kept_alive_at_ms);
     let passed_ms = now_ms.saturating_sub(restarted_at_ms.unwrap_or(0).max(ready_at_ms));
-    !backend.is_ending() && passed_ms > u64::from(limit_seconds) * 1000 / RESTARTS_PER_LIMIT
+    passed_ms > u64::from(limit_seconds) * 1000 / RESTARTS_PER_LIMIT
+        && !backend.is_ending()
+        && (backend.access.static_token.is_none() || plan.visitor.check_static().is_ok())
 }

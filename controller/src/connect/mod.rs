@@ -12,6 +12,7 @@
 //! the proposal or from a linearizable read.
 
 mod files;
+mod held;
 mod idle;
 mod placement;
 mod template;
@@ -28,18 +29,20 @@ use crate::files::settings::{check_patterns, require_level};
 use crate::secrets::ids;
 use crate::settings::shared_settings::connect_origin;
 use crate::wakeups::{Subscription, Topic};
+use held::FoundBackend;
+use holdfast_api::files::FilesConfig;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch};
+use holdfast_state::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch, outcome_of_found};
 use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
 use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
 use placement::Placement;
 use serde_json::Value;
+use std::sync::OnceLock;
 use std::time::Duration;
 use template::PlannedTemplate;
 use tokio::time::Instant;
@@ -75,12 +78,14 @@ struct Plan {
     received_at: Instant,
 }
 
-/// A checked `spawn_config`, with its cluster, and its executable as a drone gets it.
+/// A checked `spawn_config`, with its cluster.
 #[derive(Debug)]
 pub struct PlannedSpawn {
     pub config: SpawnConfig,
     pub cluster: String,
-    pub launch: Launch,
+    options: RunOptions,
+    /// Built on first use, since a connect to a held key needs none.
+    launch: OnceLock<Launch>,
 }
 
 impl PlannedSpawn {
@@ -98,7 +103,13 @@ impl PlannedSpawn {
             })?;
         config.files.iter().try_for_each(|files| check_patterns(&files.exclude))?;
         let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
-        Ok(Self { launch: checked_launch(&config.executable, options)?, config, cluster })
+        check_executable(&config.executable)?;
+        Ok(Self { config, cluster, options, launch: OnceLock::new() })
+    }
+
+    /// The executable and its options, as a drone gets them.
+    pub fn launch(&self) -> &Launch {
+        self.launch.get_or_init(|| Launch::new(self.config.executable.clone(), self.options.clone()))
     }
 }
 
@@ -153,9 +164,9 @@ impl Plan {
 
     /// Whether a backend that it starts would have files.
     fn may_have_files(&self) -> bool {
-        let of_template = self.template.as_ref().map(|from| &from.record.template.launch);
-        let launch = self.spawn.as_ref().map(|spawn| &spawn.launch).or(of_template);
-        launch.is_some_and(|launch| launch.options().files.is_some())
+        let of_template = self.template.as_ref().map(|from| from.record.template.launch.options());
+        let options = self.spawn.as_ref().map(|spawn| &spawn.options).or(of_template);
+        options.is_some_and(|options| options.files.is_some())
     }
 
     fn starter(&self) -> Starter {
@@ -163,11 +174,11 @@ impl Plan {
     }
 
     /// Reads the current version of the template that the request names.
-    async fn read_template(&mut self, app: &App, name: String) -> Result<(), Failure> {
-        let (template, _) = PlannedTemplate::read(app, name, &self.key).await?;
+    async fn read_template(&mut self, app: &App, name: String) -> Result<ReadPoint, Failure> {
+        let (template, point) = PlannedTemplate::read(app, name, &self.key).await?;
         self.key_url_ttl_ms.map_or(Ok(()), |ttl_ms| template.check(&self.key, &self.visitor, ttl_ms))?;
         self.template = Some(template);
-        Ok(())
+        Ok(point)
     }
 
     /// What an earlier request with this `Idempotency-Key` has recorded.
@@ -183,20 +194,19 @@ impl Plan {
 }
 
 /// Refuses an executable that a drone could not read.
-fn checked_launch(executable: &Value, options: RunOptions) -> Result<Launch, Failure> {
+fn check_executable(executable: &Value) -> Result<(), Failure> {
     const FIELD: &str = "spawn_config.executable";
     if is_deeper(executable, EXECUTABLE_DEPTH_MAX) {
         return Err(Failure::invalid(FIELD, format!("has more than {EXECUTABLE_DEPTH_MAX} levels")));
     }
-    let launch = Launch::new(executable.clone(), options);
-    let bytes = launch.executable_bytes();
+    let bytes = serde_json::to_vec(executable).map_or(usize::MAX, |json| json.len());
     if bytes > EXECUTABLE_BYTES_MAX {
         return Err(Failure::invalid(
             FIELD,
             format!("is {bytes} bytes of JSON, at most {EXECUTABLE_BYTES_MAX} are allowed"),
         ));
     }
-    Ok(launch)
+    Ok(())
 }
 
 /// Whether `value` has more than `levels` levels. Recursion ends with them.
@@ -216,6 +226,12 @@ pub struct AsOf {
     pub now_ms: u64,
     /// The log index that the decision is based on.
     pub index: u64,
+}
+
+impl AsOf {
+    fn read_at(point: &ReadPoint) -> Self {
+        Self { now_ms: point.now_ms, index: point.applied }
+    }
 }
 
 /// Where a connect stands after it has read the key or proposed to acquire it.
@@ -251,8 +267,8 @@ pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<ConnectStat
     }
 }
 
-/// `None` if the key is free.
-fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure> {
+/// The response that this state gives, which may be a refusal. `None` if the key can be acquired.
+fn decide(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure> {
     let found = match &plan.template {
         None => point.view.find_backend(&plan.key, point.now_ms)?,
         Some(template) => {
@@ -262,7 +278,7 @@ fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure>
             }
         }
     };
-    found.map(|outcome| step(outcome, AsOf { now_ms: point.now_ms, index: point.applied }, false)).transpose()
+    found.map(|outcome| step(outcome, AsOf::read_at(point), false)).transpose()
 }
 
 #[derive(Debug)]
@@ -314,7 +330,7 @@ pub async fn connect(
         require_level(app, config).await?;
     }
     // Most connects need no level, and are spared the read.
-    if let Some(level) = plan.spawn.as_ref().map(|spawn| spawn.launch.required_level())
+    if let Some(level) = plan.spawn.as_ref().map(|spawn| Launch::required_level(&spawn.options))
         && level > FORMAT_LEVEL_FIRST
     {
         app.require_level(level).await?;
@@ -323,19 +339,35 @@ pub async fn connect(
     let mut may_restart_idle = !plan.key_is_generated;
     let mut waiting_for: Option<LeavingBackend> = None;
     loop {
-        if let Some(name) = template_name.clone() {
-            plan.read_template(app, name).await?;
-        }
-        if std::mem::take(&mut may_restart_idle) && idle::restart(app, &plan, idempotency.as_ref()).await? {
-            // The next read of the template also brings this replica up to date.
-            continue;
-        }
-        let step = match attempt_connect(app, &plan, idempotency.as_ref(), deadline).await {
-            Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
-                Box::pin(files::wait(app, &plan, deadline)).await?;
+        let point = match template_name.clone() {
+            Some(name) => Some(plan.read_template(app, name).await?),
+            None if idempotency.is_none() => held::read_unless_free(app, &plan).await?,
+            None => None,
+        };
+        // An earlier request with this Idempotency-Key may have an answer, which only `apply` finds.
+        let point = point.filter(|_| idempotency.is_none());
+        let (step, files) = if let Some(point) = &point
+            && let Some(FoundBackend { backend_id, mut backend }) = held::find(&plan, point)?
+        {
+            if idle::is_due(&plan, &backend, point.now_ms) && std::mem::take(&mut may_restart_idle) {
+                idle::restart(app, backend_id).await;
                 continue;
             }
-            step => step?,
+            let files = backend.start.as_mut().and_then(|start| start.files.take());
+            (step(outcome_of_found(&backend_id, backend), AsOf::read_at(point), false)?, files)
+        } else {
+            if let Some(idempotency) = &idempotency
+                && std::mem::take(&mut may_restart_idle)
+            {
+                idle::restart_before_proposal(app, &plan, idempotency).await?;
+            }
+            match Box::pin(acquire(app, &plan, point, idempotency.as_ref(), deadline)).await {
+                Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
+                    Box::pin(files::wait(app, &plan, deadline)).await?;
+                    continue;
+                }
+                acquired => acquired?,
+            }
         };
         match step {
             ConnectState::Done { mut holder, spawned, own_ttl_ms, as_of, replayed } => {
@@ -343,7 +375,6 @@ pub async fn connect(
                 let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
                 let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
                 let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
-                let files = files::of_holder(app, &plan, &holder, spawned && !replayed).await?;
                 holder.cluster = app.names.borrow().public_host(holder.cluster);
                 let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
                 body.files = files;
@@ -368,7 +399,7 @@ pub async fn connect(
             }
             ConnectState::Leaving(holder) => match &mut waiting_for {
                 Some(leaving) if leaving.id == holder.backend_id => {
-                    wait(app, leaving, deadline, &holder).await?;
+                    Box::pin(wait(app, leaving, deadline, &holder)).await?;
                 }
                 // The subscriptions must begin before the read that finds the key held, so there is one more
                 // attempt. A drone can also turn out to have a backend that seemed lost.
@@ -417,12 +448,15 @@ fn still_held(holder: &Holder) -> Failure {
     )
 }
 
-async fn attempt_connect(
+/// Acquires a key that seems free. `point` is the read that has found it free, if there was one. Also returns the `files` of
+/// the key's backend.
+async fn acquire(
     app: &App,
     plan: &Plan,
+    point: Option<ReadPoint>,
     idempotency: Option<&Idempotency>,
     deadline: Instant,
-) -> Result<ConnectState, Failure> {
+) -> Result<(ConnectState, Option<FilesConfig>), Failure> {
     // A proposal would use up the Idempotency-Key for a request that is then refused.
     if let (Some(idempotency), Err(refusal)) = (idempotency, plan.visitor.check_static())
         && would_record_static(plan, &app.store.local(), idempotency)?
@@ -430,37 +464,31 @@ async fn attempt_connect(
     {
         return Err(refusal);
     }
-    // An earlier request with this Idempotency-Key may have an answer, which only `apply` finds.
-    if idempotency.is_none() && plan.template.is_some() {
-        // This replica has just caught up, to read the template.
-        if let Some(step) = look(plan, &app.store.local())? {
-            return Ok(step);
+    let decided = match point {
+        Some(point) if plan.template.is_some() => decide(plan, &point)?,
+        Some(_) if plan.spawn.is_none() => return Err(Refusal::NoSpawnConfig.into()),
+        Some(point) => match point.view.backs_off(&plan.key, point.now_ms)? {
+            Some(refusal) => return Err(refusal.into()),
+            None => None,
+        },
+        None => None,
+    };
+    let step = match decided {
+        Some(step) => step,
+        None => propose(app, plan, idempotency, deadline).await?,
+    };
+    let files = match &step {
+        ConnectState::Done { holder, spawned, replayed, .. } => {
+            files::of_holder(app, plan, holder, *spawned && !replayed).await?
         }
-    } else if idempotency.is_none() {
-        let local = app.store.local();
-        let key = local.view.key(&plan.key.namespace, &plan.key.name)?;
-        let is_held_here = key.is_some_and(|key| key.expires_at_ms > local.now_ms);
-        // A client that repeats its request all the time costs no log entries.
-        let backs_off = !is_held_here && local.view.backs_off(&plan.key, local.now_ms)?.is_some();
-        if is_held_here || backs_off || plan.spawn.is_none() {
-            let point = app.read(Consistency::Linearizable).await?;
-            if let Some(step) = look(plan, &point)? {
-                return Ok(step);
-            }
-            if plan.spawn.is_none() {
-                return Err(Refusal::NoSpawnConfig.into());
-            }
-            if let Some(refusal) = point.view.backs_off(&plan.key, point.now_ms)? {
-                return Err(refusal.into());
-            }
-        }
-    }
-    propose(app, plan, idempotency, deadline).await
+        ConnectState::Leaving(_) => None,
+    };
+    Ok((step, files))
 }
 
 /// Whether a proposal would find a backend with a static token, and be the first under its `Idempotency-Key`.
 fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
-    let is_static = matches!(look(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
+    let is_static = matches!(decide(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
     Ok(is_static && plan.recorded(point, idempotency)?.is_none())
 }
 
@@ -480,7 +508,7 @@ async fn propose(
             // This replica may lag behind, so read the present state before giving up.
             let point = app.read(Consistency::Linearizable).await?;
             if idempotency.is_none()
-                && let Some(step) = look(plan, &point)?
+                && let Some(step) = decide(plan, &point)?
             {
                 return Ok(step);
             }

@@ -57,7 +57,8 @@ impl Plan {
             );
         }
         let Some(spawn) = &self.spawn else { return Ok(Ok(placement)) };
-        let PlannedSpawn { config, cluster, launch } = spawn;
+        let PlannedSpawn { config, cluster, .. } = spawn;
+        let launch = spawn.launch();
         placement.format_level = local.view.format_level()?;
         if placement.format_level >= FORMAT_LEVEL_PLACEMENT {
             placement.program = program(&config.executable);
@@ -106,7 +107,7 @@ impl Plan {
                 pool: spawn.config.pool.clone(),
                 labels: spawn.config.labels.clone(),
                 candidates,
-                launch: spawn.launch.for_level(format_level),
+                launch: spawn.launch().for_level(format_level),
                 lifetime_limit_seconds: seconds(spawn.config.lifetime_limit_seconds),
                 max_idle_seconds: seconds(spawn.config.max_idle_seconds),
                 static_token: spawn

@@ -9,6 +9,7 @@ use crate::secrets::key_url::KeyToken;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
 use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_raft_store::ReadPoint;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{TemplateReads, TemplateRecord};
 use holdfast_tables::codec::FORMAT_LEVEL_TEMPLATES;
@@ -24,8 +25,8 @@ pub(super) struct PlannedTemplate {
 }
 
 impl PlannedTemplate {
-    /// Reads the current version, if the template exists for this key.
-    pub(super) async fn read(app: &App, name: String, key: &KeyConfig) -> Result<(Self, AsOf), Failure> {
+    /// Reads the current version, if the template exists for this key. Also returns the linearizable read that found it.
+    pub(super) async fn read(app: &App, name: String, key: &KeyConfig) -> Result<(Self, ReadPoint), Failure> {
         app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
         let point = app.read(Consistency::Linearizable).await?;
         let found = point.view.template_in(&key.namespace, &name)?;
@@ -33,9 +34,7 @@ impl PlannedTemplate {
         let key_domain = record.template.key_domain.take();
         record.template.key_domain =
             key_domain.and_then(|domain| app.names.borrow().key_domains(domain).into_iter().next());
-        // A read can see entries beyond its index, and a URL that is older than its template is void.
-        let as_of = AsOf { now_ms: point.now_ms, index: point.applied.max(record.first_version) };
-        Ok((Self { name, record }, as_of))
+        Ok((Self { name, record }, point))
     }
 
     /// Refuses a key URL that cannot be issued, before anything is started for it.
@@ -92,6 +91,8 @@ pub async fn issue_key_url(
     let visitor = Visitor { user, auth, token_ttl_ms: None, issuer: issuer.map(str::to_owned) };
     visitor.check()?;
     let key = KeyConfig { name, namespace, tag };
-    let (template, as_of) = PlannedTemplate::read(app, template, &key).await?;
+    let (template, point) = PlannedTemplate::read(app, template, &key).await?;
+    // A read can see entries beyond its index, and a URL that is older than its template is void.
+    let as_of = AsOf { now_ms: point.now_ms, index: point.applied.max(template.record.first_version) };
     template.key_url(&app.cluster().await?.token_secret, &key, &visitor, ids::secret(), ttl_ms, as_of)
 }

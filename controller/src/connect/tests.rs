@@ -87,7 +87,7 @@ fn the_largest_spawn_reaches_the_drone() {
             backend_id: "b".repeat(NAME_BYTES_MAX),
             drone_id: i32::MIN,
             action: Action::Spawn {
-                executable: spawn.launch.executable_with(spawn.launch.options()).unwrap(),
+                executable: spawn.launch().executable_with(spawn.launch().options()).unwrap(),
                 key: AcquiredKey { key: plan.key, deadlines, token: u64::MAX },
                 static_token: Some(ids::secret()),
                 incarnation: Some("i".repeat(128)),

@@ -39,6 +39,11 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Keys, &row_keys::pair(namespace, name))
     }
 
+    /// Whether the key is held, or has expired and was not freed yet.
+    fn has_key_row(&self, namespace: &str, name: &str) -> Result<bool, StateError> {
+        Ok(self.0.get(Table::Keys, &row_keys::pair(namespace, name))?.is_some())
+    }
+
     /// The page at [`Renewer::page`].
     fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
         self.read(Table::LeasePages, row_key)

@@ -84,8 +84,9 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     config.check()?;
     let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts, code } =
         config;
-    let PlannedSpawn { config, cluster, launch } =
-        PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
+    let spawn = PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
+    let launch = spawn.launch().clone();
+    let PlannedSpawn { config, cluster, .. } = spawn;
     source["cluster"] = cluster.clone().into();
     let key_domain = key_domain.or_else(|| settings.default_key_domain.clone());
     if let Some(domain) = &key_domain {

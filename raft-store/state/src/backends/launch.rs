@@ -141,12 +141,12 @@ impl Launch {
         }
     }
 
-    /// The lowest format level at which a caller may ask for its options. Most of those of the typed layout work at any
+    /// The lowest format level at which a caller may ask for these options. Most of those of the typed layout work at any
     /// level, inside the executable.
-    pub fn required_level(&self) -> u32 {
-        match self.options.level() {
+    pub fn required_level(options: &RunOptions) -> u32 {
+        match options.level() {
             level if level > FORMAT_LEVEL_TYPED_OPTIONS => level,
-            _ if !self.options.allow.is_empty() => FORMAT_LEVEL_ALARMS,
+            _ if !options.allow.is_empty() => FORMAT_LEVEL_ALARMS,
             _ => FORMAT_LEVEL_FIRST,
         }
     }

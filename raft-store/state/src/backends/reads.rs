@@ -87,28 +87,43 @@ pub impl<R: ReadState> View<R> {
     /// What a connect gets if the key is held: its backend, if there is one and the tag is the same. `None` if the key is free
     /// or has expired at `now_ms`.
     fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
-        let held = self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms);
-        held.map(|record| self.held_by(key, record)).transpose()
+        self.held_key(key, now_ms)?.map(|record| self.held_by(key, None, record)).transpose()
     }
 
-    /// What a connect gets of a key with this record, which has not expired.
-    fn held_by(&self, key: &KeyConfig, record: KeyRecord) -> Result<Outcome, StateError> {
+    /// The record of a key, unless it is free or has expired at `now_ms`.
+    fn held_key(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<KeyRecord>, StateError> {
+        Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
+    }
+
+    /// What a connect gets of a key with this record, which has not expired. `template` is the one that the connect names.
+    fn held_by(
+        &self,
+        key: &KeyConfig,
+        template: Option<&str>,
+        record: KeyRecord,
+    ) -> Result<Outcome, StateError> {
+        let found = self.backend_for(key, template, record)?;
+        Ok(found.map_or_else(Outcome::Refused, |(id, backend)| outcome_of_found(&id, backend)))
+    }
+
+    /// The backend behind [`Self::held_by`], with its id.
+    fn backend_for(
+        &self,
+        key: &KeyConfig,
+        template: Option<&str>,
+        record: KeyRecord,
+    ) -> Result<Result<(String, BackendRecord), Refusal>, StateError> {
         let id = match record.holder {
             // Before the end of the backend: waiting would not help.
-            _ if record.tag != key.tag => {
-                return Ok(Outcome::Refused(Refusal::TagMismatch { held: record.tag }));
-            }
-            KeyHolder::Program { name, .. } => return Ok(Outcome::Refused(Refusal::Held { holder: name })),
+            _ if record.tag != key.tag => return Ok(Err(Refusal::TagMismatch { held: record.tag })),
+            KeyHolder::Program { name, .. } => return Ok(Err(Refusal::Held { holder: name })),
             KeyHolder::Backend { id, .. } => id,
         };
         let backend = self.known_backend(&id)?;
-        let own_ttl_ms = backend.ttl_ms;
-        let holder = holder_of(&id, backend);
-        Ok(if holder.is_waited_for {
-            Outcome::Leaving(holder)
-        } else {
-            Outcome::held(holder, false, own_ttl_ms)
-        })
+        if template.is_some() && backend.template_name() != template && !backend.is_waited_for() {
+            return Ok(Err(Refusal::OtherTemplate));
+        }
+        Ok(Ok((id, backend)))
     }
 
     /// Up to `limit` backends whose ids begin with `prefix`, after the id `cursor`. Returns them with the cursor for the next
@@ -224,4 +239,11 @@ pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
         secret_token: backend.access.secret_token,
         subdomain: backend.access.subdomain,
     }
+}
+
+/// What a connect gets that has found this backend.
+pub fn outcome_of_found(backend_id: &str, backend: BackendRecord) -> Outcome {
+    let own_ttl_ms = backend.ttl_ms;
+    let holder = holder_of(backend_id, backend);
+    if holder.is_waited_for { Outcome::Leaving(holder) } else { Outcome::held(holder, false, own_ttl_ms) }
 }

@@ -29,7 +29,7 @@ pub(crate) fn acquire_for_backend(
 ) -> Result<Outcome, StateError> {
     let key = &acquire.key;
     let expired = match cx.view().key(&key.namespace, &key.name)? {
-        Some(held) if held.expires_at_ms > cx.now_ms => return cx.view().held_by(key, held),
+        Some(held) if held.expires_at_ms > cx.now_ms => return cx.view().held_by(key, None, held),
         expired => expired,
     };
     let refused = |refusal| Ok(Outcome::Refused(refusal));

@@ -72,13 +72,8 @@ pub impl<R: ReadState> View<R> {
             Ok(template) => template,
             Err(refusal) => return refused(refusal),
         };
-        if let Some(held) = self.find_backend(key, now_ms)? {
-            if let Outcome::Found(holder) | Outcome::HeldFor { holder, .. } = &held
-                && self.known_backend(&holder.backend_id)?.template_name() != Some(name)
-            {
-                return refused(Refusal::OtherTemplate);
-            }
-            return Ok(StartDecision::Settled(held));
+        if let Some(record) = self.held_key(key, now_ms)? {
+            return self.held_by(key, Some(name), record).map(StartDecision::Settled);
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
         // The alarms of a deleted template are deleted in batches.

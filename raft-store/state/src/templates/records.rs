@@ -53,7 +53,7 @@ pub struct Template {
 impl Template {
     /// The lowest format level at which a caller may store it.
     pub fn required_level(&self) -> u32 {
-        self.level().max(self.launch.required_level()).max(FORMAT_LEVEL_TEMPLATES)
+        self.level().max(Launch::required_level(self.launch.options())).max(FORMAT_LEVEL_TEMPLATES)
     }
 
     /// Whether the keys of a namespace may use it. For all other keys it does not exist.

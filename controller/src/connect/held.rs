@@ -1,0 +1,32 @@
+//! A connect to a held key, the most frequent request. It reads the key and its backend once.
+
+use super::Plan;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use holdfast_keys::KeyReads;
+use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::{BackendReads, BackendRecord};
+
+/// The backend that holds the key of a connect.
+pub(super) struct FoundBackend {
+    pub(super) backend_id: String,
+    pub(super) backend: BackendRecord,
+}
+
+/// A linearizable read, unless this replica's own state suggests that the connect will acquire the key.
+pub(super) async fn read_unless_free(app: &App, plan: &Plan) -> Result<Option<ReadPoint>, Failure> {
+    let local = app.store.local();
+    let is_free = plan.spawn.is_some()
+        && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
+        // A client that repeats its request all the time costs no log entries.
+        && local.view.backs_off(&plan.key, local.now_ms)?.is_none();
+    if is_free { Ok(None) } else { app.read(Consistency::Linearizable).await.map(Some) }
+}
+
+/// `None` if the key is free. Fails if its holder is not one that this connect may get.
+pub(super) fn find(plan: &Plan, point: &ReadPoint) -> Result<Option<FoundBackend>, Failure> {
+    let Some(record) = point.view.held_key(&plan.key, point.now_ms)? else { return Ok(None) };
+    let template = plan.template.as_ref().map(|template| template.name.as_str());
+    let (backend_id, backend) = point.view.backend_for(&plan.key, template, record)??;
+    Ok(Some(FoundBackend { backend_id, backend }))
+}
