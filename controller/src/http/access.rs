@@ -11,6 +11,8 @@ use super::endpoints::{self, Endpoint, Users};
 use super::request_log::NamedRequest;
 use crate::app::{App, http_client};
 use crate::error::{Failure, shortened};
+use crate::limits::large_requests::{may_be_large, take_turns};
+use crate::limits::pace::Paces;
 use crate::limits::transfers::is_object_path;
 use crate::reporting::audit::{Act, AuditLog, shown_body};
 use crate::reporting::metrics::Metrics;
@@ -49,6 +51,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// What decides about requests.
 struct Guard {
+    paces: Paces,
     own: OwnOrigins,
     rule: Rule,
     endpoints: Arc<[Endpoint]>,
@@ -72,7 +75,7 @@ enum Rule {
     Bootstrap(Option<PathBuf>),
 }
 
-/// Authorises requests, and lets any origin read responses from `/pub`. `app` is set if a replica runs.
+/// Paces and authorises requests, and lets any origin read responses from `/pub`. `app` is set if a replica runs.
 pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app: Option<&App>) -> Router {
     let rule = match (&settings.access, app) {
         (Access::Open, _) => Rule::Open,
@@ -83,6 +86,7 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
         (Access::Tokens { bootstrap_file: file }, None) => Rule::Bootstrap(file.clone()),
     };
     let guard = Guard {
+        paces: Paces::of_this_runtime(),
         own: OwnOrigins::new(settings),
         rule,
         endpoints,
@@ -94,27 +98,38 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
     };
     // One layer for all of it: axum clones and boxes the layers below each one for every request.
     let guard = Arc::new(guard);
-    paths.layer(from_fn(move |request, next| {
-        let guard = guard.clone();
-        from_any_page(request, |request| authorised(guard, request, next))
-    }))
+    paths.layer(from_fn(move |request, next| admitted(guard.clone(), request, next)))
 }
 
 /// Lets pages of any origin read the answers of `/pub`, and everyone use all these paths.
 pub fn open(paths: Router) -> Router {
-    paths.layer(from_fn(|request, next: Next| from_any_page(request, |request| next.run(request))))
+    let paces = Arc::new(Paces::of_this_runtime());
+    paths.layer(from_fn(move |request: Request, next: Next| {
+        let paces = paces.clone();
+        async move {
+            paces.begin(request.uri().path()).await;
+            from_any_page(request, |request| next.run(request)).await
+        }
+    }))
+}
+
+async fn admitted(guard: Arc<Guard>, request: Request, next: Next) -> Response {
+    guard.paces.begin(request.uri().path()).await;
+    let is_large = may_be_large(&request);
+    let serve = |request| from_any_page(request, |request| authorised(&guard, request, next));
+    if is_large { Box::pin(take_turns(request, serve)).await } else { serve(request).await }
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
     http_client(holdfast_resolver::http::client(FORWARD_TIMEOUT).timeout(FORWARD_TIMEOUT), tls)
 }
 
-async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response {
+async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
     if let Some(refusal) = guard.cluster.as_ref().and_then(|cluster| cluster.refusal(&parts.headers)) {
         return guard.finish(None, refusal);
     }
-    let (caller, endpoint) = match authorise(&guard, &parts, !body.is_end_stream()).await {
+    let (caller, endpoint) = match authorise(guard, &parts, !body.is_end_stream()).await {
         Ok(decided) => decided,
         Err(refused) => return guard.finish(None, refused.into_response()),
     };

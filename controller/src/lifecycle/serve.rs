@@ -3,12 +3,9 @@
 use crate::app::{App, spawn_until};
 use crate::lifecycle::initial_cluster;
 use crate::lifecycle::waiting;
-use crate::limits::large_requests::take_turns;
-use crate::limits::pace::{keep_pace, paces};
 use crate::routes;
 use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
-use axum::middleware::{from_fn, from_fn_with_state};
 use futures::future::OptionFuture;
 use holdfast_api::FieldError;
 use holdfast_logging::notify_started;
@@ -156,16 +153,9 @@ pub async fn serve_on(
     spawn_until(&app.tasks, &stopping, crate::certificates::cluster_names::follow(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::undo::undo_trials(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::code::release::release_code(app.clone()));
-    let pace = || from_fn_with_state(paces(), keep_pace);
-    let router = routes::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
+    let router = routes::router(app.clone());
     let public = public.map(|listener| {
-        listener::serve(
-            listener,
-            public_tls,
-            routes::public_router(app.clone()).layer(pace()),
-            limits,
-            stopping.clone(),
-        )
+        listener::serve(listener, public_tls, routes::public_router(app.clone()), limits, stopping.clone())
     });
     let server = listener::serve(listener, tls, router, limits, stopping.clone());
     let mut server = std::pin::pin!(async {

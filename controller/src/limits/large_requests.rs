@@ -6,7 +6,6 @@
 use super::transfers::is_object_path;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::middleware::Next;
 use axum::response::Response;
 use futures::{FutureExt, StreamExt};
 use std::sync::Arc;
@@ -26,19 +25,24 @@ static TURN: Semaphore = Semaphore::const_new(1);
 /// Rounds of locks have half a thread of their own, so that a flood of other requests lets no lock lapse.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
-/// A layer for all paths.
-pub async fn take_turns(request: Request, next: Next) -> Response {
+/// Whether the request's body may be so large that it must [take turns](take_turns).
+pub fn may_be_large(request: &Request) -> bool {
+    // An object is not parsed, and has permits of its own.
+    request.body().size_hint().exact().is_none_or(|bytes| bytes > SMALL_BYTES_MAX as u64)
+        && !is_object_path(request.uri().path())
+}
+
+/// Has `serve` respond to a request that [may be large](may_be_large).
+pub async fn take_turns<F: Future<Output = Response>>(
+    request: Request,
+    serve: impl FnOnce(Request) -> F,
+) -> Response {
     let turn = if request.uri().path() == "/ctrl/key/renew-round" { &ROUNDS_TURN } else { &TURN };
-    match request.body().size_hint().exact() {
-        // It is not parsed, and has permits of its own.
-        _ if is_object_path(request.uri().path()) => next.run(request).await,
-        Some(bytes) if bytes <= SMALL_BYTES_MAX as u64 => next.run(request).await,
-        Some(_) => in_turns(turn, &AtomicUsize::new(usize::MAX), next.run(request)).await,
-        None => {
-            let read = Arc::new(AtomicUsize::new(0));
-            in_turns(turn, &read, next.run(request.map(|body| counted(body, read.clone())))).await
-        }
+    if request.body().size_hint().exact().is_some() {
+        return in_turns(turn, &AtomicUsize::new(usize::MAX), serve(request)).await;
     }
+    let read = Arc::new(AtomicUsize::new(0));
+    in_turns(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
 }
 
 /// Counts a body's bytes, and yields once it proves large, so that it is not parsed without the permit.

@@ -1,17 +1,22 @@
 //! Keeps floods of requests, reads too, out of the run queue that the drones' sessions use: see [`Pace`].
 
-use axum::extract::{Request, State};
-use axum::middleware::Next;
-use axum::response::Response;
 use holdfast_raft_store::Pace;
-use std::sync::Arc;
 
 /// One pace each for lock renewals, for the other requests of clients, for the sockets of drones and proxies, and for the rest.
 /// A flood delays only its own kind.
-pub type Paces = Arc<[Pace; 4]>;
+pub struct Paces([Pace; 4]);
 
-pub fn paces() -> Paces {
-    Arc::new([(); 4].map(|()| Pace::of_this_runtime()))
+impl Paces {
+    pub fn of_this_runtime() -> Self {
+        Self([(); 4].map(|()| Pace::of_this_runtime()))
+    }
+
+    /// Completes when a request for this path may begin.
+    pub async fn begin(&self, path: &str) {
+        if let Some(kind) = kind(path) {
+            self.0[kind].begin().await;
+        }
+    }
 }
 
 /// `None` for the health check, which is as cheap as pacing it, and which drones need to find a controller.
@@ -23,14 +28,6 @@ fn kind(path: &str) -> Option<usize> {
         _ if path.ends_with("-socket") => 2,
         _ => 3,
     })
-}
-
-/// A layer for all paths.
-pub async fn keep_pace(State(paces): State<Paces>, request: Request, next: Next) -> Response {
-    if let Some(kind) = kind(request.uri().path()) {
-        paces[kind].begin().await;
-    }
-    next.run(request).await
 }
 
 #[cfg(test)]
