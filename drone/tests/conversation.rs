@@ -519,3 +519,30 @@ fn wrong_use_exits_with_2_and_names_the_flag() {
         assert!(message.contains(flag.trim_start_matches("--")), "{flag} in {message}");
     }
 }
+
+/// How the states are grouped depends on the machine's speed. `waiting` must come without a later state to carry it.
+#[tokio::test]
+async fn a_controller_that_knows_reports_gets_every_early_state_in_them_and_no_acknowledgement() {
+    let mut fake = Fake::start(long_lease()).await;
+    fake.set(|setting| setting.knows_reports = true);
+    let dir = tempfile::tempdir().unwrap();
+    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
+    let backend = "ba-joined";
+    conn.spawn(backend, FOREVER).await;
+    let mut states: Vec<BackendState> = Vec::new();
+    let mut seen = std::collections::BTreeSet::new();
+    let address = conn
+        .until("the address", |message| match message {
+            MessageFromDrone::BackendReport(report) if seen.insert(report.event.event_id) => {
+                assert!(report.held_ms > 0, "{report:?}");
+                states.extend(report.states().cloned());
+                report.event.state.address()
+            }
+            MessageFromDrone::BackendEvent(_) | MessageFromDrone::AckAction { .. } => panic!("{message:?}"),
+            _ => None,
+        })
+        .await;
+    assert_eq!(states, [BackendState::Loading, BackendState::Starting, BackendState::Waiting { address }]);
+    conn.act("end", backend, terminate(TerminationKind::Hard));
+    vanished(backend).await;
+}

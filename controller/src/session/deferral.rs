@@ -1,8 +1,10 @@
-//! When a session proposes the early records of a start.
+//! When a session proposes the early records of a start, if its drone is of version 0.6 or older.
 //!
-//! A drone acknowledges a spawn and reports `loading`, `starting` and `waiting` within a few milliseconds. Each would get a log
-//! entry of its own, and `ready` would wait for the last of them to be committed. So the session defers them until it has
+//! Such a drone acknowledges a spawn and reports `loading`, `starting` and `waiting` within a few milliseconds. Each would get a
+//! log entry of its own, and `ready` would wait for the last of them to be committed. So the session defers them until it has
 //! something that cannot wait, which is usually `ready`, and then proposes all of it for one entry.
+//!
+//! Newer drones hold those states back themselves, and send them in a `BackendReport`, which is not deferred again.
 
 use std::time::{Duration, Instant};
 

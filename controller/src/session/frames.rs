@@ -1,8 +1,9 @@
 //! Reads and checks the messages of a drone.
 
 use crate::websocket::truncated;
+use holdfast_api::BackendStatus;
 use holdfast_api::code::is_code_key;
-use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
+use holdfast_api::drone::{BackendActivity, BackendsPage, EARLIER_STATES_MAX, LogLines, MessageFromDrone};
 use holdfast_api::files_socket::{FilesQuery, SMALL_SAVE_BYTES_MAX};
 use holdfast_api::limits::{
     ACTIVITIES_MAX, BACKENDS_PER_PAGE_MAX, BODY_BYTES_MAX, LOGS_BYTES_MAX, RENEW_KEYS_MAX,
@@ -11,11 +12,12 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 17] = [
+const KINDS: [&str; 18] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
     "BackendEvent",
+    "BackendReport",
     "AckAction",
     "BackendMetrics",
     "Draining",
@@ -114,6 +116,16 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
             renew.keys.iter().try_for_each(|key| check_backend("RenewKeys.keys.backend", &key.backend))
         }
         MessageFromDrone::BackendEvent(event) => check_backend("BackendEvent.backend_id", &event.backend_id),
+        MessageFromDrone::BackendReport(report) => {
+            check_length("BackendReport.earlier", report.earlier.len(), EARLIER_STATES_MAX)?;
+            if let Some(state) = report.earlier.iter().find(|state| state.status() >= BackendStatus::Ready) {
+                let status = state.status();
+                return Err(format!(
+                    "BackendReport.earlier has {status}, only states below ready are allowed"
+                ));
+            }
+            check_backend("BackendReport.event.backend_id", &report.event.backend_id)
+        }
         MessageFromDrone::AckAction { action_id } if action_id.len() > ACTION_ID_BYTES_MAX => Err(format!(
             "AckAction.action_id is {} bytes, at most {ACTION_ID_BYTES_MAX} are allowed",
             action_id.len()
@@ -210,6 +222,18 @@ mod tests {
         assert!(matches!(commit("k", SMALL_SAVE_BYTES_MAX), Frame::Message(_)));
         assert!(matches!(commit("k", SMALL_SAVE_BYTES_MAX + 3), Frame::Bad(_)));
         assert!(matches!(commit("a\0b", 3), Frame::Bad(_)));
+        let report = |backend: &str, earlier: &[&str]| {
+            let state = |status| json!({"status": status, "address": "10.0.0.5:80"});
+            let event =
+                json!({"event_id": 1, "backend_id": backend, "state": state("ready"), "timestamp": 1});
+            let earlier: Vec<Value> = earlier.iter().copied().map(state).collect();
+            read(&json!({"BackendReport": {"event": event, "earlier": earlier}}).to_string())
+        };
+        assert!(matches!(report("b", &["loading", "starting", "waiting"]), Frame::Message(_)));
+        assert!(matches!(report("b", &["loading"; EARLIER_STATES_MAX + 1]), Frame::Bad(_)));
+        assert!(matches!(report("b", &["ready"]), Frame::Bad(_)));
+        assert!(matches!(report("b", &["flying"]), Frame::Bad(_)));
+        assert!(matches!(report("B", &[]), Frame::Bad(_)));
         let ack = json!({"AckAction": {"action_id": "x".repeat(65)}}).to_string();
         assert!(matches!(read(&ack), Frame::Bad(_)));
         let large = json!({"BackendMetrics": "x".repeat(BODY_BYTES_MAX)}).to_string();

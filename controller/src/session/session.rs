@@ -29,7 +29,7 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, SplitStream};
 use futures::{FutureExt, StreamExt};
 use holdfast_api::BackendStatus;
-use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::drone::{BackendReport, MessageFromDrone};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_link::flow_control::Parts;
 use holdfast_state::drones::{HeartbeatItem, RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
@@ -322,12 +322,8 @@ impl Session {
             // It was sent before the drone had the previous response, so it is nearly always a repetition.
             MessageFromDrone::RenewKeys(_) if self.drone.outbox.is_jammed() => {}
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
-            MessageFromDrone::BackendEvent(event) => {
-                if event.state.status() == BackendStatus::Terminated {
-                    self.usage.forget(&event.backend_id);
-                }
-                self.reports.push(event);
-            }
+            MessageFromDrone::BackendEvent(event) => self.queue_report(event.into()),
+            MessageFromDrone::BackendReport(report) => self.queue_report(report),
             MessageFromDrone::AckAction { action_id } => self.acknowledgements.push(action_id),
             MessageFromDrone::BackendMetrics(metrics) => self.usage.record(metrics),
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
@@ -346,6 +342,13 @@ impl Session {
             MessageFromDrone::Backends(page) => return self.list.push(page),
         }
         Ok(())
+    }
+
+    fn queue_report(&mut self, report: BackendReport) {
+        if report.event.state.status() == BackendStatus::Terminated {
+            self.usage.forget(&report.event.backend_id);
+        }
+        self.reports.push(report);
     }
 
     /// Begins and sends what can be begun and sent now.

@@ -77,6 +77,7 @@ pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
         conditions: true,
         files: true,
         small_saves: true,
+        reports: true,
         alarms: true,
         closes: true,
         undelivered: true,

@@ -1,8 +1,12 @@
 //! State reports that no controller has acknowledged yet. Pure: the caller brings the time and sends.
 //!
+//! If the controller knows [`BackendReport`], a state below `ready` is held back for up to [`HOLD_MS`], and the backend's next
+//! states join its report. So a quick start takes one message and one acknowledgement.
+//!
 //! Invariants:
 //!
-//! 1. Reports are sent in the order in which they were made; a new session starts again with the oldest.
+//! 1. Reports are sent in the order in which they were made, except that a held one is overtaken by those of other
+//!    backends. A new session starts again with the oldest.
 //! 2. A report is forgotten only when it was acknowledged (or its cluster has gone).
 //! 3. At most [`IN_FLIGHT_MAX`] reports are in flight. The number that waits is bounded by the number of backends: each
 //!    makes at most one report for each status.
@@ -11,12 +15,16 @@
 //!    always means overload, to which repetitions add.
 
 use crate::tables::{Schedule, Table};
-use holdfast_api::BackendState;
-use holdfast_api::drone::BackendEvent;
+use holdfast_api::drone::{
+    BackendEvent, BackendReport, ControllerHandshake, EARLIER_STATES_MAX, MessageFromDrone,
+};
+use holdfast_api::{BackendState, BackendStatus};
 use std::collections::BTreeSet;
 
 /// A report that is not acknowledged within this time is sent again, in milliseconds.
 pub const RESEND_MS: i64 = 2_000;
+/// A slow start shows its early states and its address up to this much later, in milliseconds.
+pub const HOLD_MS: i64 = 50;
 /// Most reports that wait before new spawns are put off: eight statuses for each backend.
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
 /// Most reports sent and not acknowledged.
@@ -28,8 +36,12 @@ const REPEATED_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct Outbox {
     last_id: i64,
-    waiting: Table<i64, BackendEvent>,
-    /// Not sent in this session yet.
+    /// The controller of the newest session knows [`BackendReport`].
+    joins_states: bool,
+    waiting: Table<i64, BackendReport>,
+    /// Never sent, and open to their backends' next states: when to send them anyway.
+    held: Schedule<i64>,
+    /// Not held, and not sent in this session yet.
     unsent: BTreeSet<i64>,
     /// Sent in this session: when to send again.
     in_flight: Schedule<i64>,
@@ -39,14 +51,49 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Adds a report; the first gets number 1.
-    pub fn push(&mut self, backend_id: &str, state: BackendState, timestamp: i64, token: Option<u64>) {
-        self.last_id += 1;
+    /// Adds a state, as of `now_ms`. Reports are numbered from 1.
+    pub fn push(&mut self, backend_id: &str, state: BackendState, now_ms: i64, token: Option<u64>) {
+        let may_wait = self.joins_states && state.status() < BackendStatus::Ready;
+        if let Some(report) = self.held_id(backend_id).and_then(|event_id| self.waiting.get_mut(&event_id)) {
+            report.earlier.push(std::mem::replace(&mut report.event.state, state));
+            report.held_ms += now_ms.abs_diff(std::mem::replace(&mut report.event.timestamp, now_ms));
+            if !may_wait {
+                self.release(backend_id, now_ms);
+            }
+            return;
+        }
+        // A held report reserves the numbers below its own for `split`.
+        self.last_id += if may_wait { 1 + EARLIER_STATES_MAX as i64 } else { 1 };
         let event_id = self.last_id;
-        let event = BackendEvent { event_id, backend_id: backend_id.to_owned(), state, timestamp, token };
-        self.waiting.insert(event_id, event);
-        self.unsent.insert(event_id);
+        let event =
+            BackendEvent { event_id, backend_id: backend_id.to_owned(), state, timestamp: now_ms, token };
+        self.waiting.insert(event_id, event.into());
+        if may_wait {
+            self.held.set(&event_id, Some(now_ms.saturating_add(HOLD_MS)));
+        } else {
+            self.unsent.insert(event_id);
+        }
         self.by_backend.entry(backend_id.to_owned()).or_default().insert(event_id);
+    }
+
+    /// Only a backend's newest report can be held.
+    fn held_id(&self, backend_id: &str) -> Option<i64> {
+        self.by_backend.get(backend_id)?.last().copied().filter(|event_id| self.held.contains(event_id))
+    }
+
+    /// Makes the held states of a backend due.
+    pub fn release(&mut self, backend_id: &str, now_ms: i64) {
+        if let Some(event_id) = self.held_id(backend_id) {
+            self.end_hold(event_id, now_ms);
+        }
+    }
+
+    fn end_hold(&mut self, event_id: i64, now_ms: i64) {
+        self.held.set(&event_id, None);
+        self.unsent.insert(event_id);
+        if let Some(report) = self.waiting.get_mut(&event_id) {
+            report.held_ms += now_ms.abs_diff(report.event.timestamp);
+        }
     }
 
     /// Takes the report's number off the list and returns it.
@@ -63,8 +110,20 @@ impl Outbox {
 
     fn take(&mut self, event_id: i64) -> Option<BackendEvent> {
         self.unsent.remove(&event_id);
+        self.held.set(&event_id, None);
         self.in_flight.set(&event_id, None);
-        self.waiting.remove(&event_id)
+        self.waiting.remove(&event_id).map(|report| report.event)
+    }
+
+    /// Everything has to be sent again, in the form that this session's controller knows.
+    pub fn session_began(&mut self, handshake: &ControllerHandshake) {
+        self.joins_states = handshake.reports;
+        self.session_lost();
+    }
+
+    /// Whether the early states of a start are held back and joined.
+    pub fn joins_states(&self) -> bool {
+        self.joins_states
     }
 
     /// Everything has to be sent again.
@@ -95,7 +154,10 @@ impl Outbox {
     }
 
     /// What is due, oldest first; it counts as sent.
-    pub fn flush(&mut self, now_ms: i64) -> Vec<BackendEvent> {
+    pub fn flush(&mut self, now_ms: i64) -> Vec<MessageFromDrone> {
+        while let Some(event_id) = self.held.pop_due(now_ms) {
+            self.end_hold(event_id, now_ms);
+        }
         let mut due: BTreeSet<i64> = std::iter::from_fn(|| self.in_flight.pop_due(now_ms)).collect();
         if !due.is_empty() {
             let again_at = now_ms.saturating_add(RESEND_MS);
@@ -116,7 +178,15 @@ impl Outbox {
         for event_id in &due {
             self.in_flight.set(event_id, Some(now_ms.saturating_add(RESEND_MS)));
         }
-        due.iter().filter_map(|event_id| self.waiting.get(event_id).cloned()).collect()
+        let mut messages = Vec::with_capacity(due.len());
+        for report in due.iter().filter_map(|event_id| self.waiting.get(event_id).cloned()) {
+            if self.joins_states && (report.held_ms > 0 || !report.earlier.is_empty()) {
+                messages.push(MessageFromDrone::BackendReport(report));
+            } else {
+                messages.extend(split(report).into_iter().map(MessageFromDrone::BackendEvent));
+            }
+        }
+        messages
     }
 
     /// When [`Outbox::flush`] next has something to send: a moment that may have passed, or none.
@@ -124,8 +194,17 @@ impl Outbox {
         if !self.unsent.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX {
             return Some(i64::MIN);
         }
-        self.in_flight.next()
+        self.in_flight.next().into_iter().chain(self.held.next()).min()
     }
+}
+
+/// A report as one event for each state. Only the acknowledgement of the last one counts, which makes the others obsolete.
+fn split(BackendReport { event, earlier, .. }: BackendReport) -> Vec<BackendEvent> {
+    let numbered = (event.event_id - earlier.len() as i64..).zip(earlier);
+    let mut events: Vec<_> =
+        numbered.map(|(event_id, state)| BackendEvent { event_id, state, ..event.clone() }).collect();
+    events.push(event);
+    events
 }
 
 #[cfg(test)]
@@ -133,7 +212,11 @@ mod tests {
     use super::*;
 
     fn flushed(outbox: &mut Outbox, now: i64) -> Vec<i64> {
-        outbox.flush(now).iter().map(|event| event.event_id).collect()
+        let id = |message| match message {
+            MessageFromDrone::BackendEvent(event) => event.event_id,
+            other => panic!("{other:?}"),
+        };
+        outbox.flush(now).into_iter().map(id).collect()
     }
 
     fn three() -> Outbox {

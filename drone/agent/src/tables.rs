@@ -138,6 +138,11 @@ impl<K: Ord + Clone> Schedule<K> {
         }
     }
 
+    pub fn contains(&self, key: &K) -> bool {
+        touch();
+        self.moments.contains_key(key)
+    }
+
     /// The earliest moment.
     pub fn next(&self) -> Option<i64> {
         touch();

@@ -8,7 +8,7 @@ use futures::SinkExt;
 use futures::stream::SplitSink;
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::bulk::{self, Bulk};
-use holdfast_api::drone::{Heartbeat, MessageFromDrone};
+use holdfast_api::drone::{BackendReport, Heartbeat, MessageFromDrone};
 use holdfast_api::exec::CHUNK_BYTES_MAX;
 use holdfast_api::files_socket::{FilesQuery, Numbered};
 use holdfast_api::{BackendStatus, DroneCondition};
@@ -118,6 +118,7 @@ impl Backlog {
                 self.usage.insert(figures["backend_id"].as_str().unwrap_or_default().to_owned(), figures);
             }
             MessageFromDrone::BackendEvent(ref event)
+            | MessageFromDrone::BackendReport(BackendReport { ref event, .. })
                 if event.state.status() == BackendStatus::Terminated =>
             {
                 // The controller would keep figures that arrive after this report.

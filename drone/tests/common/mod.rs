@@ -95,6 +95,7 @@ pub struct Setting {
     /// Time before the handshake is answered.
     pub handshake_takes: Duration,
     pub knows_alarms: bool,
+    pub knows_reports: bool,
     pub names_addresses: bool,
 }
 
@@ -192,6 +193,7 @@ async fn talk(
         closes: false,
         undelivered: false,
         small_saves: false,
+        reports: setting.knows_reports,
         certificates: false,
         addresses: setting.names_addresses,
     };
@@ -287,6 +289,7 @@ impl Fake {
             refuse_with: None,
             handshake_takes: Duration::ZERO,
             knows_alarms: true,
+            knows_reports: false,
             names_addresses: true,
         };
         let shared = Arc::new(ControllerState {

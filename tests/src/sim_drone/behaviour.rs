@@ -198,7 +198,7 @@ impl Behaviour {
     /// Takes the messages that are due, as JSON.
     pub(super) fn take_outgoing(&mut self) -> Vec<String> {
         let reports = self.outbox.flush(self.clock.now_ms());
-        self.outgoing.extend(reports.into_iter().map(|event| write(&MessageFromDrone::BackendEvent(event))));
+        self.outgoing.extend(reports.iter().map(write));
         std::mem::take(&mut self.outgoing)
     }
 

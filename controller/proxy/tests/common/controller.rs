@@ -280,6 +280,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         addresses: false,
         undelivered: true,
         small_saves: false,
+        reports: false,
         certificates: app.shared.certificates.load(Ordering::Relaxed),
         closes: app.shared.closes.load(Ordering::Relaxed),
     };

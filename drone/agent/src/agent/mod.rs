@@ -65,7 +65,7 @@ use holdfast_api::drone::{BackendsDigest, MessageFromDrone, RenewItem, RenewKeys
 use holdfast_api::http::RunOptions;
 use holdfast_api::lease::{EXPIRY_MS_MAX, KILL_MS_MAX};
 use holdfast_api::limits::RENEW_KEYS_MAX;
-use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_api::{BackendStatus, Deadlines, LeaseConfig, StartCause, TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -246,6 +246,7 @@ impl Agent {
             Input::Stop => self.stop(now),
             Input::Leave => {
                 info!(backends = self.alive, "leaving the backends to their guards and the next drone");
+                self.backends.iter().for_each(|(id, _)| self.outbox.release(id, now));
                 self.left = true;
             }
         }
@@ -307,8 +308,8 @@ impl Agent {
         while let Some(activity) = self.activity.message(now) {
             self.send(MessageFromDrone::BackendActivity(activity));
         }
-        for event in self.outbox.flush(now) {
-            self.send(MessageFromDrone::BackendEvent(event));
+        for report in self.outbox.flush(now) {
+            self.send(report);
         }
     }
 
@@ -427,10 +428,16 @@ impl Agent {
     /// Reports the changes of a backend's state, and passes an end on to the keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
+        // The leader starts further kept keys and alarms on this drone only when earlier ones are `waiting`.
+        let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
-            info!(backend = id, status = %state.status(), "reports");
+            let status = state.status();
+            info!(backend = id, %status, "reports");
             backend.latest = Some(state.without_message());
             self.outbox.push(id, state, now, backend.token);
+            if is_paced && status == BackendStatus::Waiting {
+                self.outbox.release(id, now);
+            }
         }
         if let Some(kind) = changes.end
             && (kind == TerminationKind::Hard || self.drains.until(id).is_none())

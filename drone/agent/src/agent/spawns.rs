@@ -224,8 +224,9 @@ impl Agent {
             changes.states.extend(lifecycle.learn(Observation::Gone).states);
         }
         backend.lifecycle = Some(lifecycle);
-        for action_id in acks {
-            self.acknowledge(action_id);
+        // Any report acknowledges the spawn too. A separate message would only cost a command.
+        if !self.outbox.joins_states() {
+            acks.into_iter().for_each(|action_id| self.acknowledge(action_id));
         }
         self.carry_out(id, changes, now, now);
         if starts {

@@ -25,6 +25,8 @@ pub const CLOSE_DECLARED_LOST: u16 = 4410;
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
 /// Close code of a controller that is shutting down or cannot reach a leader. The drone tries another.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
+/// Most states in [`BackendReport::earlier`]: `loading`, `starting` and `waiting`.
+pub const EARLIER_STATES_MAX: usize = 3;
 /// Where a backend listens in its container.
 pub const CONTAINER_PORT: u16 = 8080;
 /// The label of a drone with a `--mount-base`. Drones that share the storage have the same value.
@@ -123,6 +125,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`FilesQuery::Commit`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_saves: bool,
+    /// Ours: the controller knows [`MessageFromDrone::BackendReport`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reports: bool,
     /// Ours: the controller knows [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,
@@ -152,6 +157,8 @@ pub enum MessageFromDrone {
     RenewKeys(RenewKeysRequest),
     /// A backend's new state; repeated until [`MessageToDrone::AckEvent`].
     BackendEvent(BackendEvent),
+    /// Ours: the same, with the early states of a start that the drone has held back.
+    BackendReport(BackendReport),
     /// The action is durable at the drone or carried out. (A Plane drone acknowledges what it received.)
     AckAction {
         /// Id of the [`ActionMessage`].
@@ -238,6 +245,37 @@ pub struct BackendEvent {
     /// Ours: the fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
+}
+
+/// See [`MessageFromDrone::BackendReport`]. All its states are recorded together, and get one [`MessageToDrone::AckEvent`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct BackendReport {
+    /// The latest state.
+    pub event: BackendEvent,
+    /// The states before it, oldest first: at most [`EARLIER_STATES_MAX`], all below `ready`.
+    #[serde(default)]
+    pub earlier: Vec<BackendState>,
+    /// For how long the drone has held back the oldest state, in milliseconds. Unless it is 0, the controller adds no delay.
+    #[serde(default)]
+    pub held_ms: u64,
+}
+
+impl BackendReport {
+    /// All its states, oldest first.
+    pub fn states(&self) -> impl Iterator<Item = &BackendState> {
+        self.earlier.iter().chain([&self.event.state])
+    }
+
+    /// The number of its states.
+    pub fn state_count(&self) -> usize {
+        self.earlier.len() + 1
+    }
+}
+
+impl From<BackendEvent> for BackendReport {
+    fn from(event: BackendEvent) -> Self {
+        Self { event, earlier: Vec::new(), held_ms: 0 }
+    }
 }
 
 /// See [`MessageFromDrone::Backends`]. A drone that gives a `data_id` sends its list once in each session that is not

@@ -132,6 +132,7 @@ impl Decisions {
             closes: false,
             undelivered: false,
             small_saves: false,
+            reports: true,
             certificates: false,
             addresses: false,
             version: VersionInfo::current(),

@@ -280,7 +280,8 @@ impl World {
             drone.session = Some((number, session));
             drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
             let max_ttl_ms = handshake.max_ttl_ms.filter(|_| !drone.is_released);
-            let handshake = ControllerHandshake { max_ttl_ms, ..handshake };
+            let reports = handshake.reports && !drone.is_released;
+            let handshake = ControllerHandshake { max_ttl_ms, reports, ..handshake };
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
             world.drone_learns(machine, start, Input::Connected { session, handshake });

@@ -182,6 +182,8 @@ impl World {
             closes: false,
             undelivered: false,
             small_saves: false,
+            // Some sessions are like those of released controllers.
+            reports: !number.is_multiple_of(4),
             certificates: false,
             addresses: false,
         };

@@ -5,7 +5,7 @@ use super::{SECOND, World};
 use crate::invariants::observe;
 use crate::raft::Owner;
 use crate::runtime::enter;
-use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{Action, BackendReport, BackendsPage, MessageFromDrone, MessageToDrone};
 use holdfast_controller::simulated::{
     Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
 };
@@ -43,7 +43,7 @@ pub struct Session {
     pages: VecDeque<BackendsPage>,
     is_listing: bool,
     pub is_listed: bool,
-    events: VecDeque<BackendEvent>,
+    events: VecDeque<BackendReport>,
     is_reporting: bool,
     unheld: u64,
     heard_ns: u64,
@@ -216,7 +216,11 @@ impl World {
                 self.renew(number, Request::batch(request, self.instant(owner.host)));
             }
             MessageFromDrone::BackendEvent(event) => {
-                session.events.push_back(event);
+                session.events.push_back(event.into());
+                self.report(number);
+            }
+            MessageFromDrone::BackendReport(report) => {
+                session.events.push_back(report);
                 self.report(number);
             }
             MessageFromDrone::AckAction { action_id } => {
@@ -265,7 +269,7 @@ impl World {
             return;
         }
         session.is_reporting = true;
-        let events: Vec<BackendEvent> = session.events.drain(..).collect();
+        let events: Vec<BackendReport> = session.events.drain(..).collect();
         let drone_id = session.drone_id;
         let name = session.name.clone();
         let command =
@@ -275,7 +279,7 @@ impl World {
                 session.is_reporting = false;
             }
             if let Ok(Outcome::Reported(outcomes)) = answer {
-                world.answer(number, answer_reports(events, &outcomes));
+                world.answer(number, answer_reports(&events, &outcomes));
             }
             world.report(number);
         };

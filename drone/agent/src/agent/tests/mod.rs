@@ -6,6 +6,7 @@ mod drains;
 mod guards;
 mod liveness;
 mod property;
+mod quick_starts;
 mod resume;
 mod script;
 mod scripts;
@@ -16,10 +17,10 @@ mod world_io;
 use super::*;
 use crate::backend_state::Left;
 use crate::journal::{EndNote, Judged, Record};
+use holdfast_api::KeyConfig;
 use holdfast_api::drone::{
     AcquiredKey, Action, ActionMessage, ControllerHandshake, MessageToDrone, VersionInfo,
 };
-use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_types::guard::Update;
 use std::net::SocketAddr;
 
@@ -44,6 +45,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         closes: false,
         undelivered: false,
         small_saves: false,
+        reports: false,
         certificates: false,
         addresses: false,
     }

@@ -4,8 +4,7 @@
 //! The invariants of the module `agent` are checked where the agent's effects meet this world.
 
 use super::*;
-use holdfast_api::drone::{RenewKeysResponse, RenewRefusal, RenewedKey};
-use holdfast_types::StartCause;
+use holdfast_api::drone::{BackendReport, RenewKeysResponse, RenewRefusal, RenewedKey};
 use holdfast_types::guard::{EndNow, Report};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -250,7 +249,8 @@ impl World {
         assert!(self.session.is_some(), "{message:?} without a session");
         match message {
             MessageFromDrone::AckAction { action_id } => self.action_acknowledged(action_id),
-            MessageFromDrone::BackendEvent(event) => {
+            MessageFromDrone::BackendEvent(event)
+            | MessageFromDrone::BackendReport(BackendReport { event, .. }) => {
                 let id = event.backend_id.clone();
                 let over = event.state.status() == BackendStatus::Terminated;
                 // Invariant 4.
@@ -341,7 +341,10 @@ impl World {
         (self.page_in_flight, self.listed) = (false, false);
         self.events.clear();
         self.renewals.clear();
-        self.step(Input::Connected { session: self.sessions, handshake: handshake(cluster) });
+        // Every third controller is a released one.
+        let handshake =
+            ControllerHandshake { reports: !self.sessions.is_multiple_of(3), ..handshake(cluster) };
+        self.step(Input::Connected { session: self.sessions, handshake });
     }
 
     pub(super) fn disconnect(&mut self) {
