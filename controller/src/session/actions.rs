@@ -52,13 +52,14 @@ impl Actions {
     /// Sends new actions, if this is still the drone's session.
     pub fn send_new(&mut self, drone: &mut Drone) -> Result<(), End> {
         let local = drone.app.store.local();
-        if local.view.drone(drone.id)?.is_none_or(|record| record.session.id != drone.session) {
-            return Err(End::replaced());
-        }
         let room = room(drone);
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
+        // Actions are due only on the newest session, so finding one saves this read.
+        if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
+            return Err(End::replaced());
+        }
         self.has_more = due.len() >= room;
         send(due, local.now_ms, drone)
     }
