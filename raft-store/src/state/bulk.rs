@@ -42,7 +42,9 @@ impl StateHandle {
         let _bounds = current.bounds.write(rows.iter().map(|(table, key, _)| (*table, key.as_slice())));
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        current.db.write_opt(batch, &options).map_err(io_error)
+        let written = current.db.write_opt(batch, &options);
+        current.layers_mut().hot_rows.clear();
+        written.map_err(io_error)
     }
 
     /// Ends [`Self::load`]: where the state stands, and everything on disk.

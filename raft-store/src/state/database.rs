@@ -184,7 +184,7 @@ impl OpenDb {
         let in_flight = self.timer.begin();
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));
-        self.layers_mut().flushing = None;
+        self.layers_mut().flushed();
         self.pace.poll(&self.db, cfs.into_iter().flatten());
         Ok(())
     }

@@ -352,11 +352,19 @@ impl ReadState for StateHandle {
         may_wait_for_disk();
         let current = self.current();
         // Rows leave the layers only after they are in the database, so this order misses none.
-        let above = current.layers().get(table, key);
-        match above {
-            Some(value) => Ok(value),
-            None => current.db.get_cf_opt(cf(&current.db, table)?, key, &current.reads).map_err(read_error),
+        let wanted = {
+            let layers = current.layers();
+            if let Some(known) = layers.get(table, key).or_else(|| layers.hot_rows.get(table, key)) {
+                return Ok(known);
+            }
+            layers.hot_rows.wants(table)
+        };
+        let value =
+            current.db.get_cf_opt(cf(&current.db, table)?, key, &current.reads).map_err(read_error)?;
+        if let Some(generation) = wanted {
+            current.layers_mut().hot_rows.keep(generation, table, key, value.as_deref());
         }
+        Ok(value)
     }
 
     #[track_caller]
@@ -446,6 +454,23 @@ mod tests {
         let rows =
             db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.num-entries-active-mem-table");
         assert_eq!(rows.unwrap(), Some(80), "RocksDB has begun a table file");
+    }
+
+    #[test]
+    fn a_hot_row_is_read_as_it_was_written_last() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
+        let read = || state.get(Table::AccessTokens, b"t").unwrap();
+        assert_eq!(read(), None);
+        for (index, value) in (1..).zip([Some(vec![1]), Some(vec![2]), None]) {
+            let writes = Writes::from([((Table::AccessTokens, b"t".to_vec()), value.clone())]);
+            state.commit(writes, WireLogId { term: 1, index }.into(), None).unwrap();
+            assert_eq!(read(), value);
+            state.make_durable().unwrap();
+            assert_eq!([read(), read()], [value.clone(), value]);
+        }
+        state.load([(Table::AccessTokens, b"t".to_vec(), vec![3])]).unwrap();
+        assert_eq!(read(), Some(vec![3]));
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod format_file;
 #[cfg(test)]
 mod formats_test;
 pub mod handle;
+mod hot_rows;
 pub mod memory;
 #[cfg(test)]
 mod new_actions_test;

@@ -17,6 +17,7 @@
 //! Invariant: a layer is a prefix of the log. It goes to the database as one batch together with the log id that it ends
 //! at, so the database is always a state that some entry left behind.
 
+use super::hot_rows::HotRows;
 use crate::raft::types::{LogId, StoredMembership};
 use holdfast_tables::{Row, Table, Writes, row_keys};
 use smallvec::SmallVec;
@@ -227,6 +228,8 @@ pub struct Layers {
     pub fresh: Layer,
     /// On its way to the database.
     pub flushing: Option<Arc<Layer>>,
+    /// Under the same lock, so that it is cleared at the instant at which `flushing` stops hiding it.
+    pub hot_rows: HotRows,
 }
 
 impl Layers {
@@ -237,6 +240,12 @@ impl Layers {
         }
         let next = self.fresh.next();
         Some(self.flushing.insert(Arc::new(std::mem::replace(&mut self.fresh, next))).clone())
+    }
+
+    /// Drops the layer that was set aside, which the database has now.
+    pub fn flushed(&mut self) {
+        self.flushing = None;
+        self.hot_rows.clear();
     }
 
     /// What the layers say of a row: a value, deleted, or nothing.
@@ -376,6 +385,7 @@ mod tests {
             let layers = Layers {
                 flushing: flushing.map(|writes| Arc::new(layer(1, table, &writes))),
                 fresh: layer(2, table, &fresh),
+                hot_rows: HotRows::default(),
             };
             let end = end.filter(|end| *end > start).map(|end| vec![end]);
             let in_range = |key: &[u8]| key >= &[start][..] && end.as_ref().is_none_or(|end| key < &end[..]);
