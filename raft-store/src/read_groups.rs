@@ -53,6 +53,8 @@ impl ReadGroups {
                 // Confirmations overlap where the leader is far away or silent.
                 let _ = C::timeout(GROUP_WAIT_MAX, in_flight.next()).await;
             }
+            // Requests that have arrived by now join this group, and readers of the last one respond first.
+            tokio::task::yield_now().await;
             if planted(Bug::ReadJoinsBegunConfirmation) {
                 let at = confirm().await;
                 respond(self.group_of(first), at);
