@@ -26,8 +26,9 @@ pub struct InFlight {
     appended: Budget,
     /// The same windows for what it forwards. Several lanes share a connection, which a flood must not fill.
     forwarded: Budget,
+    own_requests: Pace,
     /// Drones prefer the leader, so what its followers forward causes work in its runtime too.
-    requests: Pace,
+    requests_of_peers: Pace,
 }
 
 /// What is in flight.
@@ -42,6 +43,7 @@ pub struct InFlightNow {
 /// The memory of one proposal, until it is dropped.
 pub struct Admitted<'a> {
     in_flight: &'a InFlight,
+    pace: &'a Pace,
     pub lane: Lane,
     bytes: usize,
     _memory: (Slot, Arc<()>),
@@ -50,7 +52,8 @@ pub struct Admitted<'a> {
 impl Default for InFlight {
     fn default() -> Self {
         let [memory, appended, forwarded] = [MEMORY_KIB, WINDOWS_KIB, WINDOWS_KIB].map(Budget::new);
-        Self { memory, count: Arc::default(), appended, forwarded, requests: Pace::of_this_runtime() }
+        let [own_requests, requests_of_peers] = [(); 2].map(|()| Pace::of_this_runtime());
+        Self { memory, count: Arc::default(), appended, forwarded, own_requests, requests_of_peers }
     }
 }
 
@@ -58,7 +61,12 @@ impl InFlight {
     /// Admits a proposal of this size, if its lane has memory left.
     pub fn enter(&self, lane: Lane, bytes: usize) -> Option<Admitted<'_>> {
         let _memory = (self.memory.try_take(lane, bytes)?, self.count.clone());
-        Some(Admitted { in_flight: self, lane, bytes, _memory })
+        Some(Admitted { in_flight: self, pace: &self.own_requests, lane, bytes, _memory })
+    }
+
+    /// The same for a proposal that a peer has forwarded.
+    pub fn enter_from_peer(&self, lane: Lane, bytes: usize) -> Option<Admitted<'_>> {
+        Some(Admitted { pace: &self.requests_of_peers, ..self.enter(lane, bytes)? })
     }
 
     pub fn now(&self) -> InFlightNow {
@@ -82,7 +90,7 @@ impl Admitted<'_> {
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
         let taken = async {
             if from == to && self.lane == Lane::Requests {
-                self.in_flight.requests.begin().await;
+                self.pace.begin().await;
             }
             windows.take(self.lane, self.bytes).await
         };

@@ -17,7 +17,8 @@ const HALF: usize = AHEAD_MAX / 2;
 /// Longest wait for a pass. A leader whose runtime is stuck still takes what the others forward.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
-/// Admits requests, from any thread, in the order of their arrival.
+/// Admits requests in the order of their arrival. Requests from outside the runtime need a pace of their own, since the permits of
+/// those inside it do not return while it is stuck.
 #[derive(Debug)]
 pub struct Pace {
     runtime: Handle,
@@ -38,16 +39,30 @@ impl Pace {
         let Ok(permit) = self.permits.acquire().await else { return };
         permit.forget();
         if self.begun.fetch_add(1, Ordering::Relaxed) % HALF == HALF - 1 {
-            let (runtime, permits) = (self.runtime.clone(), self.permits.clone());
-            // From another thread a task joins the end of the global queue, as do those that wait for a commit. A worker would
-            // put it into its own queue, which it prefers.
-            self.runtime.spawn_blocking(move || {
-                let (passed, wait) = mpsc::channel::<()>();
-                runtime.spawn(async move { drop(passed) });
-                let _ = wait.recv_timeout(PASS_MAX);
+            self.return_permits_after_a_pass();
+        }
+    }
+
+    fn return_permits_after_a_pass(&self) {
+        let permits = self.permits.clone();
+        let is_inside = Handle::try_current().is_ok_and(|current| current.id() == self.runtime.id());
+        if is_inside && self.runtime.metrics().global_queue_depth() < AHEAD_MAX {
+            // Few tasks wait in the global queue, so a pass through this worker's own is enough. That needs no other thread.
+            self.runtime.spawn(async move {
+                tokio::task::yield_now().await;
                 permits.add_permits(HALF);
             });
+            return;
         }
+        // From another thread a task joins the end of the global queue, as do those that wait for a commit. A worker would put
+        // it into its own queue, which it prefers.
+        let runtime = self.runtime.clone();
+        self.runtime.spawn_blocking(move || {
+            let (passed, wait) = mpsc::channel::<()>();
+            runtime.spawn(async move { drop(passed) });
+            let _ = wait.recv_timeout(PASS_MAX);
+            permits.add_permits(HALF);
+        });
     }
 }
 

@@ -250,7 +250,7 @@ impl PeerServer {
                     Ok(decoded) => Lane::of(&decoded.command),
                     Err(error) => return Reply::Failed(error.to_string()),
                 };
-                let Some(admitted) = self.in_flight.enter(lane, proposal.len()) else {
+                let Some(admitted) = self.in_flight.enter_from_peer(lane, proposal.len()) else {
                     return Reply::Proposed(Err(ProposeRefusal::Overloaded));
                 };
                 let deadline = Duration::from_millis(deadline_ms);
