@@ -6,7 +6,7 @@
 
 use crate::commands::{Lock, Withdrawal};
 use crate::context::EntryContext;
-use crate::locks::acquire_lock;
+use crate::locks::grant_if_free;
 use crate::outcome::{Grant, KeyRefusal, KeyResult};
 use crate::platform::Platform;
 use crate::reads::KeyReads;
@@ -14,7 +14,7 @@ use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::free_key;
 use holdfast_tables::StateError;
 
-/// As [`acquire_lock`], but a repetition under the claim `id` gets the same token.
+/// As [`crate::acquire_lock`], but a repetition under the claim `id` gets the same token.
 pub fn claim_lock(
     cx: &mut EntryContext<impl Platform>,
     lock: &Lock,
@@ -22,10 +22,10 @@ pub fn claim_lock(
     attempt: u64,
 ) -> KeyResult<Grant> {
     let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
-    let Some(KeyRecord { token, holder: KeyHolder::Program { expiry_ms, .. }, .. }) =
-        held.filter(|key| key.is_claimed_by(id, cx.now_ms))
+    let Some(&KeyRecord { token, holder: KeyHolder::Program { expiry_ms, .. }, .. }) =
+        held.as_ref().filter(|key| key.is_claimed_by(id, cx.now_ms))
     else {
-        return acquire_lock(cx, lock, Some(Claim { id, only_attempt: Some(attempt) }));
+        return grant_if_free(cx, lock, held, Some(Claim { id, only_attempt: Some(attempt) }));
     };
     cx.replayed = true;
     Ok(match cx.cluster()?.lock_lease(Some(expiry_ms), cx.format_level) {

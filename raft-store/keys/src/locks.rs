@@ -20,12 +20,18 @@ use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
 /// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
-pub fn acquire_lock<P: Platform>(
+pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {
+    let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
+    grant_if_free(cx, lock, held, None)
+}
+
+/// `held` is the key's record, which may have expired.
+pub(crate) fn grant_if_free<P: Platform>(
     cx: &mut EntryContext<P>,
     Lock { key, holder, expiry_ms }: &Lock,
+    mut held: Option<KeyRecord>,
     claim: Option<Claim>,
 ) -> KeyResult<Grant> {
-    let mut held = cx.view().key(&key.namespace, &key.name)?;
     if let Some(record) =
         held.take_if(|record| planted(Bug::LockIgnoresHolder) && record.backend_id().is_none())
     {

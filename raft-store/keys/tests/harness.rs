@@ -190,7 +190,7 @@ fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply
             let lock = Lock { key, holder, expiry_ms: ttl_ms };
             granted(match claim {
                 Some((id, attempt)) => keys::claim_lock(cx, &lock, id, attempt)?,
-                None => keys::acquire_lock(cx, &lock, None)?,
+                None => keys::acquire_lock(cx, &lock)?,
             })
         }
         KeyCommand::RenewLock(token) => granted(keys::renew_lock(cx, &held(token))?),

@@ -81,7 +81,7 @@ pub(super) fn dispatch(cx: &mut Context, command: &Command) -> Result<Outcome, S
         Command::KeepAlives(backend_ids) => record_keep_alives(cx, backend_ids),
         Command::Proxies { controller, proxies } => record_proxies(cx, *controller, proxies),
         Command::Certificate { cluster, proxy, request } => lease_certificate(cx, cluster, proxy, request),
-        Command::Lock(lock) => acquire_lock(cx, lock, None).map(Outcome::from),
+        Command::Lock(lock) => acquire_lock(cx, lock).map(Outcome::from),
         Command::Claim { lock, claim, attempt } => apply_claim(cx, lock, *claim, *attempt),
         Command::ClaimManaged { lock, claim, attempt } => apply_managed_claim(cx, lock, *claim, *attempt),
         Command::Withdraw { namespace, name, what } => apply_withdrawal(cx, namespace, name, what),
