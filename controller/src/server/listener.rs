@@ -217,6 +217,9 @@ impl Connection {
 
     fn set_deadline(&self, deadline: Option<Instant>) {
         let before = std::mem::replace(&mut *self.deadline.lock(), deadline);
+        if before == deadline {
+            return;
+        }
         let mut waiting = self.all.waiting.lock();
         if let Some(before) = before {
             waiting.remove(&(before, self.id));
@@ -251,10 +254,16 @@ impl HttpBody for RequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        if self.connection.is_body_unread.swap(false, Relaxed) {
+        let is_first = self.connection.is_body_unread.swap(false, Relaxed);
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        if frame.is_ready() && self.body.is_end_stream() {
+            self.connection.stop_waiting();
+            return frame;
+        }
+        if is_first {
             self.connection.begin_waiting();
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let frame = ready!(frame);
         match &frame {
             Some(Ok(frame)) => self.connection.note_body(frame.data_ref().map_or(0, Bytes::len)),
             Some(Err(_)) => {}

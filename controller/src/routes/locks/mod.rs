@@ -16,8 +16,8 @@ use crate::routes::keys::check_key;
 use crate::wakeups::Topic;
 use attempt::{Attempt, claim_id};
 use axum::Json;
-use axum::extract::State;
-use axum::http::HeaderMap;
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
 use holdfast_api::http::{CLAIM_HEADER, MANAGED_HEADER};
 use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use holdfast_api::lock::{
@@ -90,25 +90,38 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
+/// What the clients say of an acquisition besides its body.
+struct ClaimHeaders {
+    claim: Option<String>,
+    is_managed: bool,
+}
+
+impl<S: Sync> FromRequestParts<S> for ClaimHeaders {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+        let claim = id_header(&parts.headers, CLAIM_HEADER)?;
+        match parts.headers.get(MANAGED_HEADER) {
+            Some(value) if value != "true" => {
+                Err(Failure::invalid(MANAGED_HEADER, "must be true, or absent"))
+            }
+            value => Ok(Self { claim, is_managed: value.is_some() }),
+        }
+    }
+}
+
 async fn acquire(
     State(app): State<App>,
     caller: Caller,
     Clients(clients): Clients,
     waited: Waited,
-    headers: HeaderMap,
+    ClaimHeaders { claim, is_managed }: ClaimHeaders,
     write: Write,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
     let slots = app.connects.begin(clients)?;
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
-    let claim = id_header(&headers, CLAIM_HEADER)?;
-    let is_managed = match headers.get(MANAGED_HEADER) {
-        Some(value) if value != "true" => {
-            return Err(Failure::invalid(MANAGED_HEADER, "must be true, or absent"));
-        }
-        value => value.is_some(),
-    };
     let cluster = app.cluster_for(request.ttl_ms).await?;
     let level = app.store.local().view.format_level()?;
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster, level)).transpose()?;
@@ -166,8 +179,8 @@ async fn wait_for_lock(
             }
         }
         // It begins before the proposal that may find the key held.
-        let mut freed =
-            app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
+        let topic = || Topic::Key { namespace: namespace.clone(), name: name.clone() };
+        let freed = queued.is_some().then(|| app.wakeups.subscribe(topic()));
         if may_be_stopped && !is_stopped(app, namespace, name)? {
             may_be_stopped = false;
             sleep_until(deadline.min(Instant::now() + STANDBYS_FIRST)).await;
@@ -196,11 +209,16 @@ async fn wait_for_lock(
                     replayed: answer.replayed,
                 });
             }
-            Outcome::Refused(Refusal::Held { .. }) if Instant::now() < deadline => tokio::select! {
-                () = freed.changed() => {}
-                () = sleep_until(deadline) => {}
-                failure = app.interrupted() => return Err(failure),
-            },
+            Outcome::Refused(Refusal::Held { .. })
+                if let Some(mut freed) = freed
+                    && Instant::now() < deadline =>
+            {
+                tokio::select! {
+                    () = freed.changed() => {}
+                    () = sleep_until(deadline) => {}
+                    failure = app.interrupted() => return Err(failure),
+                }
+            }
             Outcome::Refused(Refusal::NotHolder) => {
                 let message = "this request was withdrawn, or the key that it acquired earlier has been released or has \
                                expired; acquire it again with a new Idempotency-Key";
