@@ -32,8 +32,8 @@ pub(crate) struct Contents {
     /// By the folder's path.
     folders: BTreeMap<Arc<str>, FolderUsage>,
     index: BTreeMap<Fingerprint, (Arc<str>, ObjectName)>,
-    /// The folder that is being measured, with the sizes of the objects that have come or gone meanwhile.
-    measuring: Option<(String, BTreeMap<ObjectName, Option<u64>>)>,
+    /// The folders that are being measured, with the sizes of the objects that have come or gone meanwhile.
+    measuring: BTreeMap<Arc<str>, BTreeMap<ObjectName, Option<u64>>>,
 }
 
 impl Contents {
@@ -78,7 +78,7 @@ impl Contents {
             usage.new_saves += u64::from(object.part == 0);
             self.add_to_index(folder, object, after);
         }
-        if let Some((_, changes)) = self.measuring.as_mut().filter(|(measured, _)| measured == folder) {
+        if let Some(changes) = self.measuring.get_mut(folder) {
             changes.insert(object, after.map(|it| it.size));
         }
     }
@@ -106,18 +106,19 @@ impl Contents {
     }
 
     pub fn begin_measuring(&mut self, folder: &str) {
-        self.folders.entry(folder.into()).or_default();
-        self.measuring = Some((folder.to_owned(), BTreeMap::new()));
+        let folder: Arc<str> = folder.into();
+        self.folders.entry(folder.clone()).or_default();
+        self.measuring.insert(folder, BTreeMap::new());
     }
 
     /// The listing may or may not show the changes since [`Self::begin_measuring`].
-    pub fn end_measuring(&mut self, listing: &[(ObjectName, u64)]) {
-        let Some((folder, changes)) = self.measuring.take() else { return };
+    pub fn end_measuring(&mut self, folder: &str, listing: &[(ObjectName, u64)]) {
+        let Some((folder, changes)) = self.measuring.remove_entry(folder) else { return };
         let unchanged = listing.iter().filter(|(object, _)| !changes.contains_key(object));
         let sizes = unchanged.map(|(_, size)| size).chain(changes.values().flatten());
         let bytes = sizes.clone().sum();
         self.folders.insert(
-            folder.into(),
+            folder,
             FolderUsage { bytes, new_bytes: bytes, new_objects: sizes.count() as u64, new_saves: 0 },
         );
     }
@@ -140,12 +141,14 @@ mod tests {
         let mut contents = Contents::default();
         contents.change("a", object(1), None, Some(content(1)));
         contents.begin_measuring("a");
+        contents.begin_measuring("b");
         contents.change("a", object(2), None, Some(content(20)));
         contents.change("a", object(3), None, Some(content(300)));
         contents.change("a", object(4), Some(content(9)), None);
         contents.change("b", object(1), None, Some(content(4_000)));
-        contents.end_measuring(&[(object(1), 1), (object(2), 20), (object(4), 9), (object(5), 50_000)]);
-        assert_eq!(contents.bytes(), 54_321);
+        contents.end_measuring("b", &[(object(2), 600_000)]);
+        contents.end_measuring("a", &[(object(1), 1), (object(2), 20), (object(4), 9), (object(5), 50_000)]);
+        assert_eq!(contents.bytes(), 654_321);
     }
 
     #[test]

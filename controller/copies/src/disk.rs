@@ -318,6 +318,15 @@ impl Disk {
         Ok(files)
     }
 
+    pub fn has_key_folders(&self) -> io::Result<bool> {
+        for entry in unless_missing(fs::read_dir(self.root.join(KEYS)))?.into_iter().flatten() {
+            if entry?.file_type()?.is_dir() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// The paths of the keys' folders, sorted.
     pub fn key_folders(&self) -> io::Result<Vec<String>> {
         let mut paths = Vec::new();

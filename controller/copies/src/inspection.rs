@@ -1,19 +1,28 @@
 //! Checks a newly opened directory against its marker. Meanwhile it serves requests, but is not complete.
+//!
+//! Nothing but a look at every object shows that none was lost while the controller was stopped. Handing a
+//! job to a disk thread costs more than looking at a small key, so each job takes many keys.
 
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
+use crate::raft::folder_of;
 use crate::wire::SizeClass::Small;
 use futures::{StreamExt, TryStreamExt};
+use holdfast_files::{FilesError, ObjectName};
 use holdfast_state::files::{CopyReads, RequiredSave};
 use holdfast_types::KeyConfig;
+use holdfast_types::files::SaveId;
 use holdfast_types::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Keeps each operation short, so that a large folder is not taken for a disk that hangs.
 const OBJECTS_AT_ONCE: usize = 512;
-const KEYS_AT_ONCE: usize = 4;
+const KEYS_PER_JOB: usize = 32;
+const JOBS_AT_ONCE: usize = 4;
+/// So much of a manifest usually has its summary.
+const PREFIX_BYTES: u64 = 16 << 10;
 const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -21,10 +30,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) async fn inspect(completer: &Completer) {
     let own = &completer.own;
     until_done(own, async || {
-        for path in own.on_disk(Small, |_, disk| disk.key_folders()).await? {
-            measure(own, &path).await?;
-        }
-        Ok(())
+        let paths = own.on_disk(Small, |_, disk| disk.key_folders()).await?;
+        let jobs = futures::stream::iter(paths.chunks(KEYS_PER_JOB)).map(|paths| measure(own, paths));
+        jobs.buffer_unordered(JOBS_AT_ONCE).try_collect::<()>().await
     })
     .await;
     let (has_changed, complete) = {
@@ -59,23 +67,31 @@ async fn until_done<T>(own: &ReplicaDirectory, attempt: impl AsyncFn() -> Result
     }
 }
 
-/// Brings what is known of a key's folder up to date. Only one is measured at a time.
-pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, path: &str) -> Result<()> {
-    own.state.lock().contents.begin_measuring(path);
-    let folder = path.to_owned();
-    let objects = own.on_disk(Small, move |_, disk| disk.objects(&folder)).await?;
-    let mut listing = Vec::new();
+/// Brings what is known of some keys' folders up to date. No folder may be measured twice at a time.
+pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, paths: &[String]) -> Result<()> {
+    paths.iter().for_each(|path| own.state.lock().contents.begin_measuring(path));
+    let folders = paths.to_vec();
+    let listed: Vec<Vec<ObjectName>> =
+        own.on_disk(Small, move |_, disk| folders.iter().map(|it| disk.objects(it)).collect()).await?;
+    // Each with the position of its folder in `paths`.
+    let objects: Vec<(usize, ObjectName)> = (listed.into_iter().enumerate())
+        .flat_map(|(folder, objects)| objects.into_iter().map(move |object| (folder, object)))
+        .collect();
+    let mut listings = vec![Vec::new(); paths.len()];
     for batch in objects.chunks(OBJECTS_AT_ONCE) {
-        let paths: Vec<String> = batch.iter().map(|object| format!("{path}/{object}")).collect();
+        let files: Vec<String> =
+            batch.iter().map(|(folder, object)| format!("{}/{object}", paths[*folder])).collect();
         let found: Vec<_> =
-            own.on_disk(Small, move |_, disk| paths.iter().map(|it| disk.fingerprint(it)).collect()).await?;
+            own.on_disk(Small, move |_, disk| files.iter().map(|it| disk.fingerprint(it)).collect()).await?;
         let contents = &mut own.state.lock().contents;
-        for (object, content) in batch.iter().zip(found).filter_map(|(object, it)| Some((*object, it?))) {
-            contents.add_to_index(path, object, content);
-            listing.push((object, content.size));
+        for (&(folder, object), content) in batch.iter().zip(found) {
+            let Some(content) = content else { continue };
+            contents.add_to_index(&paths[folder], object, content);
+            listings[folder].push((object, content.size));
         }
     }
-    own.state.lock().contents.end_measuring(&listing);
+    let contents = &mut own.state.lock().contents;
+    paths.iter().zip(listings).for_each(|(path, listing)| contents.end_measuring(path, &listing));
     Ok(())
 }
 
@@ -88,22 +104,50 @@ async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
         let Some((last, _)) = keys.last() else { return Ok(true) };
         after = Some(last.clone());
         keys.retain(|(_, required)| required.index <= complete);
-        let checks = futures::stream::iter(keys).map(|(key, required)| has_saves(completer, key, required));
-        if !checks.buffered(KEYS_AT_ONCE).try_all(std::future::ready).await? {
+        let checks = futures::stream::iter(keys.chunks(KEYS_PER_JOB)).map(|keys| has_saves(completer, keys));
+        if !checks.buffered(JOBS_AT_ONCE).try_all(std::future::ready).await? {
             return Ok(false);
         }
         tokio::task::yield_now().await;
     }
 }
 
-async fn has_saves(completer: &Completer, key: KeyConfig, required: RequiredSave) -> Result<bool> {
-    let Some(head) = required.save else { return Ok(true) };
-    for save in completer.raft.protected_saves(&key)? {
-        // No replica may have it, so its absence is no evidence against this one. The follower looks for it.
-        if completer.find_whole(&key, save).await?.is_none() {
-            let marker = &mut completer.own.state.lock().marker;
-            marker.complete = marker.complete.min(required.index.saturating_sub(1));
+async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) -> Result<bool> {
+    let mut heads = Vec::new();
+    for (key, required) in keys {
+        let Some(head) = required.save else { continue };
+        heads.push((key, head.id));
+        for save in completer.raft.protected_saves(key)? {
+            // No replica may have it, so its absence says nothing of this one. The follower looks for it.
+            if completer.find_whole(key, save).await?.is_none() {
+                let marker = &mut completer.own.state.lock().marker;
+                marker.complete = marker.complete.min(required.index.saturating_sub(1));
+            }
         }
     }
-    Ok(completer.find_whole(&key, head.id).await?.is_some())
+    are_whole(completer, &heads).await
+}
+
+/// Whether the replica has every object of these saves, by their sizes.
+async fn are_whole(completer: &Completer, saves: &[(&KeyConfig, SaveId)]) -> Result<bool> {
+    let own = &completer.own;
+    let manifests: Vec<String> = (saves.iter())
+        .map(|&(key, save)| format!("{}/{}", folder_of(key).path(), ObjectName { save, part: 0 }))
+        .collect();
+    let prefixes = own.on_disk(Small, move |_, disk| {
+        manifests.iter().map(|path| disk.read_unverified(path, 0..PREFIX_BYTES)).collect()
+    });
+    let prefixes: Vec<_> = prefixes.await?;
+    let mut needed = Vec::new();
+    for (&(key, save), prefix) in saves.iter().zip(prefixes) {
+        let Some(prefix) = prefix else { return Ok(false) };
+        match completer.key_store(key).objects_of(save, &prefix.into()).await {
+            Err(FilesError::Damaged(_)) => return Ok(false),
+            objects => needed.push((folder_of(key), objects?)),
+        }
+    }
+    own.on_disk(Small, move |own, _| {
+        needed.iter().try_fold(true, |all, (folder, objects)| Ok(all && own.has_objects(folder, objects)?))
+    })
+    .await
 }

@@ -351,9 +351,7 @@ impl ReplicaDirectory {
         needed: Vec<(ObjectName, u64)>,
     ) -> Result<bool> {
         let write = move |this: &Self, _: &Disk| {
-            let names = needed.iter().map(|(name, _)| name.to_string()).collect();
-            let sizes = this.sizes_blocking(&folder, names)?;
-            if sizes.into_iter().ne(needed.iter().map(|(_, size)| Some(*size))) {
+            if !this.has_objects(&folder, &needed)? {
                 return Ok(Ok(false));
             }
             let object = (folder, ObjectName { save, part: 0 }.to_string());
@@ -465,6 +463,15 @@ impl ReplicaDirectory {
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
         self.on_disk(Small, move |this, _| this.sizes_blocking(&folder, names)).await
+    }
+
+    /// Whether [`Self::sizes`] finds each object with that size. It blocks.
+    pub fn has_objects(&self, folder: &Folder, objects: &[(ObjectName, u64)]) -> io::Result<bool> {
+        if objects.is_empty() {
+            return Ok(true);
+        }
+        let names = objects.iter().map(|(name, _)| name.to_string()).collect();
+        Ok(self.sizes_blocking(folder, names)?.into_iter().eq(objects.iter().map(|(_, size)| Some(*size))))
     }
 
     fn sizes_blocking(&self, folder: &Folder, names: Vec<String>) -> io::Result<Vec<Option<u64>>> {

@@ -169,7 +169,7 @@ impl Scrubber<'_> {
             tokio::task::yield_now().await;
         }
         for path in own.on_disk(Bulk, |_, disk| disk.key_folders()).await? {
-            self.throttled(measure(own, &path)).await?;
+            self.throttled(measure(own, std::slice::from_ref(&path))).await?;
             if required.contains(&path) {
                 continue;
             }

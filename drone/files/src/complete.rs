@@ -62,6 +62,15 @@ fn other_objects(manifest: &Manifest) -> Vec<Object> {
     manifest.slots.iter().flatten().copied().filter(|it| it.name() != manifest.name()).collect()
 }
 
+/// The names and sizes of what a save needs besides its manifest.
+fn needs(manifest: &Manifest) -> Vec<(ObjectName, u64)> {
+    let mut needed: Vec<_> = other_objects(manifest).iter().map(|it| (it.name(), it.size())).collect();
+    if manifest.save.kind == SaveKind::Delete {
+        needed.push((deletion_marker(manifest.save.id), DELETION_TEXT.len() as u64));
+    }
+    needed
+}
+
 impl KeyStore {
     /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller
     /// has it. If neither store has a good copy of an object, the error is [`FilesError::Damaged`].
@@ -120,12 +129,18 @@ impl KeyStore {
     pub async fn needs_of(&self, id: SaveId, bytes: &Bytes) -> Result<(Completed, Vec<(ObjectName, u64)>)> {
         let manifest = self.manifest_of(id, bytes).await?;
         self.check_object(&manifest.own, bytes, &[])?;
-        let mut needed: Vec<_> = other_objects(&manifest).iter().map(|it| (it.name(), it.size())).collect();
+        let needed = needs(&manifest);
         let Manifest { save, earlier, .. } = manifest;
-        if save.kind == SaveKind::Delete {
-            needed.push((deletion_marker(id), DELETION_TEXT.len() as u64));
-        }
         Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
+    }
+
+    /// The names and sizes of all objects of the save whose manifest begins with `prefix`. It reads more of
+    /// the manifest only if its summary is longer.
+    pub async fn objects_of(&self, id: SaveId, prefix: &Bytes) -> Result<Vec<(ObjectName, u64)>> {
+        let manifest = self.manifest_of(id, prefix).await?;
+        let mut objects = needs(&manifest);
+        objects.push((manifest.name(), manifest.own.size()));
+        Ok(objects)
     }
 
     /// Returns `None` if it is missing, damaged or cut short.

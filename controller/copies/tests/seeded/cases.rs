@@ -222,6 +222,48 @@ fn a_directory_that_loses_an_object_while_its_controller_is_stopped_counts_only_
 }
 
 #[test]
+fn a_restart_checks_many_keys_in_few_jobs_and_misses_no_loss_among_them() {
+    const KEYS: usize = 150;
+    directed(async |world| {
+        form(world, 3).await;
+        let key = |number| KeyConfig { name: format!("key-{number:03}"), ..KeyConfig::default() };
+        let mut saves = Vec::new();
+        for number in 0..KEYS {
+            saves.push(rewrite(world, &key(number), 5_000).await.unwrap());
+        }
+        let path = |number: usize, part| {
+            let object = ObjectName { save: saves[number], part };
+            world.directory(3).join(folder_of(&key(number)).path()).join(object.to_string())
+        };
+        let mut content = world.reference.get(saves[100]).content.clone();
+        content.insert("added".to_owned(), (world.below(u64::MAX), 5_000));
+        replace(world, &key(100), Origin::Directory(content)).await.unwrap();
+        let restart_until_complete = async |meanwhile: &dyn Fn()| {
+            converge(world).await;
+            sleep(10 * SECOND).await;
+            restart(world, 3, |_| meanwhile()).await;
+            wait_copy(world, 3, |copy| copy.complete).await;
+            world.controller(3).unwrap().disk_jobs_begun()
+        };
+        // An object that the marker does not count is what a crash during an upload leaves.
+        for meanwhile in [&(|| ()) as &dyn Fn(), &|| fs::write(path(0, 1), "pack").unwrap()] {
+            let jobs = restart_until_complete(meanwhile).await;
+            assert!(jobs < KEYS / 2, "{jobs} jobs");
+        }
+        // The head of key 100 needs the manifest of its parent.
+        for number in [100, KEYS - 1] {
+            let head = world.last().head(&key(number)).unwrap().id;
+            restart_until_complete(&|| {
+                fs::remove_file(path(number, 0)).unwrap();
+                assert!(!has(world, 3, &key(number), head));
+            })
+            .await;
+            assert!(has(world, 3, &key(number), head));
+        }
+    });
+}
+
+#[test]
 fn a_verification_outlasts_a_restart_and_restores_what_is_missing() {
     directed(async |world| {
         form(world, 3).await;
