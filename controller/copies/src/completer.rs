@@ -139,14 +139,18 @@ impl Completer {
     async fn gather(
         &self,
         key: &KeyConfig,
-        save: SaveId,
+        completing: &Completing,
         given: Option<Bytes>,
         others: Fetcher,
     ) -> Result<Completed> {
+        let Completing { ref work, save, completion, .. } = *completing;
         // Almost every upload is a small manifest whose other objects are here already.
         if let Some(manifest) = given.clone().filter(|manifest| manifest.len() <= SMALL_BYTES_MAX) {
             let (completed, needed) = self.key_store(key).needs_of(save, &manifest).await?;
-            if self.own.write_save_if_whole(folder_of(key), save, manifest, needed).await? {
+            let now = Instant::now();
+            let needed = work.state.lock().not_found_lately(needed, now);
+            if self.own.write_save_if_whole(folder_of(key), save, manifest, needed.clone()).await? {
+                work.state.lock().note_found(completion, needed, now);
                 return Ok(completed);
             }
         }
@@ -178,7 +182,7 @@ impl Completer {
             // Writing a manifest syncs its folder, but a crash can leave an existing one unsynced.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
-        let completed = self.gather(key, *save, given, others).await?;
+        let completed = self.gather(key, &completing, given, others).await?;
         if !is_synced {
             self.sync_folder(key).await?;
         }
@@ -247,7 +251,7 @@ impl Completer {
             let completing = Completing::begin(&work, id, SaveRole::Earlier).await;
             let missing_on =
                 if protected.contains(&id) { self.protected_missing_on(id) } else { MissingOn::Majority };
-            match self.gather(key, id, None, self.others(missing_on)).await {
+            match self.gather(key, &completing, None, self.others(missing_on)).await {
                 Ok(_) => {
                     gathered.push(completing.completion);
                     found_deletion = found_deletion.or(deletion);

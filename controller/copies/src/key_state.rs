@@ -26,6 +26,9 @@ const SAVES_MAX: usize = 1_024;
 const RECENT_MAX: usize = 3;
 /// Readers of later saves prolong the hold on a save with which they share objects, but not beyond this time.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
+/// For how long an object that was found on the disk is not looked for again. Only something other than the
+/// replica can remove it meanwhile, which could as well happen just after the confirmation.
+const FOUND_FOR: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Phase {
@@ -66,6 +69,12 @@ struct Hold {
     until: Instant,
 }
 
+/// The objects, with their sizes, that the latest saves have needed and found on the disk.
+struct FoundObjects {
+    since: Instant,
+    objects: BTreeSet<(ObjectName, u64)>,
+}
+
 #[derive(Default)]
 pub(crate) struct KeyState {
     phase: Phase,
@@ -76,6 +85,7 @@ pub(crate) struct KeyState {
     requested: Option<(SaveId, Instant)>,
     is_urgent: bool,
     whole: BTreeSet<SaveId>,
+    found: Option<FoundObjects>,
     /// Counts the calls of [`Self::forget`].
     resets: u64,
     recent: VecDeque<Completed>,
@@ -136,6 +146,29 @@ impl KeyState {
         }
     }
 
+    /// Those among a save's objects that it has to look for. A busy key's saves need almost the same ones.
+    pub fn not_found_lately(
+        &mut self,
+        mut needed: Vec<(ObjectName, u64)>,
+        now: Instant,
+    ) -> Vec<(ObjectName, u64)> {
+        self.found.take_if(|found| now - found.since >= FOUND_FOR);
+        if let Some(found) = &self.found {
+            needed.retain(|object| !found.objects.contains(object));
+        }
+        needed
+    }
+
+    /// Records objects that were on the disk after `since`, unless that was invalidated meanwhile.
+    pub fn note_found(&mut self, completion: Completion, objects: Vec<(ObjectName, u64)>, since: Instant) {
+        if completion.resets == self.resets {
+            self.found
+                .get_or_insert(FoundObjects { since, objects: BTreeSet::new() })
+                .objects
+                .extend(objects);
+        }
+    }
+
     pub fn end_completion(&mut self, completion: Completion) {
         self.completions -= 1;
         self.is_completing_head &= completion.role != SaveRole::Head;
@@ -154,6 +187,7 @@ impl KeyState {
     /// Makes every save be checked on the disk again.
     pub fn forget(&mut self) {
         self.whole.clear();
+        self.found = None;
         self.resets += 1;
     }
 
@@ -290,6 +324,44 @@ mod tests {
         state.forget();
         state.note_whole(completion);
         assert!(!state.is_whole(save(1)));
+    }
+
+    fn object(sequence: u64, size: u64) -> (ObjectName, u64) {
+        (ObjectName { save: save(sequence), part: 0 }, size)
+    }
+
+    /// Completes a save that needs these objects. Returns those that it has looked for.
+    fn complete(state: &mut KeyState, needed: &[(ObjectName, u64)], now: Instant) -> Vec<(ObjectName, u64)> {
+        let completion = state.begin_completion(save(9), SaveRole::Head).unwrap();
+        let looked_for = state.not_found_lately(needed.to_vec(), now);
+        state.note_found(completion, looked_for.clone(), now);
+        state.end_completion(completion);
+        looked_for
+    }
+
+    #[test]
+    fn a_busy_key_looks_only_for_new_objects_and_regularly_for_all() {
+        let now = Instant::now();
+        let mut state = KeyState::default();
+        let needed = [object(1, 10), object(2, 20)];
+        assert_eq!(complete(&mut state, &needed[..1], now), needed[..1]);
+        assert_eq!(complete(&mut state, &needed, now + FOUND_FOR / 2), needed[1..]);
+        assert_eq!(complete(&mut state, &[object(1, 11)], now + FOUND_FOR / 2), [object(1, 11)]);
+        assert_eq!(complete(&mut state, &needed, now + FOUND_FOR), needed);
+    }
+
+    #[test]
+    fn objects_are_looked_for_again_once_a_collection_has_begun_and_after_a_doubt() {
+        let now = Instant::now();
+        let mut state = KeyState::default();
+        let needed = [object(1, 10)];
+        complete(&mut state, &needed, now);
+        assert!(state.request_collection() && state.begin_collection(None, now).is_some());
+        assert_eq!(complete(&mut state, &needed, now), needed);
+        let overtaken = state.begin_completion(save(2), SaveRole::Earlier).unwrap();
+        state.forget();
+        state.note_found(overtaken, needed.to_vec(), now);
+        assert_eq!(complete(&mut state, &needed, now), needed);
     }
 
     #[test]
