@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -51,21 +52,7 @@ impl Freezer {
 
     fn members(&self) -> io::Result<Vec<i32>> {
         match self {
-            Self::Cgroup(top) => {
-                // A threaded cgroup does not list processes. One thread stands for each.
-                let mut members = Vec::new();
-                let mut seen = HashSet::new();
-                for dir in subtree(top) {
-                    for thread in fs::read_to_string(dir.join("cgroup.threads"))?.lines().flat_map(str::parse)
-                    {
-                        if seen.insert(thread) {
-                            members.push(thread);
-                            seen.extend(threads(thread)?);
-                        }
-                    }
-                }
-                Ok(members)
-            }
+            Self::Cgroup(top) => one_thread_per_process(&cgroup_threads(top)?),
             Self::Descendants { guard, deputy } => {
                 let mut members = match processes::walk_descendants(*guard) {
                     Ok(members) => members,
@@ -98,7 +85,15 @@ impl Freezer {
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
         // One listing can miss a process whose parent ends meanwhile. A process that is forked meanwhile does
         // not matter, since its first write to each page faults.
-        let mut members = [self.members()?, self.members()?].concat();
+        let mut members = match self {
+            Self::Cgroup(top) => {
+                let mut threads = cgroup_threads(top)?;
+                let first: HashSet<i32> = threads.iter().copied().collect();
+                threads.extend(cgroup_threads(top)?.into_iter().filter(|thread| !first.contains(thread)));
+                one_thread_per_process(&threads)?
+            }
+            _ => [self.members()?, self.members()?].concat(),
+        };
         members.sort_unstable();
         members.dedup();
         if members.is_empty() {
@@ -120,7 +115,6 @@ impl Freezer {
         if let Self::Cgroup(dir) = self {
             write(&dir.join(FREEZE), "1")?;
             frozen.wait(until)?;
-            frozen.members = self.members()?;
             return Ok(frozen);
         }
         // A process may fork until it has stopped.
@@ -148,6 +142,7 @@ impl Freezer {
 /// The processes go on when it is dropped.
 pub(crate) struct Frozen<'a> {
     freezer: &'a Freezer,
+    /// Empty for a cgroup, which is stopped as a whole.
     members: Vec<i32>,
     signalled: Vec<i32>,
 }
@@ -169,7 +164,7 @@ impl Frozen<'_> {
     pub(crate) fn holds(&self) -> io::Result<bool> {
         match self.freezer {
             Freezer::Cgroup(dir) => {
-                Ok(fs::read_to_string(dir.join("cgroup.events"))?.lines().any(|line| line == "frozen 1"))
+                Ok(processes::read_text(&dir.join("cgroup.events"))?.lines().any(|line| line == "frozen 1"))
             }
             _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid, Sigstop::Sent)?)),
         }
@@ -177,8 +172,38 @@ impl Frozen<'_> {
 
     /// As [`Freezer::mapped`].
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        mapped_by(&self.members)
+        match self.freezer {
+            Freezer::Cgroup(_) => mapped_by(&self.freezer.members()?),
+            _ => mapped_by(&self.members),
+        }
     }
+}
+
+/// The threads in a cgroup and in those below it. A threaded cgroup does not list processes.
+fn cgroup_threads(top: &Path) -> io::Result<Vec<i32>> {
+    // Each cgroup below it adds a link, and there is seldom one.
+    let dirs = if top.metadata()?.nlink() == 2 { vec![top.to_owned()] } else { subtree(top) };
+    let mut threads = Vec::new();
+    for dir in dirs {
+        threads
+            .extend(processes::read_text(&dir.join("cgroup.threads"))?.lines().flat_map(str::parse::<i32>));
+    }
+    Ok(threads)
+}
+
+/// Leaves out the threads whose process an earlier one stands for.
+fn one_thread_per_process(listed: &[i32]) -> io::Result<Vec<i32>> {
+    let mut members = Vec::new();
+    let mut seen = HashSet::new();
+    for thread in listed {
+        if seen.insert(*thread) {
+            members.push(*thread);
+            if Some(thread) != listed.last() {
+                seen.extend(threads(*thread)?);
+            }
+        }
+    }
+    Ok(members)
 }
 
 /// Read-only mappings count too, since one may become writable without a trace.
@@ -275,6 +300,28 @@ mod tests {
         assert_eq!(shared_inode("7f00-7f08 rw-s 00000000 fe:00 4711   /data/a b-shm"), Some(4711));
         assert_eq!(shared_inode("7f00-7f08 r--s 00000000 fe:00 12 /data/db"), Some(12));
         assert_eq!(shared_inode("7f00-7f08 rw-p 00000000 fe:00 13 /lib/libc.so"), None);
+    }
+
+    #[test]
+    fn the_threads_of_a_cgroup_include_those_of_one_that_is_created_below_it() {
+        let top = tempfile::tempdir().unwrap();
+        fs::write(top.path().join("cgroup.threads"), "7\n8\n").unwrap();
+        assert_eq!(cgroup_threads(top.path()).unwrap(), [7, 8]);
+        fs::create_dir(top.path().join("below")).unwrap();
+        fs::write(top.path().join("below/cgroup.threads"), "9\n").unwrap();
+        assert_eq!(cgroup_threads(top.path()).unwrap(), [7, 8, 9]);
+    }
+
+    #[test]
+    fn one_thread_stands_for_each_process() {
+        let own = Pid::this().as_raw();
+        let parent = Pid::parent().as_raw();
+        let from_another_thread = move || {
+            let sibling = nix::unistd::gettid().as_raw();
+            assert_eq!(one_thread_per_process(&[own, parent, sibling]).unwrap(), [own, parent]);
+            assert_eq!(one_thread_per_process(&[sibling, own, parent]).unwrap(), [sibling, parent]);
+        };
+        std::thread::spawn(from_another_thread).join().unwrap();
     }
 
     #[test]
