@@ -1,7 +1,7 @@
 //! What a well-behaved drone says, however it is connected. It does no IO.
 //!
-//! It lists its backends, acknowledges each action, and sends its reports through the real drone's [`Outbox`]. For a spawn it
-//! reports all states up to `ready` at once, because there is no process to start. The benchmarks run it on the controllers'
+//! It lists its backends, acknowledges each action, and sends its reports through the real drone's [`Outbox`]. There is no process
+//! to start, so it answers a spawn at once with what a real drone sends for a quick start. The benchmarks run it on the controllers'
 //! cores, so it parses only the fields that it needs and formats frequent messages by hand.
 
 use super::frames::{SimError, read, write};
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 /// Bounds of the time after which a drone repeats a renewal that has no response, in milliseconds.
 const RENEW_AGAIN_MS: (i64, i64) = (50, 2_000);
+/// How long a start claims to have taken, in milliseconds. Controllers record a report sooner if the drone has held it back.
+const START_MS: i64 = 10;
 /// Resolution of the drone's clock.
 const CLOCK_STEP: Duration = Duration::from_millis(1);
 /// The address that simulated backends report. Nothing listens there, and no one connects.
@@ -147,7 +149,7 @@ pub struct Behaviour {
     /// Of the backends in `held` and `ended`.
     pub(super) digest: BackendsDigest,
     clock: LocalClock,
-    /// Whether it skips the reports `starting` and `waiting`.
+    /// Whether it skips the states `starting` and `waiting`, and reports the others singly.
     is_brief: bool,
     /// The lease's time until a renewal, in milliseconds.
     renew_ms: i64,
@@ -175,7 +177,11 @@ impl Behaviour {
         self.established = None;
         self.counts.lists += u64::from(!resumed);
         self.outgoing.clear();
-        self.outbox.session_lost();
+        if self.is_brief {
+            self.outbox.session_lost()
+        } else {
+            self.outbox.session_began(handshake)
+        }
         self.held.values_mut().for_each(|held| held.ask_at = held.ask_at.min(held.deadlines.renew_at));
         let running = self.held.iter().map(|(backend, held)| (backend, held.token, None));
         let ended = self.ended.iter().map(|(backend, token)| (backend, *token, Some(exited())));
@@ -216,7 +222,7 @@ impl Behaviour {
     pub(super) fn receive(&mut self, text: &str) -> Result<(), SimError> {
         match read(text)? {
             Incoming::Action(ActionIn { action_id, backend_id, action }) => {
-                self.outgoing.push(format!(r#"{{"AckAction":{{"action_id":"{action_id}"}}}}"#));
+                let spawned_before = self.counts.spawned;
                 match action {
                     // The controller repeats an action until its acknowledgement is recorded.
                     _ if self.ended.contains_key(backend_id) => {}
@@ -225,6 +231,10 @@ impl Behaviour {
                         self.counts.ended += u64::from(self.held.contains_key(backend_id));
                         self.report_end(backend_id, terminated(Some((kind, reason))));
                     }
+                }
+                // The joined report of a start acknowledges its spawn.
+                if self.counts.spawned == spawned_before || !self.outbox.joins_states() {
+                    self.outgoing.push(format!(r#"{{"AckAction":{{"action_id":"{action_id}"}}}}"#));
                 }
             }
             Incoming::AckBackends {} => self.next_page(),
@@ -258,8 +268,9 @@ impl Behaviour {
         self.digest = self.digest.with(backend);
         self.counts.spawned += 1;
         let (now_ms, is_brief) = (self.clock.now_ms(), self.is_brief);
+        let began_ms = if self.outbox.joins_states() { now_ms - START_MS } else { now_ms };
+        self.outbox.push(backend, BackendState::Loading, began_ms, Some(token));
         let mut report = |state| self.outbox.push(backend, state, now_ms, Some(token));
-        report(BackendState::Loading);
         if !is_brief {
             report(BackendState::Starting);
             report(BackendState::Waiting { address: ADDRESS });
@@ -381,7 +392,7 @@ impl Behaviour {
 mod tests {
     use super::*;
     use holdfast_api::LeaseConfig;
-    use holdfast_api::drone::{MessageToDrone, RenewKeysResponse, RenewedKey};
+    use holdfast_api::drone::{MessageToDrone, RenewKeysResponse, RenewedKey, VersionInfo};
 
     const SPAWN: &str = r#"{"Action":{"action_id":"ak-1-0","backend_id":"ba-1","drone_id":3,"action":{"Spawn":{"executable":{"command":["x"]},"key":{"key":{"name":"k","namespace":"","tag":""},"deadlines":{"renew_at":1,"soft_terminate_at":2,"hard_terminate_at":3},"token":9},"static_token":null}}}}"#;
     const TERMINATE: &str = r#"{"Action":{"action_id":"a","backend_id":"ba-1","drone_id":3,"action":{"Terminate":{"kind":"hard","reason":"keyexpired"}}}}"#;
@@ -421,6 +432,22 @@ mod tests {
         receive(&mut drone, TERMINATE);
         assert_eq!((drone.held.len(), drone.counts.ended), (0, 1));
         assert_eq!(sent(&mut drone), ["AckAction", "BackendEvent"]);
+    }
+
+    #[test]
+    fn a_start_is_one_held_report_and_only_a_repeated_spawn_is_acknowledged() {
+        let mut drone = Behaviour::default();
+        let version = VersionInfo::current();
+        let handshake =
+            serde_json::json!({"version": version, "name": "c", "resumed": true, "reports": true});
+        drone.begin_session(&serde_json::from_value(handshake).unwrap());
+        receive(&mut drone, SPAWN);
+        let messages: Vec<MessageFromDrone> =
+            drone.take_outgoing().iter().map(|text| read(text).unwrap()).collect();
+        let [MessageFromDrone::BackendReport(report)] = &messages[..] else { panic!("{messages:?}") };
+        assert_eq!((report.state_count(), report.held_ms), (4, 10));
+        receive(&mut drone, SPAWN);
+        assert_eq!(sent(&mut drone), ["AckAction"]);
     }
 
     #[test]

@@ -41,6 +41,10 @@ pub(super) fn write(message: &impl serde::Serialize) -> String {
     serde_json::to_string(message).expect("a message as JSON")
 }
 
+fn drone_socket(cluster: &str, pool: &str) -> String {
+    format!("/ctrl/c/{cluster}/drone-socket?pool={pool}")
+}
+
 fn broken(error: impl ToString) -> SimError {
     SimError::Closed { code: None, reason: error.to_string() }
 }
@@ -52,7 +56,7 @@ pub struct Frames(WebSocketStream<MaybeTlsStream<TcpStream>>);
 impl Frames {
     /// Opens the socket of one controller.
     pub async fn open(controller_url: &str, cluster: &str, pool: &str) -> Result<Self, SimError> {
-        Self::open_path(controller_url, &format!("/ctrl/c/{cluster}/drone-socket?pool={pool}")).await
+        Self::open_path(controller_url, &drone_socket(cluster, pool)).await
     }
 
     /// Opens a socket of another kind.
@@ -97,7 +101,8 @@ impl Frames {
             reach: false,
         };
         let open = async {
-            let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
+            let path = drone_socket(&identity.cluster, &identity.pool);
+            let mut frames = Self::open_with_token(controller_url, &path, &identity.token).await?;
             frames.send(write(&handshake)).await?;
             let answer: ControllerHandshake = read(&frames.text().await?)?;
             Ok::<_, SimError>((frames, answer))

@@ -25,6 +25,8 @@ pub struct Identity {
     pub disk: Disk,
     /// Whether it announces that it takes keys with timelines of their own. Released drones and Plane's do not.
     pub own_leases: bool,
+    /// Its access token; empty if the cluster needs none.
+    pub token: String,
 }
 
 /// A simulated data directory: what a drone lists at registration. Clones are the same directory.
@@ -87,6 +89,7 @@ impl Identity {
             incarnation: Some(incarnation.to_owned()),
             disk: Disk::new(format!("disk of {name}")),
             own_leases: true,
+            token: String::new(),
         }
     }
 
