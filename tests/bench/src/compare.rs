@@ -1,27 +1,25 @@
 //! `bench compare`: Holdfast, etcd, ZooKeeper and PostgreSQL in turn, in one run.
 //!
-//! Every measurement has a fresh cluster, so that none inherits another's keys, caches or compactions, and only one system
-//! runs at a time. Rows that are compared are measured after each other, so that a machine that becomes slower during a
-//! run does so for all systems.
+//! Only one system is under load at a time. Every measurement has a fresh cluster, so that none inherits another's keys, caches
+//! or compactions. ZooKeeper is the exception: its one warmed cluster idles between its turns. Each turn measures all rows, so
+//! that a machine that becomes slower during a run does so for all systems.
 
 use crate::holdfast::LockRequest;
+use crate::holdfast::connects::{Connect, free_keys, revisited_keys};
 use crate::holdfast::fleet::{Fleet, Rounds};
 use crate::holdfast::long_locks::{LockRenewer, LongLocker};
-use crate::holdfast::lookup::Finder;
 use crate::load::{self, Measured, Span};
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem, write_json};
-use crate::report::{self, Operation, Row, System};
+use crate::report::{Case, Operation, Row, System};
 use crate::summary::{self, first_line};
 use crate::usage::Steal;
 use crate::{etcd, holdfast, postgres, zookeeper};
 use holdfast_api::limits::RENEW_KEYS_MAX;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How long the load runs before it is counted.
-const WARM_UP: Duration = Duration::from_secs(2);
 /// Longest time between two renewals of a drone or a session: that of Holdfast's default lease.
 const RENEW_EVERY_MAX: Duration = Duration::from_secs(10);
 /// Keys that each client holds, unless the operation has a number of its own.
@@ -43,19 +41,19 @@ fn positive(text: &str) -> std::result::Result<usize, String> {
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// Numbers of clients
-    #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 64, 256], value_parser = positive)]
+    #[arg(long, value_delimiter = ',', default_values_t = [64], value_parser = positive)]
     clients: Vec<usize>,
     /// Systems to measure
-    #[arg(long, value_delimiter = ',', default_values_t = System::ALL)]
+    #[arg(long, value_delimiter = ',', default_value = "holdfast,etcd35,zookeeper")]
     systems: Vec<System>,
     /// Operations to measure
-    #[arg(long, value_delimiter = ',', default_values_t = Operation::ALL)]
+    #[arg(long, value_delimiter = ',', default_value = "lookup,lookup_template,acquire,lock")]
     operations: Vec<Operation>,
-    /// Seconds that are counted for each row, after the warm-up
-    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Seconds that are counted in each turn, after a warm-up of a third as long
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// How often each row is measured; the run with the middle rate counts
-    #[arg(long, default_value_t = 1, value_parser = positive)]
+    /// Turns of each row; the median of each figure counts
+    #[arg(long, default_value_t = 5, value_parser = positive)]
     repeat: usize,
     /// Where the clients of Holdfast connect
     #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
@@ -66,13 +64,13 @@ pub struct Options {
     /// The program of the system etcd35; that of etcd is found in PATH
     #[arg(long, default_value = "target/etcd-3.5/etcd")]
     etcd35_program: PathBuf,
-    /// Seconds of load that each ZooKeeper cluster gets before the usual warm-up
+    /// Seconds of load that ZooKeeper gets before the first turn
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
     jvm_warm_up_seconds: u64,
     /// Connections that the clients of PostgreSQL share
     #[arg(long, default_value_t = 20, value_parser = positive)]
     postgres_connections: usize,
-    /// Drones that take the backends of `acquire` and `lookup`
+    /// Drones that take the backends of connects
     #[arg(long, default_value_t = 12, value_parser = positive)]
     drones: usize,
     /// Directory for the data of the other systems; Holdfast's is in target/tmp
@@ -81,7 +79,7 @@ pub struct Options {
     /// File for the rows
     #[arg(long, default_value = "target/bench.json")]
     json: PathBuf,
-    /// Markdown file for the page of results; its plot is written beside it
+    /// Markdown file for the page of results; its chart is written beside it
     #[arg(long)]
     page: Option<PathBuf>,
     /// The controllers' --election-timeout, if not their default
@@ -91,7 +89,8 @@ pub struct Options {
 
 impl Options {
     fn span(&self) -> Span {
-        Span { warm_up: WARM_UP, measured: Duration::from_secs(self.seconds) }
+        let measured = Duration::from_secs(self.seconds);
+        Span { warm_up: measured / 3, measured }
     }
 
     /// Returns the time between two renewals of a drone or a session. Every window includes one, however short it is.
@@ -130,7 +129,12 @@ impl Options {
             format!("date: {}", first_line("date", &["-u", "+%F %R UTC"])),
             format!("machine: {}", summary::machine()),
             format!("command: `{}`", std::env::args().collect::<Vec<_>>().join(" ")),
-            format!("each row: {} s, measured {} ×", self.seconds, self.repeat),
+            format!(
+                "each row: {} × {} s, each after {:.1?} of warm-up",
+                self.repeat,
+                self.seconds,
+                self.span().warm_up
+            ),
         ];
         for &system in &self.systems {
             facts.push(format!("{system}: {}", self.version(system)?));
@@ -150,13 +154,12 @@ impl Options {
     }
 }
 
-/// Starts a cluster whose drones take backends and renew their keys.
-async fn cluster_with_drones(options: &Options) -> Result<(holdfast::Cluster, Fleet)> {
-    let cluster = options.cluster().await?;
+/// Starts drones that take backends and renew their keys.
+async fn start_drones(cluster: &holdfast::Cluster, options: &Options) -> Result<Fleet> {
     let rounds = Rounds { every: options.renew_every(), batch: RENEW_KEYS_MAX, end_after: None };
-    let fleet = Fleet::start(&cluster, options.drones, rounds, options.holdfast_place);
+    let fleet = Fleet::start(cluster, options.drones, rounds, options.holdfast_place);
     cluster.wait_ready("", options.holdfast_place).await?;
-    Ok((cluster, fleet))
+    Ok(fleet)
 }
 
 /// Stops the drones. It is an error if one has failed, or if none has renewed a key.
@@ -169,48 +172,31 @@ async fn stop_drones(fleet: Fleet) -> Result<()> {
     Ok(())
 }
 
-async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
-    let span = options.span();
-    match system {
-        System::Holdfast => {
-            let (cluster, fleet) = cluster_with_drones(options).await?;
-            let load = cluster.acquirers(clients, options.holdfast_place).await?;
-            let measured = load::run(load, span, &cluster.servers()).await?.0;
-            stop_drones(fleet).await?;
-            Ok(measured)
-        }
-        System::Etcd | System::Etcd35 => {
-            let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
-            let load = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
-            Ok(load::run(load, span, &cluster.servers()).await?.0)
-        }
-        System::Zookeeper => {
-            let cluster =
-                zookeeper::Cluster::start(dir, Duration::from_secs(options.jvm_warm_up_seconds)).await?;
-            let load = cluster.acquirers(clients).await?;
-            Ok(load::run(load, span, &cluster.servers()).await?.0)
-        }
-        System::Postgres => {
-            let database = postgres::Database::start(dir, options.drones).await?;
-            let load = database.acquirers(clients, options.postgres_connections).await?;
-            Ok(load::run(load, span, &database.servers()).await?.0)
-        }
-    }
-}
-
-async fn lookup(clients: usize, options: &Options) -> Result<Measured> {
-    let (cluster, fleet) = cluster_with_drones(options).await?;
-    let load = Finder::prepare(&cluster, clients, options.holdfast_place, RENEW_KEYS).await?;
+async fn acquire(clients: usize, options: &Options) -> Result<Measured> {
+    let cluster = options.cluster().await?;
+    let fleet = start_drones(&cluster, options).await?;
+    let load =
+        Connect::plain(&cluster)?.clients(&cluster, clients, options.holdfast_place, free_keys).await?;
     let measured = load::run(load, options.span(), &cluster.servers()).await?.0;
     stop_drones(fleet).await?;
     Ok(measured)
 }
 
-async fn etcd_lookup(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
-    let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
-    let sessions = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
-    let load = load::prepare(sessions, RENEW_KEYS).await?.into_iter().map(etcd::Reader::new).collect();
-    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+async fn lookup(
+    cluster: &holdfast::Cluster,
+    connect: &Connect,
+    clients: usize,
+    options: &Options,
+) -> Result<Measured> {
+    let fleet = start_drones(cluster, options).await?;
+    let keys = |client| revisited_keys(client, RENEW_KEYS);
+    let load = connect.clients(cluster, clients, options.holdfast_place, keys).await?;
+    let load = load::prepare(load, RENEW_KEYS).await?;
+    // A key's first renewal moves its expiry into a lease page, which makes it dearer to read.
+    fleet.renew_now();
+    let measured = load::run(load, options.span(), &cluster.servers()).await?.0;
+    stop_drones(fleet).await?;
+    Ok(measured)
 }
 
 async fn lock(request: LockRequest, clients: usize, options: &Options) -> Result<Measured> {
@@ -225,33 +211,11 @@ async fn long_lock(clients: usize, options: &Options) -> Result<Measured> {
     LongLocker::measure(load, options.span(), options.renew_every(), &cluster.servers()).await
 }
 
-async fn renew(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
-    let span = options.span();
-    match system {
-        System::Holdfast => {
-            let cluster = options.cluster().await?;
-            let drones = cluster.holders(clients, RENEW_KEYS, options.holdfast_place).await?;
-            let load = drones.into_iter().map(|drone| holdfast::Renewer::new(drone, RENEW_KEYS)).collect();
-            Ok(load::run(load, span, &cluster.servers()).await?.0)
-        }
-        System::Etcd | System::Etcd35 => {
-            let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
-            let sessions = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
-            let load = load::prepare(sessions, RENEW_KEYS).await?.into_iter().map(etcd::Renewer).collect();
-            Ok(load::run(load, span, &cluster.servers()).await?.0)
-        }
-        System::Zookeeper => {
-            let cluster =
-                zookeeper::Cluster::start(dir, Duration::from_secs(options.jvm_warm_up_seconds)).await?;
-            let load = cluster.renewers(clients, RENEW_KEYS).await?;
-            Ok(load::run(load, span, &cluster.servers()).await?.0)
-        }
-        System::Postgres => {
-            let database = postgres::Database::start(dir, options.drones).await?;
-            let load = database.renewers(clients, RENEW_KEYS, options.postgres_connections).await?;
-            Ok(load::run(load, span, &database.servers()).await?.0)
-        }
-    }
+async fn renew(clients: usize, options: &Options) -> Result<Measured> {
+    let cluster = options.cluster().await?;
+    let drones = cluster.holders(clients, RENEW_KEYS, options.holdfast_place).await?;
+    let load = drones.into_iter().map(|drone| holdfast::Renewer::new(drone, RENEW_KEYS)).collect();
+    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
 }
 
 async fn renew_batched(clients: usize, options: &Options) -> Result<Measured> {
@@ -270,65 +234,137 @@ async fn renew_lock(clients: usize, options: &Options) -> Result<Measured> {
     Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
 }
 
-async fn measure(
-    system: System,
-    operation: Operation,
-    clients: usize,
-    options: &Options,
-) -> Result<Measured> {
-    let dir = options.temp_dir()?;
+async fn measure_holdfast(Case { operation, clients, .. }: Case, options: &Options) -> Result<Measured> {
     match operation {
-        Operation::Acquire => acquire(system, clients, options, dir.path()).await,
-        Operation::Lookup if system == System::Holdfast => lookup(clients, options).await,
-        Operation::Lookup => etcd_lookup(system, clients, options, dir.path()).await,
+        Operation::Lookup => {
+            let cluster = options.cluster().await?;
+            lookup(&cluster, &Connect::with_idle_limit(&cluster)?, clients, options).await
+        }
+        Operation::LookupTemplate => {
+            let cluster = holdfast::Cluster::start_with_tokens(options.election_timeout.as_deref()).await?;
+            lookup(&cluster, &Connect::by_template(&cluster).await?, clients, options).await
+        }
+        Operation::Acquire => acquire(clients, options).await,
         Operation::Lock => lock(LockRequest::Acquire, clients, options).await,
         Operation::LongLock => long_lock(clients, options).await,
         Operation::EmptyWrite => lock(LockRequest::Release, clients, options).await,
-        Operation::Renew => renew(system, clients, options, dir.path()).await,
+        Operation::Renew => renew(clients, options).await,
         Operation::RenewBatched => renew_batched(clients, options).await,
         Operation::RenewLock => renew_lock(clients, options).await,
     }
 }
 
-/// Measures, prints each row when it is there, and writes all of them.
+async fn measure_etcd(case: Case, options: &Options) -> Result<Measured> {
+    let dir = options.temp_dir()?;
+    let cluster = etcd::Cluster::start(options.etcd(case.system), dir.path()).await?;
+    let servers = cluster.servers();
+    let sessions =
+        cluster.acquirers(case.clients, options.etcd_place, case.connections, options.renew_every()).await?;
+    if case.operation == Operation::Acquire {
+        return Ok(load::run(sessions, options.span(), &servers).await?.0);
+    }
+    let holders = load::prepare(sessions, RENEW_KEYS).await?.into_iter();
+    Ok(if case.operation == Operation::Lookup {
+        load::run(holders.map(etcd::Reader::new).collect(), options.span(), &servers).await?.0
+    } else {
+        load::run(holders.map(etcd::Renewer).collect(), options.span(), &servers).await?.0
+    })
+}
+
+async fn measure_postgres(Case { operation, clients, .. }: Case, options: &Options) -> Result<Measured> {
+    let dir = options.temp_dir()?;
+    let database = postgres::Database::start(dir.path(), options.drones).await?;
+    Ok(if operation == Operation::Acquire {
+        let load = database.acquirers(clients, options.postgres_connections).await?;
+        load::run(load, options.span(), &database.servers()).await?.0
+    } else {
+        let load = database.renewers(clients, RENEW_KEYS, options.postgres_connections).await?;
+        load::run(load, options.span(), &database.servers()).await?.0
+    })
+}
+
+/// The one ZooKeeper cluster of a run, and what it costs while the other systems are measured. Stopping its processes meanwhile
+/// would end its quorum, because their timeouts count the pause.
+struct WarmZookeeper {
+    cluster: zookeeper::Cluster,
+    /// When its last load ended, and its CPU seconds until then.
+    idle_since: (Instant, f64),
+    idle: Duration,
+    idle_cpu_s: f64,
+    _dir: TempDir,
+}
+
+impl WarmZookeeper {
+    async fn start(options: &Options) -> Result<Self> {
+        let dir = options.temp_dir()?;
+        let warm_up = Duration::from_secs(options.jvm_warm_up_seconds);
+        let cluster = zookeeper::Cluster::start(dir.path(), warm_up).await?;
+        let idle_since = (Instant::now(), cluster.servers().cpu_s()?);
+        Ok(Self { cluster, idle_since, idle: Duration::ZERO, idle_cpu_s: 0.0, _dir: dir })
+    }
+
+    async fn measure(&mut self, Case { operation, clients, .. }: Case, span: Span) -> Result<Measured> {
+        let servers = self.cluster.servers();
+        let (since, cpu_s) = self.idle_since;
+        self.idle += since.elapsed();
+        self.idle_cpu_s += servers.cpu_s()? - cpu_s;
+        let measured = if operation == Operation::Acquire {
+            self.cluster.measure_acquire(clients, span).await?
+        } else {
+            self.cluster.measure_renew(clients, RENEW_KEYS, span).await?
+        };
+        self.idle_since = (Instant::now(), servers.cpu_s()?);
+        Ok(measured)
+    }
+
+    fn fact(&self) -> String {
+        let percent = 100.0 * self.idle_cpu_s / self.idle.as_secs_f64();
+        format!("CPU of the idle ZooKeeper between its turns: {percent:.1} % of a core")
+    }
+}
+
+/// Starts ZooKeeper when it is first needed.
+async fn measure(case: Case, zookeeper: &mut Option<WarmZookeeper>, options: &Options) -> Result<Measured> {
+    match case.system {
+        System::Holdfast => measure_holdfast(case, options).await,
+        System::Etcd | System::Etcd35 => measure_etcd(case, options).await,
+        System::Postgres => measure_postgres(case, options).await,
+        System::Zookeeper => {
+            let warm = match zookeeper {
+                Some(warm) => warm,
+                None => zookeeper.insert(WarmZookeeper::start(options).await?),
+            };
+            warm.measure(case, options.span()).await
+        }
+    }
+}
+
+/// Measures, prints each turn when it is there, and writes all rows.
 pub async fn run(options: &Options) -> Result<()> {
-    println!(
-        "{} cores for servers and load together; {} s for each row after {} s of warm-up, {} × each\n",
-        std::thread::available_parallelism().map_or(0, usize::from),
-        options.seconds,
-        WARM_UP.as_secs(),
-        options.repeat,
-    );
     let mut facts = options.facts()?;
+    println!("{}\n", facts.join("\n"));
     let steal = Steal::read()?;
-    println!("{}", report::head());
+    let mut zookeeper = None;
     let mut rows = Vec::new();
     for &clients in &options.clients {
-        let mut repeated = Vec::new();
-        for _ in 0..options.repeat {
-            for &operation in &options.operations {
-                for &system in options.systems.iter().filter(|system| operation.is_of(**system)) {
-                    let measured = measure(system, operation, clients, options)
-                        .await
-                        .during(format!("{system} {operation} at {clients} clients"))?;
-                    let row = Row::new(system, operation, clients, &measured);
-                    println!("{}", report::line(&row, &measured));
-                    repeated.push(row);
-                }
+        let cases = Case::all(&options.operations, &options.systems, clients);
+        let mut turns = vec![Vec::new(); cases.len()];
+        for turn in 1..=options.repeat {
+            println!("turn {turn} of {}, {clients} in flight", options.repeat);
+            for (&case, turns) in cases.iter().zip(&mut turns) {
+                let measured = measure(case, &mut zookeeper, options).await.during(case.label())?;
+                println!("  {:<45} {measured}", case.label());
+                turns.push(measured);
             }
         }
-        for &operation in &options.operations {
-            rows.extend(
-                options.systems.iter().filter_map(|system| report::middle(*system, operation, &repeated)),
-            );
-        }
+        rows.extend(cases.into_iter().zip(&turns).map(|(case, turns)| Row::new(case, turns)));
     }
-    println!("\nratios of Holdfast to the others:");
-    for line in report::ratio_lines(&report::ratios(&rows)) {
-        println!("{line}");
-    }
+    println!("\n{}\n", summary::tables(&rows));
     write_json(&options.json, &rows)?;
     let Some(page) = &options.page else { return Ok(()) };
+    if options.repeat > 1 {
+        facts.extend(zookeeper.as_ref().map(WarmZookeeper::fact));
+    }
     facts.push(format!("load average after the run: {}", summary::load_average()));
     facts.push(format!("CPU time stolen by the host: {:.0} %", Steal::read()?.percent_since(steal)));
     summary::write(page, &facts, &rows)

@@ -25,7 +25,7 @@ pub struct Span {
 }
 
 /// The result of one run.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, serde::Serialize)]
 pub struct Measured {
     /// Operations in the window.
     pub ops: u64,
@@ -43,6 +43,37 @@ pub struct Measured {
     pub flushes: Option<u64>,
     /// CPU time of this process in the window, in seconds.
     pub driver_cpu_s: f64,
+}
+
+impl Measured {
+    /// Returns the operations per second.
+    pub fn ops_per_s(&self) -> f64 {
+        float(self.ops) / self.seconds
+    }
+
+    /// Returns the CPU time of the servers for an operation, in microseconds.
+    pub fn servers_us_per_op(&self) -> f64 {
+        self.servers_cpu_s * 1e6 / float(self.ops)
+    }
+
+    /// Returns the same of this process, which runs the clients and the simulated drones.
+    pub fn driver_us_per_op(&self) -> f64 {
+        self.driver_cpu_s * 1e6 / float(self.ops)
+    }
+}
+
+impl std::fmt::Display for Measured {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{:>7.0}/s  p50 {:>6.2} p99 {:>6.2} ms  CPU for each: servers {:>4.0}, load {:>3.0} µs",
+            self.ops_per_s(),
+            float(self.p50_us) / 1000.0,
+            float(self.p99_us) / 1000.0,
+            self.servers_us_per_op(),
+            self.driver_us_per_op(),
+        )
+    }
 }
 
 /// Longest time that a histogram tells from longer ones.

@@ -8,6 +8,7 @@
 mod arrivals;
 mod bars;
 mod beats;
+mod chart;
 mod child;
 mod client_failover;
 mod compare;
@@ -49,7 +50,7 @@ use std::process::ExitCode;
     args_override_self = true
 )]
 enum Command {
-    /// Measure Holdfast, etcd, ZooKeeper and PostgreSQL in turn.
+    /// Measure Holdfast, etcd and ZooKeeper in turn, and PostgreSQL if asked.
     Compare(compare::Options),
     /// Hold very many keys on very many drones.
     Million(million::Options),

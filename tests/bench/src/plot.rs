@@ -12,15 +12,15 @@ const TOP: f64 = 50.0;
 const GAP: f64 = 60.0;
 
 /// A line of a panel.
-pub struct Series {
-    pub name: String,
-    pub points: Vec<(f64, f64)>,
+struct Series {
+    name: String,
+    points: Vec<(f64, f64)>,
 }
 
 /// Lines that share a vertical axis.
-pub struct Panel {
-    pub title: &'static str,
-    pub series: Vec<Series>,
+struct Panel {
+    title: &'static str,
+    series: Vec<Series>,
 }
 
 /// Formats a number as 1 k, 10 k or 1 M.
@@ -137,7 +137,7 @@ pub fn svg(report: &Report) -> String {
 }
 
 /// Draws the panels that have points, one below the other.
-pub fn draw(title: &str, panels: Vec<Panel>) -> String {
+fn draw(title: &str, panels: Vec<Panel>) -> String {
     let panels: Vec<Panel> = panels
         .into_iter()
         .filter(|panel| panel.series.iter().any(|series| !series.points.is_empty()))

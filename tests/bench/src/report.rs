@@ -1,7 +1,9 @@
-//! The rows of `bench compare`, their table, and the ratios between the systems.
+//! The rows of `bench compare`, the ratios between the systems, and their bars.
 
+use crate::etcd::Connections;
 use crate::load::{Measured, float};
 use crate::problem::{Result, problem};
+use crate::results::median_and_max;
 use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt;
@@ -23,8 +25,9 @@ pub enum System {
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub enum Operation {
-    Acquire,
     Lookup,
+    LookupTemplate,
+    Acquire,
     Lock,
     LongLock,
     EmptyWrite,
@@ -50,42 +53,98 @@ impl fmt::Display for Operation {
 }
 
 impl System {
-    /// All systems, in the order of the table.
-    pub const ALL: [Self; 5] = [Self::Holdfast, Self::Etcd, Self::Etcd35, Self::Zookeeper, Self::Postgres];
+    fn is_etcd(self) -> bool {
+        matches!(self, Self::Etcd | Self::Etcd35)
+    }
 }
 
 impl Operation {
-    /// All operations, in the order of the table.
-    pub const ALL: [Self; 8] = [
-        Self::Acquire,
-        Self::Lookup,
-        Self::Lock,
-        Self::LongLock,
-        Self::EmptyWrite,
-        Self::Renew,
-        Self::RenewBatched,
-        Self::RenewLock,
-    ];
-
     /// Returns whether a system has this operation.
-    pub fn is_of(self, system: System) -> bool {
+    fn is_of(self, system: System) -> bool {
         match self {
             Self::Acquire | Self::Renew => true,
-            Self::Lookup => matches!(system, System::Holdfast | System::Etcd | System::Etcd35),
+            Self::Lookup => system == System::Holdfast || system.is_etcd(),
             _ => system == System::Holdfast,
+        }
+    }
+
+    /// Returns the operation of the other systems that it is compared with.
+    pub fn counterpart(self) -> Self {
+        match self {
+            Self::Lookup | Self::LookupTemplate => Self::Lookup,
+            Self::Acquire | Self::Lock | Self::LongLock | Self::EmptyWrite => Self::Acquire,
+            Self::Renew | Self::RenewBatched => Self::Renew,
+            Self::RenewLock => Self::RenewLock,
         }
     }
 }
 
-/// One row of `target/bench.json`. Its fields are fixed: see `tests/bench/README.md`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Row {
-    /// The system.
+/// What one row measures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Case {
     pub system: System,
-    /// The operation.
     pub operation: Operation,
     /// Requests in flight.
     pub clients: usize,
+    /// Only etcd is also measured with shared connections.
+    pub connections: Connections,
+}
+
+impl Case {
+    /// Returns the cases that exist, ordered by operation.
+    pub fn all(operations: &[Operation], systems: &[System], clients: usize) -> Vec<Self> {
+        let mut cases = Vec::new();
+        for &operation in operations {
+            for &system in systems.iter().filter(|system| operation.is_of(**system)) {
+                let case = Self { system, operation, clients, connections: Connections::PerClient };
+                cases.push(case);
+                if system.is_etcd() && clients > 1 {
+                    cases.push(Self { connections: Connections::Shared, ..case });
+                }
+            }
+        }
+        cases
+    }
+
+    /// Names the system and its request for a reader.
+    pub fn request(self) -> String {
+        let system = match self.system {
+            System::Holdfast => "Holdfast",
+            System::Etcd => "etcd 3.4",
+            System::Etcd35 => "etcd 3.5",
+            System::Zookeeper => "ZooKeeper",
+            System::Postgres => "PostgreSQL",
+        };
+        let request = match (self.operation, self.system) {
+            (Operation::Lookup, System::Holdfast) => "connect to a held key",
+            (Operation::Lookup, _) => "linearizable read",
+            (Operation::LookupTemplate, _) => "held key by template, with a token",
+            (Operation::Acquire, System::Holdfast | System::Postgres) => "connect to a free key",
+            (Operation::Acquire, System::Zookeeper) => "ephemeral node",
+            (Operation::Acquire | Operation::Lock, _) => "lock",
+            (Operation::LongLock, _) => "lock, kept and renewed",
+            (Operation::EmptyWrite, _) => "empty write",
+            (Operation::Renew, _) => "renewal",
+            (Operation::RenewBatched, _) => "renewal in a batch",
+            (Operation::RenewLock, _) => "renewal of a lock",
+        };
+        format!("{system}: {request}")
+    }
+
+    /// As [`Self::request`], with the kind of its connections.
+    pub fn label(self) -> String {
+        match self.connections {
+            Connections::PerClient => self.request(),
+            Connections::Shared => format!("{}, one connection", self.request()),
+        }
+    }
+}
+
+/// One row of `target/bench.json`. Each figure is the median of the turns.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Row {
+    #[serde(flatten)]
+    pub case: Case,
     /// Operations per second; of `renew_batched`, keys.
     pub ops_per_s: f64,
     /// Median time of a request, in microseconds; of `renew_batched`, of a frame.
@@ -94,11 +153,16 @@ pub struct Row {
     pub p99_us: u64,
     /// CPU seconds of the servers for 1,000 operations.
     pub cpu_s_per_1000: f64,
+    /// The same of this process, which runs the clients and the simulated drones.
+    pub load_cpu_s_per_1000: f64,
     /// Bytes that reached the disk for an operation, on all nodes.
     pub bytes_per_op: f64,
     /// Cache flushes of the disk for an operation, if they are counted. Only the page shows them.
     #[serde(skip)]
     pub syncs_per_op: Option<f64>,
+    /// The rates of the slowest and of the fastest turn. Only the page shows them.
+    #[serde(skip)]
+    pub rate_range: (f64, f64),
 }
 
 fn rounded(value: f64, digits: i32) -> f64 {
@@ -107,49 +171,43 @@ fn rounded(value: f64, digits: i32) -> f64 {
 }
 
 impl Row {
-    /// Makes the row of a measurement.
-    pub fn new(system: System, operation: Operation, clients: usize, measured: &Measured) -> Self {
-        let ops = float(measured.ops.max(1));
+    /// Makes the row of at least one turn.
+    pub fn new(case: Case, turns: &[Measured]) -> Self {
+        let median = |values: Vec<f64>| median_and_max(values).map(|(median, _)| median);
+        let of =
+            |figure: fn(&Measured) -> f64| median(turns.iter().map(figure).collect()).unwrap_or_default();
+        let syncs = turns.iter().filter_map(|turn| Some(float(turn.flushes?) / float(turn.ops)));
+        let rates = || turns.iter().map(Measured::ops_per_s);
         Self {
-            system,
-            operation,
-            clients,
-            ops_per_s: rounded(ops / measured.seconds, 1),
-            p50_us: measured.p50_us,
-            p99_us: measured.p99_us,
-            cpu_s_per_1000: rounded(measured.servers_cpu_s / ops * 1000.0, 5),
-            bytes_per_op: rounded(measured.bytes_per_op, 1),
-            syncs_per_op: measured.flushes.map(|flushes| float(flushes) / ops),
+            case,
+            ops_per_s: rounded(of(Measured::ops_per_s), 1),
+            p50_us: of(|turn| float(turn.p50_us)) as u64,
+            p99_us: of(|turn| float(turn.p99_us)) as u64,
+            cpu_s_per_1000: rounded(of(Measured::servers_us_per_op) / 1000.0, 5),
+            load_cpu_s_per_1000: rounded(of(Measured::driver_us_per_op) / 1000.0, 5),
+            bytes_per_op: rounded(of(|turn| turn.bytes_per_op), 1),
+            syncs_per_op: median(syncs.collect()),
+            rate_range: (rates().fold(f64::INFINITY, f64::min), rates().fold(0.0, f64::max)),
         }
     }
-}
 
-/// Returns the row whose rate is the middle one of its repetitions.
-pub fn middle(system: System, operation: Operation, rows: &[Row]) -> Option<Row> {
-    let mut rows: Vec<&Row> =
-        rows.iter().filter(|row| (row.system, row.operation) == (system, operation)).collect();
-    rows.sort_by(|a, b| a.ops_per_s.total_cmp(&b.ops_per_s));
-    rows.get(rows.len() / 2).copied().cloned()
-}
+    /// Returns the CPU time of the servers for an operation, in microseconds.
+    pub fn servers_us(&self) -> f64 {
+        self.cpu_s_per_1000 * 1000.0
+    }
 
-/// Holdfast compared with another system.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Ratio {
-    /// What is compared, as text.
-    pub what: String,
-    /// Holdfast's value divided by the other's.
-    pub value: f64,
-    /// The bar that the project has set, if any.
-    pub bar: Option<Bar>,
+    /// Returns that of the load.
+    pub fn load_us(&self) -> f64 {
+        self.load_cpu_s_per_1000 * 1000.0
+    }
 }
 
 /// A bound on a ratio.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Bar {
-    /// The ratio must be at least this.
     AtLeast(f64),
-    /// The ratio must be at most this.
     AtMost(f64),
+    Below(f64),
 }
 
 impl Bar {
@@ -158,8 +216,9 @@ impl Bar {
         let (sign, bar, met) = match self {
             Self::AtLeast(bar) => ("≥", bar, value >= bar),
             Self::AtMost(bar) => ("≤", bar, value <= bar),
+            Self::Below(bar) => ("<", bar, value < bar),
         };
-        format!("{sign} {bar:.2}: {}", if met { "met" } else { "MISSED" })
+        format!("{sign} {bar}: {}", if met { "met" } else { "MISSED" })
     }
 }
 
@@ -176,222 +235,177 @@ pub fn check_limits<'a>(figures: impl IntoIterator<Item = (&'a str, f64, f64)>) 
     if missed.is_empty() { Ok(()) } else { problem(format!("missed: {}", missed.join("; "))) }
 }
 
-/// Returns the bar for the ratio of one of Holdfast's values to a peer's.
-fn bar(ours: &Row, value: &str, peer: System) -> Option<Bar> {
-    use System::{Etcd, Etcd35, Zookeeper};
-    match (ours.operation, ours.clients, value, peer) {
-        (Operation::Lookup, 1, "p50", Etcd | Etcd35) => Some(Bar::AtMost(1.0)),
-        (Operation::Lookup | Operation::Renew, 64, "ops/s", Etcd | Etcd35)
-        | (Operation::Lock, 64, "ops/s", Zookeeper) => Some(Bar::AtLeast(1.0)),
-        (Operation::LongLock, 64, "ops/s", Zookeeper) => Some(Bar::AtLeast(1.5)),
-        _ => None,
-    }
+/// A row of Holdfast beside another system. A ratio is Holdfast's figure divided by the best among that system's variants.
+#[derive(Debug)]
+pub struct Comparison<'a> {
+    pub ours: &'a Row,
+    /// The variant with the highest rate.
+    pub fastest: &'a Row,
+    pub rate: f64,
+    /// Of the servers' CPU time for an operation.
+    pub cpu: f64,
+    pub p50: f64,
+    pub p99: f64,
 }
 
-/// Pairs each row of Holdfast with the same row of each other system.
-///
-/// `lock`, `long_lock` and `empty_write` are paired with `acquire`. `renew_batched` is paired only with PostgreSQL's `renew`,
-/// because one request to etcd or ZooKeeper renews any number of keys.
-pub fn pairs(rows: &[Row]) -> Vec<(&Row, &Row)> {
-    let mut pairs = Vec::new();
-    for ours in rows.iter().filter(|row| row.system == System::Holdfast) {
-        for theirs in rows.iter().filter(|row| row.system != System::Holdfast) {
-            let comparable = match ours.operation {
-                Operation::RenewBatched => {
-                    theirs.operation == Operation::Renew && theirs.system == System::Postgres
-                }
-                Operation::Lock | Operation::LongLock | Operation::EmptyWrite => {
-                    theirs.operation == Operation::Acquire
-                }
-                operation => theirs.operation == operation,
-            };
-            if comparable && theirs.clients == ours.clients {
-                pairs.push((ours, theirs));
-            }
-        }
-    }
-    pairs
-}
-
-/// Compares Holdfast with each other system, and its acquisitions at 256 clients with those at 64.
-pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
-    let mut ratios = Vec::new();
-    for (ours, theirs) in pairs(rows) {
-        let compared = theirs.operation;
-        let mut add = |name: &str, value: f64| {
-            ratios.push(Ratio {
-                what: format!(
-                    "{name} of {} at {:>3} clients, to {compared} of {}",
-                    ours.operation, ours.clients, theirs.system
-                ),
-                value,
-                bar: bar(ours, name, theirs.system),
-            });
+impl<'a> Comparison<'a> {
+    fn new(ours: &'a Row, variants: &[&'a Row]) -> Option<Self> {
+        let fastest = *variants.iter().max_by(|a, b| a.ops_per_s.total_cmp(&b.ops_per_s))?;
+        let to_least = |figure: fn(&Row) -> f64| {
+            figure(ours) / variants.iter().map(|row| figure(row)).fold(f64::INFINITY, f64::min)
         };
-        add("ops/s", ours.ops_per_s / theirs.ops_per_s);
-        if ours.operation != Operation::RenewBatched {
-            add("p50", float(ours.p50_us) / float(theirs.p50_us.max(1)));
-            add("p99", float(ours.p99_us) / float(theirs.p99_us.max(1)));
+        Some(Self {
+            ours,
+            fastest,
+            rate: ours.ops_per_s / fastest.ops_per_s,
+            cpu: to_least(Row::servers_us),
+            p50: to_least(|row| float(row.p50_us)),
+            p99: to_least(|row| float(row.p99_us)),
+        })
+    }
+
+    /// Returns each bar that the project has set for it, with its verdict.
+    pub fn verdicts(&self) -> Vec<String> {
+        use Operation::{Acquire, Lock, LongLock, Lookup, LookupTemplate, Renew};
+        use System::{Etcd, Etcd35, Zookeeper};
+        let rate = |bar| format!("rate {}", Bar::AtLeast(bar).verdict(self.rate));
+        match (self.ours.case.operation, self.ours.case.clients, self.fastest.case.system) {
+            (Lookup | LookupTemplate, 64, Etcd | Etcd35) => {
+                vec![rate(1.3), format!("CPU {}", Bar::Below(1.0).verdict(self.cpu))]
+            }
+            (Lookup, 1, Etcd | Etcd35) => vec![format!("p50 {}", Bar::AtMost(1.0).verdict(self.p50))],
+            (Acquire, 64, Etcd | Etcd35) => vec![rate(1.2)],
+            (Lock | LongLock, 64, Zookeeper) => vec![rate(1.5)],
+            (Renew, 64, Etcd | Etcd35) => vec![rate(1.0)],
+            _ => Vec::new(),
         }
     }
-    let acquire = |clients: usize| {
-        rows.iter().find(|row| {
-            (row.system, row.operation, row.clients) == (System::Holdfast, Operation::Acquire, clients)
-        })
-    };
-    if let (Some(many), Some(few)) = (acquire(256), acquire(64)) {
-        ratios.push(Ratio {
-            what: "ops/s of acquire at 256 clients, to its own at 64".to_owned(),
-            value: many.ops_per_s / few.ops_per_s,
-            bar: Some(Bar::AtLeast(1.0)),
-        });
+}
+
+/// Compares each row of Holdfast with each other system that has its [counterpart](Operation::counterpart).
+///
+/// `renew_batched` is compared only with PostgreSQL, because one request to etcd or ZooKeeper renews any number of keys.
+pub fn comparisons(rows: &[Row]) -> Vec<Comparison<'_>> {
+    let mut found = Vec::new();
+    for ours in rows.iter().filter(|row| row.case.system == System::Holdfast) {
+        let Case { operation, clients, .. } = ours.case;
+        let peers: &[System] = match operation {
+            Operation::RenewBatched => &[System::Postgres],
+            _ => &[System::Etcd, System::Etcd35, System::Zookeeper, System::Postgres],
+        };
+        for &peer in peers {
+            let is_variant = |Case { system, operation: theirs, clients: as_many, .. }: Case| {
+                system == peer && theirs == operation.counterpart() && as_many == clients
+            };
+            let variants: Vec<&Row> = rows.iter().filter(|row| is_variant(row.case)).collect();
+            found.extend(Comparison::new(ours, &variants));
+        }
     }
-    ratios
+    found
 }
 
-/// Returns the head of the table.
-pub fn head() -> String {
-    format!(
-        "{:<9} {:<14} {:>7} {:>10} {:>9} {:>9} {:>11} {:>9} {:>11}",
-        "system", "operation", "clients", "ops/s", "p50 ms", "p99 ms", "cpu s/1000", "bytes/op", "driver cpu"
-    )
-}
-
-/// Returns one line of the table. `driver cpu` is that of this process.
-pub fn line(row: &Row, measured: &Measured) -> String {
-    let ms = |us: u64| float(us) / 1000.0;
-    format!(
-        "{:<9} {:<14} {:>7} {:>10.0} {:>9.2} {:>9.2} {:>11.4} {:>9.0} {:>10.0}%",
-        row.system,
-        row.operation,
-        row.clients,
-        row.ops_per_s,
-        ms(row.p50_us),
-        ms(row.p99_us),
-        row.cpu_s_per_1000,
-        row.bytes_per_op,
-        measured.driver_cpu_s / measured.seconds * 100.0,
-    )
-}
-
-/// Returns the ratios as text, with the bars.
-pub fn ratio_lines(ratios: &[Ratio]) -> Vec<String> {
-    ratios
-        .iter()
-        .map(|ratio| {
-            let bar = ratio.bar.map(|bar| format!("   bar {}", bar.verdict(ratio.value))).unwrap_or_default();
-            format!("{:>8.2} × {}{bar}", ratio.value, ratio.what)
-        })
-        .collect()
+/// Returns Holdfast's rate of acquisitions at 256 clients divided by that at 64, if both were measured.
+pub fn scaling(rows: &[Row]) -> Option<f64> {
+    let rate = |clients: usize| {
+        let connections = Connections::PerClient;
+        let case = Case { system: System::Holdfast, operation: Operation::Acquire, clients, connections };
+        rows.iter().find(|row| row.case == case).map(|row| row.ops_per_s)
+    };
+    Some(rate(256)? / rate(64)?)
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
+    use Operation::{Acquire, Lock, Lookup, LookupTemplate, Renew, RenewBatched};
+    use System::{Etcd, Holdfast, Postgres, Zookeeper};
 
-    fn row(system: System, operation: Operation, ops_per_s: f64, p99_us: u64) -> Row {
-        Row {
-            system,
-            operation,
-            clients: 64,
-            ops_per_s,
+    /// A second in which the servers take `cpu_us` for each operation, and the load 20.
+    pub fn turn(ops: u64, cpu_us: f64) -> Measured {
+        Measured {
+            ops,
+            seconds: 1.0,
             p50_us: 10,
-            p99_us,
-            cpu_s_per_1000: 0.1,
-            bytes_per_op: 1.0,
-            syncs_per_op: None,
-        }
-    }
-
-    #[test]
-    fn a_row_has_exactly_the_agreed_fields() {
-        let measured = Measured {
-            ops: 2_000,
-            seconds: 4.0,
-            p50_us: 5,
-            p99_us: 9,
-            servers_cpu_s: 3.0,
+            p99_us: 20,
+            servers_cpu_s: float(ops) * cpu_us / 1e6,
             bytes_per_op: 2.5,
-            flushes: Some(10),
-            driver_cpu_s: 1.0,
+            flushes: Some(ops / 2),
+            driver_cpu_s: float(ops) * 20.0 / 1e6,
+        }
+    }
+
+    pub fn row(system: System, operation: Operation, ops: u64, cpu_us: f64) -> Row {
+        let case = Case { system, operation, clients: 64, connections: Connections::PerClient };
+        Row::new(case, &[turn(ops, cpu_us)])
+    }
+
+    pub fn shared(mut row: Row) -> Row {
+        row.case.connections = Connections::Shared;
+        row
+    }
+
+    #[test]
+    fn a_row_has_exactly_the_documented_fields() {
+        let expected = serde_json::json!({
+            "system": "etcd", "operation": "acquire", "clients": 64, "connections": "per_client",
+            "ops_per_s": 500.0, "p50_us": 10, "p99_us": 20, "cpu_s_per_1000": 1.5,
+            "load_cpu_s_per_1000": 0.02, "bytes_per_op": 2.5,
+        });
+        assert_eq!(serde_json::to_value(row(Etcd, Acquire, 500, 1_500.0)).unwrap(), expected);
+    }
+
+    #[test]
+    fn each_figure_is_the_median_of_its_turns() {
+        let case = row(Etcd, Renew, 1, 1.0).case;
+        let row = Row::new(case, &[turn(300, 200.0), turn(100, 100.0), turn(200, 900.0)]);
+        assert_eq!((row.ops_per_s, row.servers_us(), row.rate_range), (200.0, 200.0, (100.0, 300.0)));
+    }
+
+    #[test]
+    fn only_etcd_with_several_clients_also_shares_a_connection() {
+        let cases = |clients| {
+            let cases = Case::all(&[Lookup], &[Holdfast, Etcd, Zookeeper], clients);
+            cases.into_iter().map(|case| (case.system, case.connections)).collect::<Vec<_>>()
         };
-        let row = Row::new(System::Etcd, Operation::Acquire, 64, &measured);
-        let value = serde_json::to_value(&row).unwrap();
-        let mut names: Vec<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
-        names.sort_unstable();
-        assert_eq!(
-            names,
-            [
-                "bytes_per_op",
-                "clients",
-                "cpu_s_per_1000",
-                "operation",
-                "ops_per_s",
-                "p50_us",
-                "p99_us",
-                "system"
-            ]
-        );
-        assert_eq!((row.ops_per_s, row.cpu_s_per_1000, row.bytes_per_op), (500.0, 1.5, 2.5));
+        let own = Connections::PerClient;
+        assert_eq!(cases(64), [(Holdfast, own), (Etcd, own), (Etcd, Connections::Shared)]);
+        assert_eq!(cases(1), [(Holdfast, own), (Etcd, own)]);
     }
 
     #[test]
-    fn batches_are_compared_with_single_renewals() {
+    fn each_ratio_is_to_the_variant_of_etcd_that_is_best_at_it() {
         let rows = [
-            row(System::Holdfast, Operation::Acquire, 900.0, 30),
-            row(System::Holdfast, Operation::RenewBatched, 700.0, 99),
-            row(System::Etcd, Operation::Acquire, 100.0, 100),
-            row(System::Etcd, Operation::Renew, 50.0, 100),
-            row(System::Postgres, Operation::Renew, 100.0, 100),
+            row(Holdfast, LookupTemplate, 900, 120.0),
+            row(Etcd, Acquire, 800, 10.0),
+            row(Etcd, Lookup, 600, 150.0),
+            shared(row(Etcd, Lookup, 450, 100.0)),
         ];
-        let ratios = ratios(&rows);
-        let lines = ratio_lines(&ratios);
-        assert_eq!(ratios.len(), 4, "{lines:?}");
-        assert!(lines[0].contains("9.00 ×") && lines[2].contains("0.30 ×"), "{lines:?}");
-        assert!(lines[3].contains("renew_batched") && lines[3].contains("7.00 ×"), "{lines:?}");
+        let [comparison] = &comparisons(&rows)[..] else { panic!("not one comparison") };
+        assert_eq!((comparison.rate, comparison.cpu), (1.5, 1.2));
+        assert_eq!(comparison.verdicts(), ["rate ≥ 1.3: met", "CPU < 1: MISSED"]);
     }
 
     #[test]
-    fn locks_must_match_the_rate_of_zookeeper() {
-        for (ops_per_s, verdict) in [(100.0, "met"), (99.0, "MISSED")] {
+    fn locks_have_a_bar_only_against_zookeeper() {
+        for (ops, verdict) in [(150, "rate ≥ 1.5: met"), (149, "rate ≥ 1.5: MISSED")] {
             let rows = [
-                row(System::Holdfast, Operation::Lock, ops_per_s, 30),
-                row(System::Zookeeper, Operation::Acquire, 100.0, 100),
+                row(Holdfast, Lock, ops, 1.0),
+                row(Etcd, Acquire, 50, 1.0),
+                row(Zookeeper, Acquire, 100, 1.0),
             ];
-            let lines = ratio_lines(&ratios(&rows));
-            assert!(lines[0].ends_with(verdict), "{lines:?}");
+            let verdicts: Vec<_> = comparisons(&rows).iter().map(Comparison::verdicts).collect();
+            assert_eq!(verdicts, [vec![], vec![verdict]]);
         }
     }
 
     #[test]
-    fn locks_are_compared_with_the_acquisitions_of_etcd_and_have_no_bar() {
+    fn batches_are_compared_only_with_the_single_renewals_of_postgres() {
         let rows = [
-            row(System::Holdfast, Operation::Lock, 900.0, 30),
-            row(System::Etcd, Operation::Acquire, 100.0, 100),
-            row(System::Etcd, Operation::Renew, 50.0, 100),
+            row(Holdfast, RenewBatched, 700, 1.0),
+            row(Etcd, Renew, 50, 1.0),
+            row(Postgres, Renew, 100, 1.0),
         ];
-        let values: Vec<_> = ratios(&rows).into_iter().map(|ratio| (ratio.value, ratio.bar)).collect();
-        assert_eq!(values, [(9.0, None), (1.0, None), (0.3, None)]);
-    }
-
-    #[test]
-    fn lookups_are_compared_with_the_reads_of_etcd() {
-        let systems: Vec<_> = System::ALL.into_iter().filter(|it| Operation::Lookup.is_of(*it)).collect();
-        assert_eq!(systems, [System::Holdfast, System::Etcd, System::Etcd35]);
-        let rows = [
-            row(System::Holdfast, Operation::Lookup, 900.0, 30),
-            row(System::Etcd, Operation::Acquire, 100.0, 100),
-            row(System::Etcd, Operation::Lookup, 450.0, 60),
-        ];
-        let values: Vec<_> = ratios(&rows).into_iter().map(|ratio| (ratio.value, ratio.bar)).collect();
-        assert_eq!(values, [(2.0, Some(Bar::AtLeast(1.0))), (1.0, None), (0.5, None)]);
-    }
-
-    #[test]
-    fn the_middle_of_repetitions_is_taken() {
-        let rows = [3.0, 1.0, 2.0].map(|rate| row(System::Etcd, Operation::Renew, rate, 1));
-        assert_eq!(middle(System::Etcd, Operation::Renew, &rows).unwrap().ops_per_s, 2.0);
-        assert!(middle(System::Holdfast, Operation::Renew, &rows).is_none());
-        assert!(middle(System::Etcd, Operation::Acquire, &rows).is_none());
+        let rates: Vec<_> = comparisons(&rows).iter().map(|comparison| comparison.rate).collect();
+        assert_eq!(rates, [7.0]);
     }
 }

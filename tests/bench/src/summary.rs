@@ -1,18 +1,22 @@
-//! The page that `bench compare` ends with: Markdown, and a plot beside it.
+//! The page that `bench compare` ends with: Markdown, and a chart beside it.
 
+use crate::chart;
 use crate::load::float;
-use crate::plot::{self, Panel, Series};
 use crate::problem::{During, Result};
-use crate::report::{self, Operation, Row, System};
+use crate::report::{self, Bar, Operation, Row};
 use std::path::Path;
 use std::process::Command;
 
 /// Stands for a fact that cannot be read, which must not fail a run.
 const UNKNOWN: &str = "unknown";
 
-const NOTES: &str = "Syncs are cache flushes of the block device, of all nodes together. The kernel merges concurrent ones.
-A dash means that the device counts none. etcd and ZooKeeper renew in memory, and one request renews a whole session.
-PostgreSQL is one node. `tests/bench/README.md` describes each operation.";
+const RATIOS_NOTE: &str =
+    "Each ratio is Holdfast's figure divided by the other system's. For etcd that is the better of two
+variants: a connection for each client, or one for all. CPU is that of all servers for one operation.";
+
+const MEASUREMENTS_NOTE: &str = "Each figure is the median of the turns. The load is one process on the same cores, which runs
+the clients and Holdfast's simulated drones. Syncs are cache flushes of the block device, of all nodes together; the kernel merges
+concurrent ones, and a dash means that the device counts none. `tests/bench/README.md` describes each operation.";
 
 /// Returns the first line that a program prints, or "unknown".
 pub fn first_line(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> String {
@@ -49,87 +53,76 @@ fn table(head: &str, lines: impl Iterator<Item = String>) -> String {
     all.map(|line| format!("| {line} |")).collect::<Vec<_>>().join("\n")
 }
 
-fn bars(rows: &[Row]) -> String {
-    let lines = report::ratios(rows).into_iter().filter_map(|ratio| {
-        let verdict = ratio.bar?.verdict(ratio.value);
-        Some(format!("{} | {:.3} | {verdict}", ratio.what, ratio.value))
+fn ratios(rows: &[Row]) -> String {
+    let lines = report::comparisons(rows).into_iter().map(|comparison| {
+        let ours = comparison.ours;
+        // The times of a batch are those of a frame.
+        let time = |ratio: f64| match ours.case.operation {
+            Operation::RenewBatched => "–".to_owned(),
+            _ => format!("{ratio:.2} ×"),
+        };
+        format!(
+            "{} | {} | {:.0} | {} | {:.0} | **{:.2} ×** | {:.2} × | {} | {} | {}",
+            ours.case.request(),
+            ours.case.clients,
+            ours.ops_per_s,
+            comparison.fastest.case.request(),
+            comparison.fastest.ops_per_s,
+            comparison.rate,
+            comparison.cpu,
+            time(comparison.p50),
+            time(comparison.p99),
+            comparison.verdicts().join("; "),
+        )
     });
-    table("Holdfast's | ratio | bar", lines)
+    let head = "request | clients | per second | compared with | per second | rate | CPU | p50 | p99 | bars";
+    let scaling = report::scaling(rows).map(|ratio| {
+        let verdict = Bar::AtLeast(1.0).verdict(ratio);
+        format!("\n\n256 clients connect to free keys at {ratio:.2} × the rate of 64 ({verdict}).")
+    });
+    format!("{}\n\n{RATIOS_NOTE}{}", table(head, lines), scaling.unwrap_or_default())
 }
 
 fn measurements(rows: &[Row]) -> String {
     let lines = rows.iter().map(|row| {
+        let (slowest, fastest) = row.rate_range;
         format!(
-            "{} | {} | {} | {:.0} | {:.2} | {:.2} | {:.4} | {:.0} | {}",
-            row.operation,
-            row.clients,
-            row.system,
+            "{} | {} | {:.0} | {slowest:.0} to {fastest:.0} | {:.2} | {:.2} | {:.1} | {:.1} | {:.0} | {}",
+            row.case.label(),
+            row.case.clients,
             row.ops_per_s,
             float(row.p50_us) / 1000.0,
             float(row.p99_us) / 1000.0,
-            row.cpu_s_per_1000,
+            row.servers_us(),
+            row.load_us(),
             row.bytes_per_op,
             row.syncs_per_op.map_or_else(|| "–".to_owned(), |syncs| format!("{syncs:.4}")),
         )
     });
-    table("operation | clients | system | ops/s | p50 ms | p99 ms | CPU ms/op | bytes/op | syncs/op", lines)
+    let head = "request | clients | per second | range of the turns | p50, ms | p99, ms | servers' CPU for each, µs \
+        | load's CPU for each, µs | bytes for each | syncs for each";
+    format!("{}\n\n{MEASUREMENTS_NOTE}", table(head, lines))
 }
 
-fn ratios(rows: &[Row]) -> String {
-    let lines = report::pairs(rows).into_iter().map(|(ours, theirs)| {
-        let time = |our_us: u64, their_us: u64| {
-            if ours.operation != Operation::RenewBatched {
-                format!("{:.2}", float(our_us) / float(their_us.max(1)))
-            } else {
-                "–".to_owned()
-            }
-        };
-        format!(
-            "{} | {} | {} | {:.2} | {} | {}",
-            ours.operation,
-            ours.clients,
-            theirs.system,
-            ours.ops_per_s / theirs.ops_per_s,
-            time(ours.p50_us, theirs.p50_us),
-            time(ours.p99_us, theirs.p99_us),
-        )
-    });
-    table("operation | clients | Holdfast divided by | ops/s | p50 | p99", lines)
+/// Returns the page's two tables.
+pub fn tables(rows: &[Row]) -> String {
+    format!("## Ratios\n\n{}\n\n## Measurements\n\n{}", ratios(rows), measurements(rows))
 }
 
-fn panel(rows: &[Row], title: &'static str, operation: Operation, value: fn(&Row) -> f64) -> Panel {
-    let mut series = Vec::new();
-    for system in System::ALL {
-        let own = rows.iter().filter(|row| row.system == system && row.operation == operation);
-        let points: Vec<(f64, f64)> = own.map(|row| (float(row.clients as u64), value(row))).collect();
-        if !points.is_empty() {
-            series.push(Series { name: system.to_string(), points });
-        }
-    }
-    Panel { title, series }
-}
-
-/// Writes the page to `path`, and its plot to the same name with `.svg`. `facts` describe the run, one line each.
+/// Writes the page to `path`, and its chart to the same name with `.svg`. `facts` describe the run, one line each.
 pub fn write(path: &Path, facts: &[String], rows: &[Row]) -> Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).during(parent.display())?;
     }
-    let panels = vec![
-        panel(rows, "acquisitions per second", Operation::Acquire, |row| row.ops_per_s),
-        panel(rows, "p99 of an acquisition, ms", Operation::Acquire, |row| float(row.p99_us) / 1000.0),
-        panel(rows, "single renewals per second", Operation::Renew, |row| row.ops_per_s),
-    ];
     let svg = path.with_extension("svg");
-    let picture = plot::draw("Over the number of clients; both axes are logarithmic", panels);
-    std::fs::write(&svg, picture).during(svg.display())?;
-    let parts = [
-        format!("# Benchmark results\n\n- {}", facts.join("\n- ")),
-        format!("## Bars\n\n{}", bars(rows)),
-        format!("![Rates and times]({})", svg.file_name().unwrap_or_default().to_string_lossy()),
-        format!("## Measurements\n\n{}\n\n{NOTES}", measurements(rows)),
-        format!("## Ratios\n\n{}\n", ratios(rows)),
-    ];
-    std::fs::write(path, parts.join("\n\n")).during(path.display())?;
+    std::fs::write(&svg, chart::draw(rows)).during(svg.display())?;
+    let page = format!(
+        "# The key store beside its peers\n\n![Rates, and CPU for each operation]({})\n\n{}\n\n## The run\n\n- {}\n",
+        svg.file_name().unwrap_or_default().to_string_lossy(),
+        tables(rows),
+        facts.join("\n- "),
+    );
+    std::fs::write(path, page).during(path.display())?;
     println!("written to {}", path.display());
     Ok(())
 }
@@ -137,35 +130,34 @@ pub fn write(path: &Path, facts: &[String], rows: &[Row]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::System::{Etcd35, Holdfast};
+    use crate::report::tests::{row, shared};
 
     #[test]
-    fn the_page_shows_missed_bars_ratios_and_syncs() {
-        let row = |system: System, clients: usize, ops_per_s: f64| Row {
-            system,
-            operation: Operation::Acquire,
-            clients,
-            ops_per_s,
-            p50_us: 10,
-            p99_us: 20,
-            cpu_s_per_1000: 0.1,
-            bytes_per_op: 1.0,
-            syncs_per_op: Some(0.5),
-        };
+    fn the_page_and_its_chart_show_both_variants_of_etcd() {
+        let mut many = row(Holdfast, Operation::Acquire, 600, 300.0);
+        many.case.clients = 256;
         let rows = [
-            row(System::Holdfast, 64, 500.0),
-            row(System::Etcd35, 64, 100.0),
-            row(System::Holdfast, 256, 600.0),
-            Row { operation: Operation::Lock, ..row(System::Holdfast, 64, 800.0) },
-            row(System::Zookeeper, 64, 1_000.0),
+            row(Holdfast, Operation::Acquire, 500, 300.0),
+            row(Etcd35, Operation::Acquire, 100, 400.0),
+            shared(row(Etcd35, Operation::Acquire, 1_000, 200.0)),
+            many,
         ];
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/page.md");
         write(&path, &[machine()], &rows).unwrap();
         let page = std::fs::read_to_string(&path).unwrap();
-        for part in ["0.800 | ≥ 1.00: MISSED", "1.200 | ≥ 1.00: met", "etcd35 | 5.00 | 1.00", "| 0.5000 |"]
-        {
+        for part in [
+            "| 1000 | **0.50 ×** | 1.50 × | 1.00 × | 1.00 × | rate ≥ 1.2: MISSED |",
+            "| etcd 3.5: lock | 64 | 100 |",
+            "| etcd 3.5: lock, one connection | 64 | 1000 |",
+            "| 300.0 | 20.0 |",
+            "1.20 × the rate of 64 (≥ 1: met)",
+        ] {
             assert!(page.contains(part), "{part} is not in {page}");
         }
-        assert!(path.with_extension("svg").is_file());
+        let chart = std::fs::read_to_string(path.with_extension("svg")).unwrap();
+        assert!(chart.contains(">etcd 3.5: lock<") && chart.contains(">200 + 20<"), "{chart}");
+        assert!(!chart.contains(">600<"), "256 clients are in {chart}");
     }
 }

@@ -8,8 +8,8 @@
 //! - *renew*: `LeaseKeepAlive` of that lease, on one stream for each client. It renews all locks of the client. The leader
 //!   answers it from memory: it is neither written nor replicated.
 //!
-//! Each client has its own connection, by default to the leader. That is faster for etcd, because a follower forwards each
-//! keepalive to the leader over HTTP.
+//! Clients connect to the leader by default. That is faster for etcd, because a follower forwards each keepalive to the leader
+//! over HTTP. Every operation is measured with both kinds of [`Connections`].
 
 mod grpc;
 mod messages;
@@ -38,6 +38,16 @@ const NODES: usize = 3;
 const READY_MAX: Duration = Duration::from_secs(30);
 /// Pause before asking again whether it has one.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// How clients reach a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Connections {
+    /// Each client has its own connection, as separate programs do.
+    PerClient,
+    /// All clients of a node share one connection, as the tasks of one program do. It saves etcd many system calls.
+    Shared,
+}
 
 /// A running cluster.
 pub struct Cluster {
@@ -106,20 +116,23 @@ impl Cluster {
         Servers::new(self.nodes.iter().map(Server::pid).collect(), &self.dir)
     }
 
-    async fn connect(&self, client: usize, place: NodeChoice) -> Result<Connection> {
-        Connection::open(self.addrs[place.node(client, self.leader, NODES)]).await
-    }
-
     /// Returns clients that acquire locks. Each has one lease, which it renews after every `renew_every`.
     pub async fn acquirers(
         &self,
         count: usize,
         place: NodeChoice,
+        connections: Connections,
         renew_every: Duration,
     ) -> Result<Vec<Acquirer>> {
         let mut clients = Vec::with_capacity(count);
+        let mut latest: [Option<Connection>; NODES] = Default::default();
         for client in 0..count {
-            let connection = self.connect(client, place).await?;
+            let node = place.node(client, self.leader, NODES);
+            let connection = match (&latest[node], connections) {
+                (Some(open), Connections::Shared) => open.clone(),
+                _ => Connection::open(self.addrs[node]).await?,
+            };
+            latest[node] = Some(connection.clone());
             let granted: LeaseGrantResponse =
                 connection.unary("/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl: TTL_S }).await?;
             if granted.id == 0 {

@@ -49,6 +49,8 @@ enum Order {
     End { backend: String, at: Instant },
     /// End all backends now. With a time, close the session first and open the next one then.
     EndAll(Option<Instant>),
+    /// Renew all keys now, besides the rounds of its schedule.
+    Renew,
     /// Return the backends and tokens that it holds.
     Keys(oneshot::Sender<Vec<(String, u64)>>),
 }
@@ -195,6 +197,7 @@ impl Life {
                             return Ok(back);
                         }
                     }
+                    Order::Renew => self.asking = Some((Instant::now(), Instant::now())),
                     // Fails only if the asking task has ended.
                     Order::Keys(answer) => drop(answer.send(drone.keys())),
                 }
@@ -329,6 +332,14 @@ impl Fleet {
         for orders in &self.orders[drones] {
             // Fails only if the drone has stopped.
             let _ = orders.send(Order::EndAll(back));
+        }
+    }
+
+    /// Orders each drone to renew all its keys. An idle drone does so at its next ping, within a second.
+    pub fn renew_now(&self) {
+        for orders in &self.orders {
+            // Fails only if the drone has stopped.
+            let _ = orders.send(Order::Renew);
         }
     }
 

@@ -32,7 +32,8 @@ fn request_id() -> String {
 /// A connection to one controller.
 pub struct HttpClient {
     stream: TcpStream,
-    host: String,
+    /// The header lines of every request.
+    common_headers: String,
     request: Vec<u8>,
     read: BytesMut,
     /// Bytes of the last answer, which the next request removes.
@@ -68,11 +69,16 @@ impl HttpClient {
         stream.set_nodelay(true).during("TCP_NODELAY")?;
         Ok(Self {
             stream,
-            host: addr.to_string(),
+            common_headers: format!("host: {addr}\r\n"),
             request: Vec::new(),
             read: BytesMut::with_capacity(4096),
             answered: 0,
         })
+    }
+
+    /// Adds a header to all its requests.
+    pub fn add_header(&mut self, name: &str, value: &str) {
+        self.common_headers += &format!("{name}: {value}\r\n");
     }
 
     /// Posts JSON and returns status and body of the answer.
@@ -100,11 +106,12 @@ impl HttpClient {
         self.read.advance(self.answered);
         self.answered = 0;
         self.request.clear();
-        let (host, length) = (&self.host, body.len());
+        let common = &self.common_headers;
+        let length = body.len();
         std::io::Write::write_fmt(
             &mut self.request,
             format_args!(
-                "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+                "{method} {path} HTTP/1.1\r\n{common}{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
             ),
         )
         .during("a request")?;

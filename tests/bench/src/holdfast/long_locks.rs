@@ -6,7 +6,7 @@ use crate::load::{self, Client, Measured, Span, float};
 use crate::locks::post;
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
-use crate::usage::Servers;
+use crate::usage::{Servers, own_cpu_s};
 use futures::future::try_join_all;
 use holdfast_api::limits::ROUND_LOCKS_MAX;
 use holdfast_api::lock::{LockLease, NamedLock, RenewLocks, RenewedLocks};
@@ -33,7 +33,7 @@ impl LongLocker {
     pub async fn open(cluster: &Cluster, count: usize, place: NodeChoice) -> Result<Vec<Self>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
-            let http = HttpClient::open(cluster.addr(client, place)).await?;
+            let http = cluster.open_for_locks(client, place).await?;
             clients.push(Self { http, client, held: VecDeque::new(), schedule: None });
         }
         Ok(clients)
@@ -58,11 +58,13 @@ impl LongLocker {
         let (mut measured, mut clients) = load::run(clients, window(span.measured), servers).await?;
 
         let cpu_s = servers.cpu_s()?;
+        let driver_cpu_s = own_cpu_s(std::process::id())?;
         let written = servers.written_bytes()?;
         let begin = Instant::now();
         try_join_all(clients.iter_mut().map(Self::renew_all)).await?;
         measured.seconds += begin.elapsed().as_secs_f64();
         measured.servers_cpu_s += servers.cpu_s()? - cpu_s;
+        measured.driver_cpu_s += own_cpu_s(std::process::id())? - driver_cpu_s;
         servers.sync()?;
         measured.bytes_per_op +=
             float(servers.written_bytes()?.saturating_sub(written)) / float(measured.ops);

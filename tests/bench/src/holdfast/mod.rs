@@ -3,9 +3,10 @@
 //! What is measured:
 //!
 //! - *acquire*: `POST /ctrl/connect` to a free key, with one request in flight for each client. Meanwhile the drones
-//!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too. Each drone
-//!   also renews all its keys in the window.
+//!   answer each spawn with one report of four states, which is written, replicated and synced too. Each drone also renews all
+//!   its keys in the window.
 //! - *lookup*: `POST /ctrl/connect` to a held key, which is a linearizable read. The drones renew as for *acquire*.
+//! - *lookup_template*: the same by template, with an access token of the role `connect`.
 //! - *lock*: `POST /ctrl/key/acquire` of a free key, with the headers that the clients send. No backend is started.
 //! - *long_lock*: the same, and each client renews all its locks by `POST /ctrl/key/renew-round`.
 //! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
@@ -18,18 +19,19 @@
 //! Every renewal is part of an entry that a quorum has synced. Clients and drones connect to the leader by default, as
 //! `holdfast-client` and the real drone do.
 
+pub mod connects;
 pub mod fleet;
 pub mod hosted;
 pub mod http;
 pub mod lock_holders;
 pub mod long_locks;
-pub mod lookup;
 
 use crate::load::Client;
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
 use futures::TryStreamExt;
+use holdfast_api::http::{CLUSTER_HEADER, MANAGED_HEADER};
 use holdfast_client::KeyFilter;
 use holdfast_tests::harness;
 use holdfast_tests::sim_drone::{Behaviour, Identity, LeanDrone as Drone};
@@ -57,6 +59,12 @@ pub struct Cluster {
     pub leader: usize,
     /// The ttl that the clients of the long runs ask for, in milliseconds.
     pub ttl_ms: Option<u64>,
+    /// The id by which clients name the cluster in each request.
+    id: String,
+}
+
+fn builder(lease: &str, election_timeout: Option<&str>) -> harness::ClusterBuilder {
+    harness::Cluster::builder().drones(0).lease(lease).election_timeout(election_timeout.unwrap_or_default())
 }
 
 /// Returns the body of a connect to `key`.
@@ -119,13 +127,19 @@ impl Cluster {
         election_timeout: Option<&str>,
         flags: &[(&str, &str)],
     ) -> Result<Self> {
-        let mut builder = harness::Cluster::builder()
-            .drones(0)
-            .lease(lease)
-            .election_timeout(election_timeout.unwrap_or_default());
+        let mut builder = builder(lease, election_timeout);
         for (flag, value) in flags {
             builder = builder.controller_flag(flag, value);
         }
+        Self::form(builder).await
+    }
+
+    /// As [`Self::start`], but every request needs an access token.
+    pub async fn start_with_tokens(election_timeout: Option<&str>) -> Result<Self> {
+        Self::form(builder(LEASE, election_timeout).tokens()).await
+    }
+
+    async fn form(builder: harness::ClusterBuilder) -> Result<Self> {
         let inner = builder.start().await;
         let addrs = inner
             .urls()
@@ -133,7 +147,8 @@ impl Cluster {
             .map(|url| url.trim_start_matches("http://").parse().during(url))
             .collect::<Result<_>>()?;
         let leader = inner.leader().await;
-        Ok(Self { inner, addrs, leader, ttl_ms: None })
+        let id = inner.info().await.cluster_id.during("the cluster has no id")?;
+        Ok(Self { inner, addrs, leader, ttl_ms: None, id })
     }
 
     /// Kills the leader, and starts it again once another controller leads. Returns the time of the kill.
@@ -161,8 +176,27 @@ impl Cluster {
         self.addrs[place.node(client, self.leader, self.addrs.len())]
     }
 
+    /// Opens the connection of client number `client`, with the headers that the Rust client sends in every request.
+    async fn open(&self, client: usize, place: NodeChoice, access_token: Option<&str>) -> Result<HttpClient> {
+        let mut http = HttpClient::open(self.addr(client, place)).await?;
+        http.add_header(CLUSTER_HEADER, &self.id);
+        http.add_header("accept", "*/*");
+        if let Some(token) = access_token {
+            http.add_header("authorization", &format!("Bearer {token}"));
+        }
+        Ok(http)
+    }
+
+    /// Opens the connection of a client whose program releases its locks by itself, as `hold` and `Lease` do.
+    async fn open_for_locks(&self, client: usize, place: NodeChoice) -> Result<HttpClient> {
+        let mut http = self.open(client, place, None).await?;
+        http.add_header(MANAGED_HEADER, "true");
+        Ok(http)
+    }
+
     fn identity(&self, drone: usize) -> Identity {
-        Identity::new(&self.inner.name, &format!("dr-{drone}"), "bench")
+        let token = self.inner.token.clone().unwrap_or_default();
+        Identity { token, ..Identity::new(&self.inner.name, &format!("dr-{drone}"), "bench") }
     }
 
     /// Opens the sessions of `count` drones. `pool` names the pool of each.
@@ -183,7 +217,7 @@ impl Cluster {
 
     /// Waits until a drone of `pool` takes a backend, for which its first heartbeat must have been recorded.
     pub async fn wait_ready(&self, pool: &str, place: NodeChoice) -> Result<()> {
-        let mut http = HttpClient::open(self.addr(0, place)).await?;
+        let mut http = self.open(0, place, self.inner.token.as_deref()).await?;
         let end = Instant::now() + READY_MAX;
         for number in 0.. {
             let body = connect_body(&self.inner.name, pool, &format!("ready-{pool}-{number}"));
@@ -197,20 +231,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns clients that acquire keys.
-    pub async fn acquirers(&self, count: usize, place: NodeChoice) -> Result<Vec<Acquirer>> {
-        let mut clients = Vec::with_capacity(count);
-        for client in 0..count {
-            clients.push(Acquirer {
-                http: HttpClient::open(self.addr(client, place)).await?,
-                cluster: self.inner.name.clone(),
-                prefix: format!("load-{client}"),
-                number: 0,
-            });
-        }
-        Ok(clients)
-    }
-
     /// Returns clients that send that request.
     pub async fn lockers(
         &self,
@@ -220,7 +240,7 @@ impl Cluster {
     ) -> Result<Vec<Locker>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
-            let http = HttpClient::open(self.addr(client, place)).await?;
+            let http = self.open_for_locks(client, place).await?;
             clients.push(Locker { http, request, client, number: 0 });
         }
         Ok(clients)
@@ -300,23 +320,6 @@ impl Working {
             drones.push(task.await.during("a drone")??);
         }
         Ok(drones)
-    }
-}
-
-/// Connects to one free key after another.
-pub struct Acquirer {
-    http: HttpClient,
-    cluster: String,
-    prefix: String,
-    number: u64,
-}
-
-impl Client for Acquirer {
-    async fn once(&mut self) -> Result<u64> {
-        self.number += 1;
-        let body = connect_body(&self.cluster, "", &format!("{}-{}", self.prefix, self.number));
-        connect(&mut self.http, &body, |_| ()).await?;
-        Ok(1)
     }
 }
 

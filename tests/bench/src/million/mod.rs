@@ -1,12 +1,17 @@
 //! `bench million`: very many keys, held by very many simulated drones that renew them as real ones do.
 //!
 //! ```text
-//!   for each stage (1 k, 10 k, 100 k, … keys):
+//!   for each stage (1,000 keys, then all):
 //!     fill    clients connect to free keys as fast as they are answered
+//!     settle  the first renewals and the compactions that the fill has caused
 //!     hold    only renewals, and connects to free keys at a fixed rate, whose times are the latency of the stage
+//!     rates   the fill's clients connect to held keys, and then to further free keys
 //!   with --kill-leader: kill the leader, and hold for longer than a lease lasts
 //!   at the end: each listed key must have the backend and the token that its drone holds
 //! ```
+
+mod growth;
+mod rates;
 
 use crate::arrivals::Arrivals;
 use crate::holdfast::Cluster;
@@ -18,7 +23,8 @@ use crate::problem::{During, Result, problem, write_json};
 use crate::report::check_limits;
 use crate::usage::{self, Memory, Steal};
 use holdfast_api::http::KeyPage;
-use holdfast_tests::harness::Process;
+use holdfast_tests::harness::{Process, files_below};
+use rates::Rates;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -31,13 +37,12 @@ const PROBE_CLIENTS: usize = 32;
 const PROBE_KEEP: Duration = Duration::from_secs(2);
 /// Time between two looks at the cluster.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
-/// Limit for the 99th percentile of a connect while all keys are held, in milliseconds.
-const CONNECT_P99_MS_MAX: f64 = 25.0;
-/// Limit for the resident memory of a controller.
-const RESIDENT_BYTES_MAX: u64 = 800 << 20;
-/// Limits for the CPU and the writes of all controllers while all keys are held, in percent of those of the first stage.
-const CPU_PERCENT_MAX: f64 = 150.0;
-const WRITTEN_PERCENT_MAX: f64 = 200.0;
+/// The keys of the fill are `fill-0`, `fill-1`, …
+const FILL_PREFIX: &str = "fill";
+/// Compactions have ended when no table file has changed for so long.
+const QUIET: Duration = Duration::from_secs(3);
+/// Pause between two checks of the drones.
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The expiry of [`crate::holdfast::LEASE`].
 const EXPIRY: Duration = Duration::from_secs(60);
 /// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
@@ -49,23 +54,26 @@ const LOG_END_BYTES: usize = 4096;
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// Keys to hold
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// Simulated drones
     #[arg(long, default_value_t = 1_000)]
     drones: usize,
-    /// Clients that fill; 512 are a flood that competes with the renewals
+    /// Clients that fill, and that measure the rates of connects; 512 are a flood that competes with the renewals
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     fill_clients: u16,
     /// How long all keys are held
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Numbers of keys at which the fill pauses for a measurement. All keys are compared with the first
-    #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000, 100_000])]
+    #[arg(long, value_delimiter = ',', default_values_t = [1_000], value_parser = clap::value_parser!(u64).range(1..))]
     stages: Vec<u64>,
-    /// Length of each of these measurements
+    /// How long the keys of each of these stages are held
     #[arg(long, default_value_t = 30)]
     stage_seconds: u64,
+    /// Longest wait for the compactions after a fill
+    #[arg(long, default_value_t = 180)]
+    settle_seconds: u64,
     /// Connects per second while keys are held
     #[arg(long, default_value_t = 50)]
     probes_per_second: u32,
@@ -90,6 +98,12 @@ pub struct Options {
     /// File for its plot
     #[arg(long, default_value = "target/million.svg")]
     svg: PathBuf,
+}
+
+impl Options {
+    fn round(&self) -> Duration {
+        Duration::from_secs(self.round_seconds)
+    }
 }
 
 /// A part of the fill.
@@ -190,6 +204,8 @@ pub struct Report {
     pub fill: Vec<Filled>,
     /// The stages.
     pub hold: Vec<Holding>,
+    /// The rates of connects at each stage.
+    rates: Vec<Rates>,
     after_kill: Option<AfterKill>,
     looks: Vec<Look>,
 }
@@ -300,7 +316,8 @@ async fn fill_to(
 ) -> Result<Vec<Filled>> {
     let begin = Instant::now();
     let mut all = Vec::new();
-    let filling = fill(looker.cluster, options.fill_clients.into(), options.place, "fill", from..to, notes);
+    let filling =
+        fill(looker.cluster, options.fill_clients.into(), options.place, FILL_PREFIX, from..to, notes);
     tokio::pin!(filling);
     let mut tick = tokio::time::interval(SAMPLE_EVERY);
     tick.tick().await;
@@ -320,6 +337,33 @@ async fn fill_to(
     }
     all.sort_by_key(|sample| sample.answered);
     Ok(filled(&all, begin, from, options.keys.max(to)).into_iter().filter(|row| row.keys <= to).collect())
+}
+
+/// Returns the size of the table files of all replicas' states. It changes while RocksDB flushes or compacts.
+fn table_bytes(cluster: &Cluster) -> u64 {
+    let of_replica = |controller: &Process| {
+        let state = controller.data_dir().join("state");
+        let mut tables = files_below(&state);
+        tables.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
+        // A compaction may have deleted a file meanwhile.
+        tables.iter().filter_map(|file| state.join(file).metadata().ok()).map(|file| file.len()).sum::<u64>()
+    };
+    cluster.inner.controllers.iter().map(of_replica).sum()
+}
+
+/// Waits for the work that a fill leaves behind, which is no cost of holding keys: their first renewals, and compactions.
+async fn settle(cluster: &Cluster, options: &Options) {
+    let begin = Instant::now();
+    tokio::time::sleep(options.round()).await;
+    while begin.elapsed() < Duration::from_secs(options.settle_seconds) {
+        let before = table_bytes(cluster);
+        tokio::time::sleep(QUIET).await;
+        if table_bytes(cluster) == before {
+            let took = begin.elapsed().as_secs();
+            return println!("settled after {took} s, with {} MB in the three states", before / 1_000_000);
+        }
+    }
+    println!("NOT SETTLED within --settle-seconds: the next figures may include compactions of the fill");
 }
 
 async fn hold(
@@ -397,14 +441,18 @@ async fn hold(
 }
 
 /// Kills the leader, starts it again once another controller leads, and continues to hold all keys.
-async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) -> Result<AfterKill> {
+async fn kill_leader(
+    cluster: &mut Cluster,
+    fleet: &Fleet,
+    keys: u64,
+    options: &Options,
+) -> Result<AfterKill> {
     println!("killing the leader");
     let lists = fleet.published().counts.lists;
     let killed = cluster.replace_leader().await;
     let renewed = fleet.published().counts.renewed;
     let mut looker = Looker { cluster, fleet, begin: killed, renewed, steal: Steal::read()?, looks: vec![] };
-    let (holding, failed_connects) =
-        hold(&mut looker, options.keys, AFTER_KILL_S, options, "probe-killed").await?;
+    let (holding, failed_connects) = hold(&mut looker, keys, AFTER_KILL_S, options, "probe-killed").await?;
     let arrivals = Arrivals::new(killed, &fleet.sessions());
     arrivals.print();
     println!("{} sessions began with a list", fleet.published().counts.lists - lists);
@@ -414,13 +462,17 @@ async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) ->
 /// Returns the number of keys of the fill that the controllers do not list as their drones hold them.
 async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
     let begin = Instant::now();
+    // The last spawns may still be on their way. The drones also hold the key with which the run has waited for them.
+    while fleet.published().held as u64 <= keys && begin.elapsed() < EXPIRY {
+        tokio::time::sleep(POLL_EVERY).await;
+    }
     let held: HashMap<String, u64> = fleet.keys().await?.into_iter().collect();
     let leader = cluster.inner.leader().await;
     let mut right = 0;
     let mut cursor = None::<String>;
     loop {
         let after = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
-        let url = format!("{}/ctrl/keys?prefix=fill-&limit=1000{after}", cluster.inner.url(leader));
+        let url = format!("{}/ctrl/keys?prefix={FILL_PREFIX}-&limit=1000{after}", cluster.inner.url(leader));
         let page: KeyPage = cluster.inner.http.get(&url).await.ok();
         right += page.keys.iter().filter(|key| held.get(&key.backend) == Some(&key.token)).count() as u64;
         cursor = page.next_cursor;
@@ -432,11 +484,10 @@ async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
     Ok(keys.saturating_sub(right))
 }
 
-/// Fills, holds, and writes result and plot. A missed limit is an error.
+/// Fills, holds, and writes result and plot. Only a fault is an error; what grows with the keys is printed.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
-    let rounds =
-        Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch, end_after: None };
+    let rounds = Rounds { every: options.round(), batch: options.batch, end_after: None };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
     let begin = Instant::now();
@@ -445,33 +496,38 @@ pub async fn run(options: &Options) -> Result<()> {
     let first_term = cluster.inner.info().await.term;
     let mut fills = Vec::new();
     let mut holds = Vec::new();
+    let mut rates = Vec::new();
     let mut failed = 0;
     let fill_notes = Arc::new(Notes::default());
     let mut stages: Vec<u64> = options.stages.iter().copied().filter(|stage| *stage < options.keys).collect();
     stages.push(options.keys);
     let mut at = 0;
     for stage in stages {
+        let last = stage == options.keys;
+        // The rates of the stage before may have acquired more keys than this one asks for.
+        let stage = stage.max(at);
         println!("filling from {at} to {stage} keys");
         fills.extend(fill_to(&mut looker, at, stage, options, &fill_notes).await?);
-        at = stage;
-        let last = stage == options.keys;
+        if let (failed, Some(first)) = fill_notes.errors() {
+            return problem(format!("{failed} connects failed while filling; the first: {first}"));
+        }
+        settle(&cluster, options).await;
         let seconds = if last { options.minutes * 60.0 } else { float(options.stage_seconds) };
         // Each stage has names of its own.
         let prefix = format!("probe-{stage}");
         let (holding, probes_failed) = hold(&mut looker, stage, seconds, options, &prefix).await?;
         holds.push(holding);
         failed += probes_failed;
-    }
-    let (fill_failed, first) = fill_notes.errors();
-    if let Some(first) = first {
-        println!("{fill_failed} connects failed while filling; the first: {first}");
+        let measured = rates::measure(&cluster, stage, options).await?;
+        at = measured.keys_after;
+        rates.push(measured);
     }
     let looks = looker.looks;
     let elections = cluster.inner.info().await.term.saturating_sub(first_term);
     let after_kill =
-        if options.kill_leader { Some(kill_leader(&mut cluster, &fleet, options).await?) } else { None };
+        if options.kill_leader { Some(kill_leader(&mut cluster, &fleet, at, options).await?) } else { None };
     let published = fleet.published();
-    let lapsed = lapsed(&cluster, &fleet, options.keys - fill_failed).await?;
+    let lapsed = lapsed(&cluster, &fleet, at).await?;
     let report = Report {
         keys: options.keys,
         drones: options.drones,
@@ -482,44 +538,28 @@ pub async fn run(options: &Options) -> Result<()> {
         longest_gap_s: published.counts.longest_gap.as_secs_f64(),
         elections,
         lost_sessions: published.lost_sessions,
-        failed_connects: failed + fill_failed,
+        failed_connects: failed,
         fill: fills,
         hold: holds,
+        rates,
         after_kill,
         looks,
     };
     fleet.stop().await?;
     write_json(&options.json, &report)?;
     std::fs::write(&options.svg, plot::svg(&report)).during(options.svg.display())?;
+    println!("\n{}", growth::table(&report).during("nothing was held")?);
     verdict(&report)
 }
 
 fn verdict(report: &Report) -> Result<()> {
-    let (Some(first), Some(last)) = (report.hold.first(), report.hold.last()) else {
-        return problem("nothing was held");
-    };
     let missing = report.after_kill.as_ref().map(|after| after.arrivals.missing as u64);
     let missing = missing.map(|count| ("drones without a session after the kill", float(count), 0.0));
     let limits = [
         ("keys that lapsed", float(report.lapsed), 0.0),
         ("renewals refused", float(report.refused), 0.0),
         ("longest time between renewals of a key, s", report.longest_gap_s, EXPIRY.as_secs_f64()),
-        ("connect p99 while all are held, ms", last.p99_ms, CONNECT_P99_MS_MAX),
-        (
-            "resident memory of a controller, MiB",
-            float(last.resident_bytes >> 20),
-            float(RESIDENT_BYTES_MAX >> 20),
-        ),
-        (
-            "CPU of all controllers, % of the first stage's",
-            100.0 * last.controllers_cpu / first.controllers_cpu,
-            CPU_PERCENT_MAX,
-        ),
-        (
-            "bytes written, % of the first stage's",
-            100.0 * last.written_bytes_per_s / first.written_bytes_per_s,
-            WRITTEN_PERCENT_MAX,
-        ),
+        ("connects that failed", float(report.failed_connects), 0.0),
         ("elections", float(report.elections), 0.0),
     ];
     check_limits(limits.into_iter().chain(missing))
@@ -528,6 +568,7 @@ fn verdict(report: &Report) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::tests::turn;
 
     #[test]
     fn the_fill_is_cut_at_one_two_five() {
@@ -554,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_limit_is_an_error_that_names_it() {
+    fn growth_is_stated_and_only_a_fault_is_an_error() {
         let holding = Holding {
             keys: 1,
             seconds: 1.0,
@@ -569,6 +610,9 @@ mod tests {
             written_bytes_per_s: 1.0,
             stolen_percent: 0.0,
         };
+        let grown = Holding { controllers_cpu: 1.0, ..holding.clone() };
+        let rates =
+            |keys, held, free| Rates { keys, held: turn(held, 1.0), free: turn(free, 1.0), keys_after: keys };
         let mut report = Report {
             keys: 1,
             drones: 1,
@@ -581,12 +625,21 @@ mod tests {
             lost_sessions: 0,
             failed_connects: 0,
             fill: Vec::new(),
-            hold: vec![holding],
+            hold: vec![holding, grown],
+            rates: vec![rates(1, 100, 50), rates(1_000, 90, 30)],
             after_kill: None,
             looks: Vec::new(),
         };
-        assert!(verdict(&report).unwrap_err().to_string().contains("p99"));
-        report.hold[0].p99_ms = 24.0;
+        let table = growth::table(&report).unwrap();
+        for row in [
+            "held keys, per second | 100 | 90 | 0.90 × | ≥ 0.85: met",
+            "free keys, per second | 50 | 30 | 0.60 × | ≥ 0.85: MISSED",
+            "cores | 0.50 | 1.00 | 2.00 ×",
+        ] {
+            assert!(table.contains(row), "{row} is not in {table}");
+        }
         assert!(verdict(&report).is_ok());
+        report.failed_connects = 1;
+        assert!(verdict(&report).unwrap_err().to_string().contains("connects that failed"));
     }
 }

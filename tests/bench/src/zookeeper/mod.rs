@@ -6,12 +6,13 @@
 //!   the session, so a busy client sends no pings, like ZooKeeper's own.
 //! - *renew*: one ping, which renews the whole session. It is neither written nor replicated.
 //!
-//! Each client has its own session at the leader.
+//! Each client has its own session at the leader. The JVMs take long to warm up, so one cluster serves all measurements. Each
+//! closes its sessions, which leaves the next one an empty tree.
 
 mod session;
 
 use crate::child::{Server, command};
-use crate::load::{self, Client, Span};
+use crate::load::{self, Client, Measured, Span};
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
 use holdfast_tests::harness::PortBlock;
@@ -120,7 +121,7 @@ impl Cluster {
         let clients: Vec<WarmUp> =
             cluster.acquirers(WARM_UP_CLIENTS).await?.into_iter().map(WarmUp).collect();
         let span = Span { warm_up: Duration::ZERO, measured: warm_up };
-        load::run(clients, span, &cluster.servers()).await.during("warming up the JVMs")?;
+        cluster.measure(clients, span, |client| client.0.session).await.during("warming up the JVMs")?;
         Ok(cluster)
     }
 
@@ -129,8 +130,21 @@ impl Cluster {
         Servers::new(self.nodes.iter().map(Server::pid).collect(), &self.dir)
     }
 
-    /// Returns clients that acquire keys.
-    pub async fn acquirers(&self, count: usize) -> Result<Vec<Acquirer>> {
+    /// Runs the load, and then closes its sessions. Otherwise they would expire during a later measurement.
+    async fn measure<C: Client>(
+        &self,
+        clients: Vec<C>,
+        span: Span,
+        session_of: fn(C) -> Session,
+    ) -> Result<Measured> {
+        let (measured, clients) = load::run(clients, span, &self.servers()).await?;
+        for client in clients {
+            session_of(client).close().await?;
+        }
+        Ok(measured)
+    }
+
+    async fn acquirers(&self, count: usize) -> Result<Vec<Acquirer>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             let session = Session::open(self.leader).await?;
@@ -139,15 +153,21 @@ impl Cluster {
         Ok(clients)
     }
 
-    /// Returns clients that have acquired `keys` keys each and renew their sessions.
-    pub async fn renewers(&self, count: usize, keys: usize) -> Result<Vec<Renewer>> {
+    /// Measures clients that acquire keys.
+    pub async fn measure_acquire(&self, count: usize, span: Span) -> Result<Measured> {
+        self.measure(self.acquirers(count).await?, span, |client| client.session).await
+    }
+
+    /// Measures clients that have acquired `keys` keys each and renew their sessions.
+    pub async fn measure_renew(&self, count: usize, keys: usize, span: Span) -> Result<Measured> {
         let holders = load::prepare(self.acquirers(count).await?, keys).await?;
-        Ok(holders.into_iter().map(|holder| Renewer(holder.session)).collect())
+        let clients = holders.into_iter().map(|holder| Renewer(holder.session)).collect();
+        self.measure(clients, span, |client: Renewer| client.0).await
     }
 }
 
 /// Acquires one free key after another.
-pub struct Acquirer {
+struct Acquirer {
     session: Session,
     prefix: String,
     number: u64,
@@ -171,7 +191,7 @@ impl Client for Acquirer {
 }
 
 /// Sends one ping after another.
-pub struct Renewer(Session);
+struct Renewer(Session);
 
 impl Client for Renewer {
     async fn once(&mut self) -> Result<u64> {

@@ -1,4 +1,4 @@
-//! The four messages of ZooKeeper's protocol that the benchmark sends, as `zookeeper.jute` defines them.
+//! The five messages of ZooKeeper's protocol that the benchmark sends, as `zookeeper.jute` defines them.
 //!
 //! The crate `zookeeper-client` pings only on its own timer, so it cannot measure renewals.
 //! Numbers are big-endian. Frames, strings and lists begin with their length in four bytes.
@@ -16,6 +16,7 @@ const ANSWER_BYTES_MAX: usize = 4096;
 const OP_CREATE: i32 = 1;
 const OP_DELETE: i32 = 2;
 const OP_PING: i32 = 11;
+const OP_CLOSE_SESSION: i32 = -11;
 /// All pings have this request id.
 const PING_XID: i32 = -2;
 const ALL_PERMISSIONS: i32 = 31;
@@ -92,6 +93,11 @@ impl Session {
     /// Renews the session, and with it all its nodes.
     pub async fn ping(&mut self) -> Result<()> {
         self.call(&header(PING_XID, OP_PING)).await
+    }
+
+    /// Ends the session, which deletes all its nodes.
+    pub async fn close(mut self) -> Result<()> {
+        self.call(&header(self.xid + 1, OP_CLOSE_SESSION)).await.during("closing a session")
     }
 
     async fn call(&mut self, request: &[u8]) -> Result<()> {
