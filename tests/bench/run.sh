@@ -29,14 +29,14 @@ install_etcd() {
     done
 }
 
-task_compare() { ## beside etcd, ZooKeeper and PostgreSQL, into PAGE=target/bench.md; QUICK=1: 64 clients only
+task_compare() { ## the key store beside etcd and ZooKeeper, into the manual or PAGE=…; about six minutes
     .ci/prerequisites.sh bench
     install_etcd
-    bench compare --page "${PAGE:-target/bench.md}" ${QUICK:+--clients 64}
+    bench compare --page "${PAGE:-docs/reference/benchmarks/compare.md}"
 }
 
 task_connects() { ## connects per second, and the time to the next connect after the leader was killed
-    bench compare --systems holdfast --operations acquire --clients 1,16,64 --json target/figures.json
+    bench compare --systems holdfast --operations acquire --clients 1,16,64 --seconds 6 --repeat 1 --json target/figures.json
     target/release/bench client-failover
 }
 
@@ -57,7 +57,7 @@ task_leases() { ## what short and long leases promise, 20 runs each; needs root
     bench bars
 }
 
-task_million() { bench million; } ## a million held keys on 1,000 drones, into target/million.svg; half an hour
+task_million() { bench million; } ## a million held keys on 1,000 drones, beside a thousand; 20 minutes
 task_overload() { bench overload; } ## floods, a mass end and a mass expiry with a million keys; 10 to 30 minutes
 task_elections() { bench elections; } ## elections and pauses during an hour at full load
 task_locks() { bench locks; } ## 2,000 short locks a second for an hour; none may be refused
@@ -100,6 +100,7 @@ task_built_in() { ## the built-in store beside MinIO, under 5 GB, with 100,000 k
 
 task_writes() { ## a saved write beside etcd and Litestream, and in large databases; needs root and micromamba
     .ci/prerequisites.sh bench
+    install_etcd
     run_script writes
 }
 

@@ -46,6 +46,7 @@ def main() -> None:
     add = parser.add_argument
     add("--parts", nargs="+", choices=list(PARTS), default=list(PARTS), metavar="PART")
     add("--earlier", type=Path, nargs="+", default=[], metavar="DIR", help="programs, built as PROGRAMS are")
+    add("--etcd", type=Path, default=ROOT / "target/etcd-3.5/etcd", metavar="PROGRAM", help="the etcd to compare with")
     add("--repeat", type=positive, default=3, help="turns of each system")
     add("--seconds", type=positive, default=2, help="the length of a turn of many keys")
     add("--table-mb", type=positive, default=1_000, help="the size of the table of `databases`")
