@@ -2,11 +2,6 @@
 CARGO ?= cargo
 export CARGO
 
-# LTO=1 optimises across crates, as `make release` always does. Everything is compiled again, and linking takes minutes.
-ifneq ($(LTO)$(filter release,$(MAKECMDGOALS)),)
-export CARGO_PROFILE_RELEASE_LTO := fat
-endif
-
 PACKAGES := $(addprefix --package holdfast-,cli controller drone proxy)
 BINS := --bin holdfast $(addprefix --bin holdfast-,controller drone guard proxy)
 
@@ -52,7 +47,7 @@ reference: prerequisites ## regenerate the pages in docs/reference that describe
 
 # The commit is shown by --version, /ctrl/status and the logs. Dev builds do without, so that a commit recompiles nothing.
 build: export HOLDFAST_COMMIT ?= $(shell git describe --always --dirty --exclude='*' --abbrev=12 2>/dev/null)
-build: prerequisites ## the programs, optimised, in target/release
+build: prerequisites ## the programs as they are packaged and measured, in target/release
 	@.cargo/rocksdb.sh release >/dev/null
 	$(CARGO) build --release --features jemalloc $(PACKAGES)
 
