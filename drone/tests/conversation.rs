@@ -546,3 +546,29 @@ async fn a_controller_that_knows_reports_gets_every_early_state_in_them_and_no_a
     conn.act("end", backend, terminate(TerminationKind::Hard));
     vanished(backend).await;
 }
+
+/// The signal follows each start within the time for which the drone holds its states, unless the machine is slow.
+#[tokio::test]
+async fn a_drone_that_is_reloaded_first_sends_the_states_that_it_holds() {
+    for round in 0..4 {
+        let mut fake = Fake::start(long_lease()).await;
+        fake.set(|setting| setting.knows_reports = true);
+        let dir = tempfile::tempdir().unwrap();
+        let (mut drone, mut conn) = fake.start_drone(dir.path()).await;
+        let backend = format!("ba-held-{round}");
+        conn.spawn(&backend, FOREVER).await;
+        populated(&backend, 1).await;
+        drone.signal(Signal::SIGHUP);
+        let mut states = Vec::new();
+        while let Some(message) = conn.any_until_gone().await {
+            if let MessageFromDrone::BackendReport(report) = message {
+                states.extend(report.states().cloned());
+            }
+        }
+        assert_eq!(states.first(), Some(&BackendState::Loading), "{states:?}");
+        drone.ended().await;
+        let (_next, conn) = fake.start_drone(dir.path()).await;
+        conn.act("end", &backend, terminate(TerminationKind::Hard));
+        vanished(&backend).await;
+    }
+}

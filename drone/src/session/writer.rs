@@ -75,6 +75,8 @@ impl Writer<'_> {
                 }
                 _ = pings.tick() => backlog.queue.ping(),
                 () = stop.cancelled() => {
+                    // The agent's last messages include the states that it has held back.
+                    std::iter::from_fn(|| self.messages.try_recv().ok()).for_each(|message| backlog.push(message));
                     let rest = backlog.frames(SendQueue::next_regardless);
                     let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;
                     return End::Stopping;
