@@ -156,7 +156,7 @@ fn machines_join_only_as_their_tokens_allow_in_simulated_clusters() {
 
 #[test]
 fn programs_hold_their_locks_in_rounds_in_simulated_clusters() {
-    let (passed, printed) = simulate(&["--seeds", "512..516", "--minutes", "4", "--lock-rounds"]);
+    let (passed, printed) = simulate(&["--seeds", "514..520", "--minutes", "4", "--lock-rounds"]);
     assert!(passed, "{printed}");
     for event in [
         "renewed rounds of locks",
