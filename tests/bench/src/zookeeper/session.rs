@@ -97,7 +97,11 @@ impl Session {
 
     /// Ends the session, which deletes all its nodes.
     pub async fn close(mut self) -> Result<()> {
-        self.call(&header(self.xid + 1, OP_CLOSE_SESSION)).await.during("closing a session")
+        let mut frame = Vec::new();
+        put_sized(&mut frame, &header(self.xid + 1, OP_CLOSE_SESSION));
+        self.stream.get_mut().write_all(&frame).await.during("closing a session")?;
+        // The server closes the connection, at times before its response.
+        self.stream.read_to_end(&mut Vec::new()).await.map(drop).during("closing a session")
     }
 
     async fn call(&mut self, request: &[u8]) -> Result<()> {
