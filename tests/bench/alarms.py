@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What waiting alarms cost, and how late a burst of them starts. `make bench NAME=alarms` runs it.
 
-docs/reference/performance.md has the method. A missed bar for CPU or lateness does not fail the run, but an alarm that is early or
+docs/reference/further-figures.md has the method. A missed bar for CPU or lateness does not fail the run, but an alarm that is early or
 not done does, and so does a key that lapses. A trial of about 20 s: --alarms 2000 --due 100 --window 3 --idle-seconds 2
 """
 

@@ -29,10 +29,10 @@ install_etcd() {
     done
 }
 
-task_compare() { ## the key store beside etcd and ZooKeeper, into the manual or PAGE=…; about six minutes
+task_compare() { ## the key store beside etcd and ZooKeeper, into PAGE=target/compare.md; about five minutes
     .ci/prerequisites.sh bench
     install_etcd
-    bench compare --page "${PAGE:-docs/reference/benchmarks/compare.md}"
+    bench compare --page "${PAGE:-target/compare.md}"
 }
 
 task_connects() { ## connects per second, and the time to the next connect after the leader was killed
