@@ -69,7 +69,8 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            issued_index: as_of.index,
+            // A read can see entries beyond its index, and a URL that is older than its template is void.
+            issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);
         let key_url = url.map_err(|error| Failure::new(ApiErrorKind::InvalidRequest, error.to_string()))?;
@@ -92,7 +93,6 @@ pub async fn issue_key_url(
     visitor.check()?;
     let key = KeyConfig { name, namespace, tag };
     let (template, point) = PlannedTemplate::read(app, template, &key).await?;
-    // A read can see entries beyond its index, and a URL that is older than its template is void.
-    let as_of = AsOf { now_ms: point.now_ms, index: point.applied.max(template.record.first_version) };
+    let as_of = AsOf { now_ms: point.now_ms, index: point.applied };
     template.key_url(&app.cluster().await?.token_secret, &key, &visitor, ids::secret(), ttl_ms, as_of)
 }
