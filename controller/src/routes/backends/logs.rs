@@ -26,8 +26,10 @@ use holdfast_api::drone::LogLines;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::output::{TAIL_MAX, TextSource};
 use holdfast_api::schemas::{integer, of_type};
+use holdfast_raft_store::ReadPoint;
 use holdfast_state::access::RevocationReads;
 use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_state::files::FileReads;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::time::Duration;
@@ -43,6 +45,8 @@ const COLLECTED_BYTES_MAX: usize = 1024 * 1024;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the last line to be sent before a response is aborted, which discards what is not sent.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
+/// A drone that has been silent for longer is not asked, in milliseconds.
+const GONE_AFTER_MS: u64 = 60_000;
 /// Messages of a drone that wait for a slow reader: 16 KiB of output each.
 const WAITING_MAX: usize = 64;
 
@@ -66,7 +70,7 @@ pub fn responds_with_output(operation: Operation) -> Operation {
             "Number of trailing lines.",
         )
         .answers_with("text/plain", of_type(Type::String), "Lines of text.")
-        .refuses(404, "`NotFound`: there is no such backend, or its output is gone.")
+        .refuses(404, "`NotFound`: there is no such backend, or its output or its drone is gone.")
         .refuses(
             503,
             "`NoLeader`: also returned if the drone does not respond or is a Plane drone. `Overloaded`.",
@@ -190,6 +194,9 @@ impl DroneReader {
         wanted: WantedText,
         tail: usize,
     ) -> Result<Response, Failure> {
+        if let Some(why) = why_gone(&self.app.store.local(), drone)? {
+            return Err(Failure::not_found(format!("the output is on {}, which {why}", drone.name)));
+        }
         if let Some(member) = self.member_to_ask(drone) {
             let response = self.forward_to(member).await?.ok_or_else(|| no_answer(drone))?;
             return Ok((UNBUFFERED, response).into_response());
@@ -262,6 +269,18 @@ fn cut_short(reason: &str) -> LogLines {
 fn text(logs: &LogLines) -> String {
     let problem = logs.problem.as_ref().map(|problem| format!("[holdfast: {problem}]"));
     logs.lines.iter().chain(&problem).flat_map(|line| [line.as_str(), "\n"]).collect()
+}
+
+/// Why it is not worth waiting for a drone. One that has been silent only briefly may be about to reconnect.
+fn why_gone(
+    ReadPoint { view, now_ms, .. }: &ReadPoint,
+    drone: &DroneRecord,
+) -> Result<Option<String>, Failure> {
+    if view.is_declared_lost(drone)? {
+        return Ok(Some("was declared lost".to_owned()));
+    }
+    let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
+    Ok((silent_ms > GONE_AFTER_MS).then(|| format!("has been silent for {} s", silent_ms / 1000)))
 }
 
 fn no_answer(drone: &DroneRecord) -> Failure {

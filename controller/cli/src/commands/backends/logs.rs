@@ -9,6 +9,7 @@ use holdfast_api::http::BackendInfo;
 use holdfast_api::output::{KeyOutput, TAIL_MAX};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -124,12 +125,18 @@ pub(crate) async fn since(
         return Err(CliError::Failed(format!("found no output of {named} within {}", duration(since_ms))));
     }
     let mut result = Ok(());
+    // A drone that has failed once gets little time, or each of its backends would cost a whole timeout.
+    let hurried =
+        client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
+    let mut failed_drones = BTreeSet::new();
     for listed in &outputs {
+        let client = if failed_drones.contains(&listed.drone) { &hurried } else { client };
         match print_listed(client, of, listed, tail, out).await {
             Ok(()) => {}
             Err(error @ CliError::Io { .. }) => return Err(error),
             Err(error) => {
                 out.note(&clean(&format!("[holdfast: {error}]")));
+                failed_drones.insert(&listed.drone);
                 result = Err(CliError::Failed("the output is incomplete".to_owned()));
             }
         }
@@ -160,7 +167,13 @@ async fn print_listed(
     out.note(&clean(&format!("[holdfast: {} on {}, {state}]", listed.backend, listed.drone)));
     match client.key_output(&of.name, &of.namespace, listed, tail).await {
         // A backend that is on record may have written nothing.
-        Err(error) if listed.archive.is_none() && error.kind() == Some(ApiErrorKind::NotFound) => Ok(()),
+        Err(ClientError::Refused(error, _))
+            if listed.archive.is_none()
+                && error.kind == ApiErrorKind::NotFound
+                && !is_out_of_reach(&error.message) =>
+        {
+            Ok(())
+        }
         output => print(output, out).await,
     }
 }
@@ -226,10 +239,15 @@ fn announce(backend: &BackendInfo, out: &Out) {
     out.note(&clean(&format!("[holdfast: {} on {}, {}]", backend.id, backend.drone, outcome(backend))));
 }
 
+/// Whether a refusal says that the drone with the output is gone or does not respond.
+fn is_out_of_reach(message: &str) -> bool {
+    message.starts_with("the output is on")
+}
+
 async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(), CliError> {
     let mut output = output.map_err(|error| match error {
         // Its code is `NoLeader`, so that clients retry, which would mislead a person.
-        ClientError::Refused(error, _) if error.message.starts_with("the output is on") => {
+        ClientError::Refused(error, _) if is_out_of_reach(&error.message) => {
             CliError::Failed(clean(&error.message))
         }
         other => other.into(),
