@@ -10,7 +10,7 @@
 /**
  * @typedef {{at: string, due: boolean, awaits_save?: boolean}} Alarm
  * @typedef {{name: string, namespace: string, holder?: string, kept?: string, suspended?: boolean, bytes?: number, alarm?: Alarm,
- *   hosts: string[]}} KnownKey
+ *   hosts: string[], failure?: string}} KnownKey
  */
 
 /** @type {(alarm: Alarm) => string} */
@@ -21,7 +21,11 @@ function alarmInWords({ at, due, awaits_save: awaitsSave }) {
 }
 
 /** @type {(key: KnownKey) => string} */
-const sleepingState = ({ suspended, kept }) => (suspended ? "suspended" : kept ? "kept" : "asleep");
+function sleepingState({ suspended, failure, kept }) {
+  if (suspended) return "suspended";
+  if (failure !== undefined) return "failing";
+  return kept ? "kept" : "asleep";
+}
 
 /** @type {{name: string, kind: string, order?: unknown, set: (cell: HTMLElement, key: KnownKey) => void}[]} */
 const SLEEPING_COLUMNS = [

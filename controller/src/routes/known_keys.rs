@@ -20,6 +20,7 @@ use holdfast_api::key_settings::{KnownKey, KnownKeyPage};
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_raft_store::ReadPoint;
+use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Outcome;
 use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeptReads;
@@ -75,7 +76,11 @@ fn describe(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KnownKey>, Stat
         env: settings.env.into_keys().collect(),
         ..bare.clone()
     };
-    Ok((known != bare).then_some(known))
+    if known == bare {
+        return Ok(None);
+    }
+    let failed = if known.holder.is_none() { view.failed_start(key)? } else { None };
+    Ok(Some(KnownKey { failure: failed.map(|backend| backend.cause_of_end()), ..known }))
 }
 
 async fn list(

@@ -168,6 +168,9 @@ pub struct KnownKey {
     /// Whether its starts are suspended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
+    /// Why its last backend has failed to start, in human-readable form. Absent while it is held.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
     /// The size of its last save, in bytes. Absent if it has no files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,

@@ -13,6 +13,7 @@ pub(super) fn row(known: &KnownKey) -> Vec<Cell> {
     let state = match (&known.holder, known.suspended) {
         (_, true) => "suspended",
         (Some(_), false) => "held",
+        (None, false) if known.failure.is_some() => "failing",
         (None, false) => "asleep",
     };
     vec![
@@ -24,6 +25,7 @@ pub(super) fn row(known: &KnownKey) -> Vec<Cell> {
         Cell::Maybe("SIZE", known.bytes.map(|bytes| HumanBytes(bytes).to_string()).unwrap_or_default()),
         Cell::Maybe("ALARM", known.alarm.as_ref().map(|alarm| alarm.at.clone()).unwrap_or_default()),
         Cell::Maybe("HOSTS", known.hosts.join(", ")),
+        Cell::Maybe("CAUSE", known.failure.clone().unwrap_or_default()),
     ]
 }
 
