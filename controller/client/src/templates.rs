@@ -8,7 +8,7 @@ use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::{
-    CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TrialInfo, TrialRequest,
+    CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TrialInfo, TrialRequest, UnpinRequest,
 };
 use holdfast_api::templates::{
     KeepKey, KeptKeyInfo, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens, TemplateInfo,
@@ -70,6 +70,11 @@ impl Client {
         request: &RollbackRequest,
     ) -> Result<TemplateInfo, ClientError> {
         self.change_once(self.post(below(name, "rollback")?, request)?).await
+    }
+
+    /// Lets a key that is pinned to another version try the current one at its next start. Returns whether it was pinned.
+    pub async fn unpin_key(&self, name: &str, request: &UnpinRequest) -> Result<bool, ClientError> {
+        Ok(self.change_once::<DrainResult>(self.post(below(name, "unpin")?, request)?).await?.updated)
     }
 
     /// Gets the current version of a template.

@@ -8,7 +8,9 @@
 
 /**
  * @typedef {{id: string, status: string, status_at: number, template?: string, template_version?: number}} RecentBackend
- * @typedef {{held: boolean, reason?: string, kept?: string, alarm?: Alarm, crashes: number, backends: RecentBackend[]}} KeyStatus
+ * @typedef {{version: number, failed_version?: number, cause?: string, backend?: string}} Pin
+ * @typedef {{held: boolean, reason?: string, kept?: string, alarm?: Alarm, crashes: number, pinned?: Pin,
+ *   backends: RecentBackend[]}} KeyStatus
  */
 
 /** Statuses with which a controller denies a read to an access token. With 409, the key is another template's. */
@@ -35,6 +37,12 @@ async function readHostsAndVariables({ namespace, name }) {
   const { rows, isWhole } = await list("/ctrl/hosts", "hosts", ROWS_MAX);
   const hosts = rows.filter((row) => row.namespace === namespace && row.name === name).map((row) => row.host);
   return { hosts: isWhole ? hosts : [...hosts, "possibly more: see holdfast hosts list"], env: Object.keys(env) };
+}
+
+/** @type {(pin: Pin) => string} */
+function pinInWords({ version, failed_version: failed, cause }) {
+  if (failed === undefined) return `to version ${version}, which is later than the current one`;
+  return `to version ${version}, in place of ${failed}: ${clean(cause)}`;
 }
 
 /** Names with descriptions under a heading, which is hidden while there are none. */
@@ -85,6 +93,8 @@ class StoredKey {
     this.facts.set([
       ["State", clean(status.reason)],
       ["Last template", status.held ? "" : startedFrom(backends[0] ?? {})],
+      ["Pinned", status.pinned && pinInWords(status.pinned)],
+      ["First failure", status.pinned?.backend && { href: backendLink(status.pinned.backend), text: status.pinned.backend }],
       ["Kept with", status.kept],
       ["Alarm", status.alarm && alarmInWords(status.alarm)],
       ["Crashes", status.crashes ? `${status.crashes} in a row` : ""],

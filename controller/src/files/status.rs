@@ -1,7 +1,7 @@
 //! What the state says about keys' files and their stores, for people.
 
 use holdfast_api::KeyConfig;
-use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
+use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo, FilesVersion};
 use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
@@ -10,6 +10,7 @@ use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
 use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
+use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,6 +81,13 @@ pub fn info<R: ReadState>(
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
+    let periods = view.key_versions(&key)?.unwrap_or_default().periods.into_iter();
+    let versions = periods.map(|VersionPeriod { from, version, has_served, .. }| FilesVersion {
+        epoch: from.epoch,
+        token: from.token,
+        version,
+        served: has_served,
+    });
     let KeyConfig { name, namespace, .. } = key;
     let drone = record.home.map(|home| home.drone);
     let checkpoints = record.checkpoints.saves;
@@ -94,6 +102,7 @@ pub fn info<R: ReadState>(
         loss,
         note,
         checkpoints,
+        versions: versions.collect(),
     })
 }
 

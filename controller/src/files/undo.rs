@@ -1,4 +1,4 @@
-//! Has a drone restore the files of a key whose trial never became ready. The state says when that is due,
+//! Has a drone restore the files of a key whose new version never became ready. The state says when that is due,
 //! and `apply` checks it again, so a job that comes late or twice does no harm.
 
 use super::jobs::StoreDrones;
@@ -30,7 +30,7 @@ pub async fn undo_trials(app: App) {
         match due.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
             Ok((undos, drones)) => _ = join_all(undos.iter().map(|undo| attempt(&app, undo, &drones))).await,
             Err(error) => {
-                tracing::warn!(%error, "the files of failed trials cannot be restored");
+                tracing::warn!(%error, "the files of failed starts cannot be restored");
                 sleep(RETRY).await;
             }
         }
@@ -52,10 +52,10 @@ async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     }
     match restore(app, undo, drones).await {
         Ok(()) => {
-            tracing::info!(namespace = key.namespace, key = key.name, %save, "a failed trial is undone")
+            tracing::info!(namespace = key.namespace, key = key.name, %save, "a failed start is undone")
         }
         Err(Failure { message, .. }) => {
-            tracing::warn!(namespace = key.namespace, key = key.name, %save, error = message, "a failed trial is not undone yet");
+            tracing::warn!(namespace = key.namespace, key = key.name, %save, error = message, "a failed start is not undone yet");
             sleep(RETRY).await;
         }
     }

@@ -4,15 +4,16 @@ use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
 use crate::files::status::{each_with_save_problem, info, needs_operator};
-use crate::health::key_status::why_not_running;
+use crate::health::key_status::{shown_pin, why_not_running};
 use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
+use holdfast_api::template_versions::PINNED_KEYS_LISTED_MAX;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
 use holdfast_state::files::{CodeReads, FileReads};
 use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
-use holdfast_state::templates::{Template, TemplateReads, VersionReads};
+use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, VersionReads};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +62,8 @@ pub struct Fleet {
     /// Keys whose home is lost, and that can start without it.
     pub homeless: KeySample,
     pub overdue_alarms: KeySample,
+    /// By template: the keys that keep another version than the current one.
+    pub pinned: BTreeMap<String, KeySample>,
 }
 
 #[derive(Debug, Default)]
@@ -118,6 +121,14 @@ impl Fleet {
         let mut page = view.templates("", SCAN_ROWS)?;
         while let Some(after) = page.last().map(|(name, _)| name.clone()) {
             for (name, record) in page {
+                for pinned in view.pinned_keys(&name, &record, PINNED_KEYS_LISTED_MAX)? {
+                    let pinned = shown_pin(pinned);
+                    fleet
+                        .pinned
+                        .entry(name.clone())
+                        .or_default()
+                        .add(&pinned.key, || Ok(pinned.describe()))?;
+                }
                 let has_mount = record.template.launch.has_mount();
                 let needs_isolation = record.template.launch.needs_isolation();
                 let code_store = view.code_store(&record.template.launch)?;

@@ -111,6 +111,13 @@ pub fn judge(fleet: &Fleet) -> Health {
         Finding::of(Kind::VersionOnTrial, format!("version {version} of template {name} is on trial"))
     };
     notes.extend(fleet.trials.iter().map(trial));
+    for (name, keys) in &fleet.pinned {
+        let message = format!("keys of template {name} are pinned to another version: {}", keys.listed());
+        let advice = format!(
+            "`holdfast templates history {name}` shows their output, and `holdfast templates retry {name}` tries the current version"
+        );
+        notes.push(Finding::of(Kind::KeysPinned, message).with_advice(advice));
+    }
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
 }
 

@@ -5,6 +5,7 @@ use crate::drones::shortage::Shortage;
 use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
+use holdfast_api::template_versions::PinnedKey;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::AlarmReads;
@@ -12,6 +13,7 @@ use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, Presence
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::kept::KeptReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
+use holdfast_state::templates;
 use holdfast_tables::{ReadState, StateError, View};
 
 /// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
@@ -30,6 +32,19 @@ pub fn why_not_running<R: ReadState>(
         demand.is_silent(&drone, now_ms).then(|| now_ms.saturating_sub(drone.heard_at_ms()))
     });
     Ok(why_not_ready(id, &backend, silent_ms, held.expires_at_ms - now_ms))
+}
+
+/// A pinned key as the API shows it.
+pub fn shown_pin(pinned: templates::PinnedKey) -> PinnedKey {
+    let setback = pinned.setback;
+    PinnedKey {
+        key: pinned.key,
+        version: pinned.version,
+        ahead: pinned.is_ahead,
+        failed_version: setback.as_ref().map(|it| it.version),
+        cause: setback.as_ref().map(|it| it.cause.clone()),
+        backend: setback.and_then(|it| it.backend_id),
+    }
 }
 
 /// How many of a key's last backends in a row were short-lived.

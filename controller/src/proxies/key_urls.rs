@@ -26,7 +26,7 @@ use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::hosts::HostRecord;
 use holdfast_state::starts::{StartDecision, StartReads};
-use holdfast_state::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord};
 use holdfast_tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::time::Duration;
@@ -290,7 +290,9 @@ fn decide<R: ReadState>(
             return if proxy.is_old { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
         }
         StartDecision::Free(current) => {
-            let failed = tried.iter().filter(|backend| has_failed(backend, version));
+            // Even on the same drone another start is worth waiting for if the key can go back to its own version.
+            let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
+            let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
             return Ok(Next::Start { current: Box::new(current), failed_on });
         }

@@ -24,7 +24,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::files::CodeReads;
 use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::Command;
-use holdfast_state::starts::{NeedReads, Start, Starter};
+use holdfast_state::starts::{NeedReads, Start, Starter, VersionChoiceReads};
 use holdfast_state::templates::{Template, TemplateReads, TemplateRecord, VersionReads};
 use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, View};
@@ -123,7 +123,8 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
                 return Ok(PlacedStart { trial_version: Some(version), ..placed });
             }
         }
-        self.place_version(key, name, current.version, &current.template, rng)
+        let chosen = self.view.version_for(key, name, current, self.presence.now_ms)?;
+        self.place_version(key, name, chosen.version, &chosen.template, rng)
     }
 
     fn place_version(

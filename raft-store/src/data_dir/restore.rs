@@ -481,6 +481,8 @@ impl<'a> Carry<'a> {
             | Table::SuppliedEnds
             | Table::NamespaceBackends
             | Table::TemplateVersions
+            | Table::KeyVersions
+            | Table::VersionKeys
             | Table::Files
             | Table::FilesHomes
             | Table::FilesCollections

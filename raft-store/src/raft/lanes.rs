@@ -39,6 +39,8 @@ impl Lane {
             | Command::PutTemplate { .. }
             | Command::TryTemplate { .. }
             | Command::RollBack { .. }
+            | Command::RollBackSparingKeys { .. }
+            | Command::UnpinKey { .. }
             | Command::Keep { .. }
             | Command::RevokeKeyTokens { issuer: Some(_), .. }
             | Command::Alarm(

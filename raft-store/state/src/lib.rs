@@ -24,7 +24,7 @@
 //! | [`proxies`] | connected proxies and their addresses |
 //! | [`machines`] | join tokens and machines |
 //! | [`drones`] | drones' sessions, lists and reports, and the ends of backends; it implements [`holdfast_keys::Platform`] |
-//! | [`deploys`] | storing, trying, rolling back and deleting templates |
+//! | [`deploys`] | storing, trying, rolling back and deleting templates, and judging a key's first start with a version |
 //! | [`starts`] | starting a backend for a free key |
 //! | [`key_settings`] | a key's variables and host names |
 //! | [`certificates`] | certificates and their orders |
@@ -33,7 +33,7 @@
 //! | [`files`] | keys' files, their stores, and templates' code |
 //! | [`access`] | access tokens and revocations |
 //! | [`kept`] | kept and suspended keys |
-//! | [`templates`] | the records of templates and their versions |
+//! | [`templates`] | the records of templates, of their versions, and of the version that each key has |
 //! | [`backends`] | the records of backends and drones, and orders for drones |
 //! | [`entry`] | what all share: the entry, its outcome, and idempotency |
 //!

@@ -904,6 +904,33 @@ fn successors(out: &mut String) {
     part(out, "outcome", "superseded", &Outcome::Refused(Refusal::Superseded { by: text("new") }));
 }
 
+fn key_versions(out: &mut String) {
+    use holdfast_state::templates::{KeyVersions, Setback, VersionPeriod};
+    let text = str::to_owned;
+    let roll_back =
+        Command::RollBackSparingKeys { name: text("t"), from: 80, to: 70, cause: Some(text("slow")) };
+    line_at(out, "proposal", "roll_back_sparing_keys", &plain(roll_back), 6);
+    line_at(out, "proposal", "unpin_key", &plain(Command::UnpinKey { template: text("t"), key: key() }), 6);
+    let state = VersionState::Released;
+    let copy =
+        TemplateVersion { template: template(), stored_at_ms: Some(1000), state, stands_for: Some(70) };
+    line(out, "record", "version-that-stands-for-another", &copy);
+    let from = Generation { epoch: 1, token: 75 };
+    let record = KeyVersions {
+        template: text("t"),
+        periods: vec![VersionPeriod { from, after_ms: 1 << 40, version: Some(70), has_served: true }],
+        setback: Some(Setback {
+            version: 80,
+            backend_id: Some(text("b1")),
+            cause: text("exit code 1"),
+            strikes: 4,
+            is_confirmed: true,
+        }),
+        may_go_back_to: Some(80),
+    };
+    line(out, "record", "key_versions", &record);
+}
+
 fn backups(out: &mut String) {
     use holdfast_state::files::{BackupChange, BackupsRecord};
     let mut record = BackupsRecord::default();
@@ -1279,7 +1306,12 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         ("version-withdrawn", VersionState::Withdrawn),
         ("version-failed", VersionState::Failed { backend_id: Some(text("b1")), cause: text("exit code 1") }),
     ] {
-        line(out, "record", name, &TemplateVersion { template: template(), stored_at_ms: Some(1000), state });
+        line(
+            out,
+            "record",
+            name,
+            &TemplateVersion { template: template(), stored_at_ms: Some(1000), stands_for: None, state },
+        );
     }
     let trial =
         Trial { version: 77, key: Some(key()), watch_ms: 30_000, backend_id: Some(text("b1")), strikes: 2 };
@@ -1543,6 +1575,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     certificates(&mut out);
     stopped_locks(&mut out, locked);
     successors(&mut out);
+    key_versions(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

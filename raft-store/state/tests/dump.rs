@@ -13,7 +13,7 @@ use holdfast_state::entry::IdempotencyRecord;
 use holdfast_state::files::{CopyReads, FilesStoreRecord, RequiredSave, Undo};
 use holdfast_state::machines::{JoinTokenRecord, MachineRecord};
 use holdfast_state::proxies::{CertificateRecord, ProxiesRecord};
-use holdfast_state::templates::{TemplateReads, TemplateRecord, TemplateVersion, Trial};
+use holdfast_state::templates::{KeyVersions, TemplateReads, TemplateRecord, TemplateVersion, Trial};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{MemberIdsRecord, ReadState, Table, row_keys};
 use holdfast_types::machine::roles_text;
@@ -223,6 +223,8 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     decode::<TemplateVersion>(&value)?.state
                 )
             }
+            Table::KeyVersions => format!("{} {:?}", show_pair(&key), decode::<KeyVersions>(&value)?),
+            Table::VersionKeys => key.escape_ascii().to_string(),
             Table::Undos => format!("{} {:?}", show_pair(&key), decode::<Undo>(&value)?),
             Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),

@@ -25,6 +25,7 @@ mod format_level;
 mod guards;
 mod key_events;
 mod key_settings;
+mod key_versions;
 mod kv;
 mod lease_pages;
 mod lock_rounds;

@@ -131,6 +131,8 @@ pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// From this level on, a cluster records its outages, and stops when a restore has superseded it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
+/// From this level on, a key with files has a version of its own, and every first start with another one can be undone.
+pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 6;
 /// The version byte of types that have had one layout only.

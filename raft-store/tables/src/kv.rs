@@ -67,6 +67,8 @@
 //! | `tls_due` | `{indexed_at_ms: u64 BE}{key in tls_names}` | `TlsDue`; one for each name |
 //! | `tls_orders` | `{end of an hour, in ms: u64 BE}{namespace}` | its orders in that hour, u64 BE |
 //! | `code_backends` | `{template}\0{save id}` | the number of its backends that have not terminated, u64 BE |
+//! | `key_versions` | `{namespace}\0{name}` | `KeyVersions` |
+//! | `version_keys` | `{template}\0{has a setback: u8}{version: u64 BE}{namespace}\0{name}` | empty; one for each of those that has served |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -163,6 +165,8 @@ tables! {
     TlsDue = 58 => "tls_due",
     TlsOrders = 59 => "tls_orders",
     CodeBackends = 60 => "code_backends",
+    KeyVersions = 61 => "key_versions",
+    VersionKeys = 62 => "version_keys",
 }
 
 /// The format level in force, by the row `meta/format`.

@@ -18,7 +18,7 @@ use holdfast_state::kept::KeyRules;
 use holdfast_state::key_settings::KeySettings;
 use holdfast_state::machines::{JoinTokenRecord, MachineRecord};
 use holdfast_state::proxies::{AddressesRecord, CertificateRecord, ProxiesRecord};
-use holdfast_state::templates::{TemplateCounts, TemplateRecord, TemplateVersion, Trial};
+use holdfast_state::templates::{KeyVersions, TemplateCounts, TemplateRecord, TemplateVersion, Trial};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{
     ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord, RestoreOrigin,
@@ -61,6 +61,7 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<TemplateVersion>(input).is_some()
         | binary::<Trial>(input).is_some()
         | binary::<Undo>(input).is_some()
+        | binary::<KeyVersions>(input).is_some()
         | binary::<KeyRules>(input).is_some()
         | binary::<AlarmRecord>(input).is_some()
         | binary::<AlarmCounts>(input).is_some()

@@ -90,7 +90,8 @@ pub struct Counts {
     pub fenced_saves: u64,
     pub homes_lost: u64,
     pub rebooted_copies: u64,
-    pub trials_undone: u64,
+    pub starts_undone: u64,
+    pub pinned_starts: u64,
     /// Of the built-in store.
     pub copied_saves: u64,
     pub copies_emptied: u64,
@@ -161,7 +162,8 @@ impl Counts {
         (self.running_saves, self.closing_saves) = (files.running_saves, files.closing_saves);
         (self.fenced_saves, self.homes_lost, self.rebooted_copies) =
             (files.fenced_saves, files.losses, files.reboots);
-        self.trials_undone = files.undos;
+        self.starts_undone = files.undos;
+        self.pinned_starts = versions.pinned_starts;
         self.copied_saves = invariants.saves_have_copies.saves;
         self.voter_changes_with_saves = invariants.saves_have_copies.voter_changes;
         self.entries = invariants.replicas_agree.entries();
@@ -188,7 +190,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 77] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 78] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -257,7 +259,8 @@ impl Counts {
             ("saves refused for their old token", &mut self.fenced_saves),
             ("homes lost", &mut self.homes_lost),
             ("open copies used after a reboot", &mut self.rebooted_copies),
-            ("trials whose writes were undone", &mut self.trials_undone),
+            ("starts whose writes were undone", &mut self.starts_undone),
+            ("starts of keys with their own version", &mut self.pinned_starts),
             ("saves in the built-in store", &mut self.copied_saves),
             ("copies emptied", &mut self.copies_emptied),
             ("changes of the voters that keep saves", &mut self.voter_changes_with_saves),

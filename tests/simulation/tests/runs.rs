@@ -62,7 +62,8 @@ fn all_invariants_hold_in_simulated_clusters() {
         "saves that closed a record",
         "saves refused for their old token",
         "homes lost",
-        "trials whose writes were undone",
+        "starts whose writes were undone",
+        "starts of keys with their own version",
     ] {
         assert_has_happened(&printed, event);
     }

@@ -2,7 +2,7 @@
 
 use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
 use holdfast_api::http::BackendInfo;
-use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
+use holdfast_api::template_versions::{PinnedKey, TemplateHistory, TemplateVersionState};
 use holdfast_api::time::ClusterTime;
 use holdfast_api::{BackendStatus, KeyConfig};
 use std::collections::BTreeMap;
@@ -25,6 +25,8 @@ pub(crate) struct TemplateKey {
     pub(crate) token: u64,
     /// Its failures say nothing about a new version.
     pub(crate) was_failing: bool,
+    /// Set if it keeps another version than the current one.
+    pub(crate) pin: Option<PinnedKey>,
 }
 
 impl TemplateKey {
@@ -35,6 +37,14 @@ impl TemplateKey {
     /// Whether the key is meant to run, and has not recovered from a failure.
     pub(crate) fn is_down(&self) -> bool {
         self.is_kept && self.was_failing && !self.is_ready()
+    }
+
+    /// Whether a restart would not give it this version, which is the current one.
+    pub(crate) fn refuses(&self, version: u64) -> bool {
+        self.pin.as_ref().is_some_and(|pin| match pin.failed_version {
+            Some(failed) => failed == version && pin.backend.is_some(),
+            None => pin.ahead,
+        })
     }
 
     pub(crate) fn version(&self) -> Option<u64> {

@@ -1,13 +1,14 @@
 //! Restarts many keys, one at a time, and goes back from a version that turns out broken.
 
-use super::decisions::{TemplateKey, is_worth_going_back};
+use super::decisions::{TemplateKey, is_broken, is_worth_going_back, key_id};
+use super::pinned::keep_their_version;
 use super::{RETRY, Restarted, Restarter};
 use crate::common::format::{cause, count, first_few, named};
 use crate::common::{CliError, progress};
 use holdfast_api::http::BackendInfo;
-use holdfast_api::template_versions::RollbackRequest;
+use holdfast_api::template_versions::{PinnedKey, RollbackRequest};
 use holdfast_api::templates::TemplateConfig;
-use holdfast_api::{BackendStatus, TerminationKind};
+use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
 use holdfast_client::ClientError;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ pub(crate) struct Rollout {
     pub(crate) failing: Vec<String>,
     /// How many of them were starting, and had not failed before.
     pub(crate) blamed: usize,
+    /// The keys that have gone back to their own version.
+    pub(crate) pinned: Vec<PinnedKey>,
     /// The failure of a healthy key. No key was restarted after it.
     pub(crate) stopped_by: Option<Setback>,
 }
@@ -54,10 +57,21 @@ impl Setback {
         let text = format!("fails on {}: {}", named(&ended.key), cause(ended));
         Self { text, backend: Some(ended.clone()), is_broken: true }
     }
+
+    /// A key that is back on its own version stops no rollout, unless the version fails on too many.
+    fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
+        let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
+        let text = format!("fails on {}", first_few(&failed));
+        is_broken(failed.len(), working).then(|| Self {
+            text,
+            backend: None,
+            is_broken: is_worth_going_back(working),
+        })
+    }
 }
 
 impl Restarter<'_> {
-    /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already;
+    /// Restarts these keys, up to the first healthy one that fails and cannot go back. `working` others run the version already;
     /// while there is none, each new backend must stay ready for `watch_ms` before the next restart. Later
     /// ones are watched for as long, at the time that `watching` names.
     pub(crate) async fn restart_all(
@@ -109,6 +123,15 @@ impl Restarter<'_> {
             let waits = working == 0 || is_second_try || watching == Watching::BeforeNext;
             match self.restart(&key, if waits { watch_ms } else { 0 }).await? {
                 Restarted::Works(new) => {
+                    let pin = self.pin_of(&key.key).await?;
+                    if let Some(pin) = pin.filter(|pin| new.template_version == Some(pin.version)) {
+                        rollout.pinned.push(pin);
+                        rollout.stopped_by = Setback::of_pinned(&rollout.pinned, working);
+                        if rollout.stopped_by.is_some() {
+                            return Ok(rollout);
+                        }
+                        continue;
+                    }
                     working = working.saturating_add(1);
                     if !waits {
                         watched.push(Watched { key, backend: new.id, since: Instant::now() });
@@ -178,11 +201,20 @@ impl Restarter<'_> {
         let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));
         request.to = to;
         let back = async {
-            let version = self.client.roll_back_template(self.name, &request).await?.version;
+            let version =
+                match self.client.roll_back_template(self.name, &request.clone().with_spare_keys(true)).await
+                {
+                    // Controllers of version 0.6 refuse that field.
+                    Err(error) if error.kind() == Some(ApiErrorKind::InvalidRequest) => {
+                        self.client.roll_back_template(self.name, &request).await?.version
+                    }
+                    stored => stored?.version,
+                };
             text += &format!("It is rolled back: version {version} has the earlier content. ");
             let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
             let history = self.client.template_versions(self.name).await?;
+            keys.retain(|key| history.pinned_keys.iter().all(|it| key_id(&it.key) != key_id(&key.key)));
             let has_own_data = TemplateConfig::of_shown(history.spawn_config(broken)).has_own_data();
             let (left, keys): (Vec<_>, Vec<_>) =
                 keys.into_iter().partition(|key| has_own_data && key.is_ready());
@@ -207,6 +239,9 @@ impl Restarter<'_> {
 impl Rollout {
     pub(crate) fn summary(&self) -> String {
         let mut text = format!("{} restarted", count(self.restarted, "backend"));
+        if !self.pinned.is_empty() {
+            text += &format!(", but {}", keep_their_version(self.pinned.len()));
+        }
         text.extend(self.failing.iter().map(|failing| format!("\n{failing}")));
         if let Some(setback) = &self.stopped_by {
             text += &format!("\nNo further key is restarted: the version {}", setback.text);

@@ -3,6 +3,7 @@
 
 pub(crate) mod decisions;
 pub(crate) mod many_keys;
+pub(crate) mod pinned;
 
 use crate::common::format::{clean, duration, named};
 use crate::common::listing::newest_backends;
@@ -28,6 +29,8 @@ pub(crate) const POLL: Duration = Duration::from_millis(100);
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// A key has failed after this many starts. One failure may be the drone's; the next start goes elsewhere.
 pub(crate) const STARTS_MAX: usize = 2;
+/// Most starts of a version that is new to a key with files, before the key goes back to its own: four on suspect drones.
+const FIRST_STARTS_MAX: usize = 4;
 /// A key leaves a crowded drone only if its connect can wait for the final save.
 const RESTART_WAIT_MS: u64 = 5_000;
 /// How long the cluster lets a start wait for the old backend's final save.
@@ -122,6 +125,9 @@ impl<'a> Restarter<'a> {
         let mut keys = self.survey(None, &suspect_versions(history, suspect)).await?;
         let config = TemplateConfig::of_shown(history.spawn_config(history.current));
         keys.retain(|it| config.serves(&it.key.namespace));
+        for key in &mut keys {
+            key.pin = history.pinned_keys.iter().find(|it| key_id(&it.key) == key_id(&key.key)).cloned();
+        }
         Ok(keys)
     }
 
@@ -172,7 +178,8 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
+    /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`. That one has the key's
+    /// own version if the key is pinned.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
         if !self.times_each_start {
             return self.try_starts(key, watch_ms, STARTS_MAX).await;
@@ -254,12 +261,20 @@ impl<'a> Restarter<'a> {
                 }
             }
             // Others may have started the key too.
-            let mut failed = match self.has_history {
-                true => self.client.key_status(&key.key.name, &key.key.namespace).await?.backends,
-                false => self.backends(Some(&key.key)).await?,
+            let (mut failed, pin) = match self.has_history {
+                true => {
+                    let status = self.client.key_status(&key.key.name, &key.key.namespace).await?;
+                    (status.backends, status.pinned)
+                }
+                false => (self.backends(Some(&key.key)).await?, None),
             };
             failed.retain(|it| it.fencing_token > key.token && key.has_failed(it));
+            let goes_back = pin.is_some_and(|pin| {
+                failed.len() <= FIRST_STARTS_MAX
+                    && failed.iter().all(|it| it.template_version == pin.failed_version)
+            });
             if failed.len() >= starts
+                && !goes_back
                 && let Some(last) = failed.into_iter().max_by_key(|backend| backend.fencing_token)
             {
                 return Ok(Restarted::Fails(last));

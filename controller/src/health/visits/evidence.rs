@@ -12,6 +12,7 @@ use holdfast_state::hosts::HostReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::proxies::ConnectedProxy;
 use holdfast_state::starts::StartReads;
+use holdfast_state::templates::KeyVersionReads;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +95,8 @@ impl VisitEvidence {
             return Ok(());
         }
         let backends = Vec::from_iter(view.backends_of_key(&key, 2)?.into_iter().map(|(_, backend)| backend));
-        if let Some((fault, cause)) = why_no_route(failure, &backends, current.version, now_ms) {
+        let version = view.pin_of(&key)?.map_or(current.version, |(_, pin)| pin.version);
+        if let Some((fault, cause)) = why_no_route(failure, &backends, version, now_ms) {
             let KeyConfig { namespace, name, .. } = key;
             self.keys.push(FailingKey { namespace, name, fault, template: Some(template), cause });
         }
@@ -162,7 +164,7 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
 }
 
 /// `None` if the key has recovered, or is in an ordinary start, deploy or failover. `backends` are its last
-/// two, the newest first, and `version` is that of its template.
+/// two, the newest first, and `version` is that of its template, or the one that it is pinned to.
 fn why_no_route(
     failure: &DeliveryFailure,
     backends: &[BackendRecord],

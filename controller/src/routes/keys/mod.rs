@@ -10,7 +10,7 @@ pub mod watch;
 
 use crate::app::App;
 use crate::error::Failure;
-use crate::health::key_status::{crashes, why_not_running};
+use crate::health::key_status::{crashes, shown_pin, why_not_running};
 use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
@@ -38,6 +38,7 @@ use holdfast_state::hosts::HostReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
+use holdfast_state::templates::KeyVersionReads;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -333,7 +334,9 @@ async fn status(
         let is_shown = sees_all || rows.iter().any(|(id, _)| Some(id.as_str()) == holder);
         // Otherwise it looks like a key that was never used, such as the one without a name.
         let described = if is_shown { key.clone() } else { KeyConfig::default() };
+        let pinned = view.pin_of(&described)?.filter(|(template, _)| caller.may_use(Some(template)));
         Ok(KeyStatus {
+            pinned: pinned.map(|(_, pinned)| shown_pin(pinned)),
             held: is_shown && held.is_some(),
             reason: why_not_running(view, &drones, point.now_ms, &described)?,
             kept: kept.filter(|template| caller.may_use(Some(template))),

@@ -3,6 +3,7 @@
 use super::drones::never_fits;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
+use crate::health::key_status::shown_pin;
 use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
@@ -15,15 +16,17 @@ use holdfast_api::backend::message;
 use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::{
-    CheckedTemplate, RollbackRequest, TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo,
-    TrialRequest, watch_ms,
+    CheckedTemplate, PINNED_KEYS_LISTED_MAX, RollbackRequest, TemplateHistory, TemplateVersionInfo,
+    TemplateVersionState, TrialInfo, TrialRequest, UnpinRequest, watch_ms,
 };
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::TemplateInfo;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_state::templates::{TemplateReads, TemplateVersion, VersionReads, VersionState};
-use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_state::templates::{
+    KeyVersionReads, TemplateReads, TemplateVersion, VersionReads, VersionState,
+};
+use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 
 const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
 
@@ -37,7 +40,7 @@ pub fn routes() -> Vec<Route> {
         )
         .of_template()
         .reads()
-        .answers::<TemplateHistory>("The last ten versions, and any trial.")
+        .answers::<TemplateHistory>("Its last versions, any trial, and the keys that are pinned.")
         .refuses(404, NO_TEMPLATE)
         .refuses(409, LEVEL_2)
         .checks_templates()
@@ -82,6 +85,21 @@ pub fn routes() -> Vec<Route> {
         .refuses(404, "`NotFound`: there is no such template or version.")
         .refuses(409, "`ChangeUnsafe`: `from` is not current, or the cluster is below format level 3.")
         .serve(Users::Admins, roll_back),
+        Operation::post(
+            "/ctrl/templates/{name}/unpin",
+            "unpinKey",
+            "Let a pinned key try the current version",
+        )
+        .about("It restarts nothing. If the version fails again, the key goes back to its own.")
+        .of_template()
+        .body::<UnpinRequest>()
+        .answers::<DrainResult>(
+            "`updated` is false if the key has no version of its own, or the current one.",
+        )
+        .recorded()
+        .refuses(404, NO_TEMPLATE)
+        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 6.")
+        .serve(Users::Admins, unpin),
     ]
 }
 
@@ -99,7 +117,10 @@ async fn history(
     // include the current one.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
-    let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.version;
+    let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
+    let pinned = view.pinned_keys(&name, &current, PINNED_KEYS_LISTED_MAX)?.into_iter();
+    let pinned = pinned.filter(|it| caller.namespace().is_none_or(|own| own == it.key.namespace));
+    let pinned_keys = pinned.map(shown_pin).collect();
     // Keys, backends and causes may be those of another tenant.
     let sees_keys = caller.namespace().is_none();
     let info = |(version, stored): (u64, TemplateVersion)| {
@@ -126,7 +147,7 @@ async fn history(
         backend: if sees_keys { trial.backend_id } else { None },
         watch_ms: trial.watch_ms,
     });
-    Ok(Json(TemplateHistory { current, versions, trial }))
+    Ok(Json(TemplateHistory { current: current.version, versions, trial, pinned_keys }))
 }
 
 async fn check(
@@ -173,6 +194,14 @@ async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>
     update(&app, Command::EndTrial { name, version, releases: false }, write).await
 }
 
+async fn unpin(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
+    check_name("name", &name)?;
+    let UnpinRequest { key, .. } = write.json()?;
+    key.check()?;
+    app.require_level(FORMAT_LEVEL_KEY_VERSIONS).await?;
+    update(&app, Command::UnpinKey { template: name, key }, write).await
+}
+
 /// The newest released version whose content differs from that of `current`.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
@@ -188,7 +217,7 @@ async fn roll_back(
     write: Write,
 ) -> Result<Replayable<Json<TemplateInfo>>, Failure> {
     check_name("name", &name)?;
-    let RollbackRequest { to, from, cause, .. } = write.optional_json()?;
+    let RollbackRequest { to, from, cause, spare_keys, .. } = write.optional_json()?;
     app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
@@ -196,7 +225,11 @@ async fn roll_back(
     // It is proposed without a target too, so that a retry gets the recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
-    let command = Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause };
+    let command = if spare_keys && view.format_level()? >= FORMAT_LEVEL_KEY_VERSIONS {
+        Command::RollBackSparingKeys { name: name.clone(), from, to: to.unwrap_or(0), cause }
+    } else {
+        Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause }
+    };
     let answer = app.propose(command, write.idempotency).await?;
     let (version, kept_keys) = match &answer.outcome {
         Outcome::Stored { version, kept_keys } => (*version, Some(*kept_keys)),

@@ -91,6 +91,33 @@ pub struct FilesInfo {
     /// name, and are kept for an hour, stand under their ids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
+    /// Which version of the key's template its last saves belong to, oldest first. Needs format level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub versions: Vec<FilesVersion>,
+}
+
+impl FilesInfo {
+    /// The entry of [`Self::versions`] that covers this save.
+    pub fn version_of(&self, save: SaveId) -> Option<&FilesVersion> {
+        self.versions
+            .iter()
+            .rfind(|it| (it.epoch, it.token) <= (save.generation.epoch, save.generation.token))
+    }
+}
+
+/// The saves of a key that belong to one version of its template. They last until the next entry begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesVersion {
+    /// The first number in the id of the first such save.
+    pub epoch: u64,
+    /// The second number in that id.
+    pub token: u64,
+    /// Absent if it is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// Whether that version may have served from these files. Otherwise it failed, or is still starting.
+    pub served: bool,
 }
 
 /// A key has gone on from its last save, since its drone was lost.

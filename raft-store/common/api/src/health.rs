@@ -94,6 +94,8 @@ pub enum FindingKind {
     // Problems after a restore.
     Superseded,
     OtherCluster,
+    // A note.
+    KeysPinned,
 }
 
 impl fmt::Display for FindingKind {

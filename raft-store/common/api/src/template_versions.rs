@@ -51,11 +51,68 @@ pub struct CheckedTemplate {
 pub struct TemplateHistory {
     /// The version that starts get.
     pub current: u64,
-    /// At most ten, newest first. The current one is among them.
+    /// The last ten and those that keys with files still have, newest first. The current one is among them.
     pub versions: Vec<TemplateVersionInfo>,
     /// The trial that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialInfo>,
+    /// The first 1,000 keys that keep another version than the current one. Needs format level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned_keys: Vec<PinnedKey>,
+}
+
+/// Most keys in [`TemplateHistory::pinned_keys`].
+pub const PINNED_KEYS_LISTED_MAX: usize = 1_000;
+
+/// A key with files that keeps another version than its template's current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PinnedKey {
+    /// The key, without its tag.
+    pub key: KeyConfig,
+    /// The version that it runs.
+    pub version: u64,
+    /// Whether that version is later than the current one. Only an operator moves such a key.
+    pub ahead: bool,
+    /// The version that it could not move to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_version: Option<u64>,
+    /// Why it could not, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The first backend that failed with that version. Absent if none was started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+}
+
+impl PinnedKey {
+    /// Says which version the key runs, and why. It follows the key's name.
+    pub fn describe(&self) -> String {
+        let version = self.version;
+        match (self.failed_version, &self.cause) {
+            (Some(failed), Some(cause)) if self.backend.is_some() => {
+                format!("stays on version {version}, because version {failed} fails: {cause}")
+            }
+            (Some(_), Some(cause)) => format!("stays on version {version}, because {cause}"),
+            _ => format!("stays on the later version {version}, which has written to its files"),
+        }
+    }
+}
+
+/// POST `/ctrl/templates/{name}/unpin`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UnpinRequest {
+    /// The key whose next start tries the current version.
+    pub key: KeyConfig,
+}
+
+impl UnpinRequest {
+    /// The request for this key.
+    pub fn new(key: KeyConfig) -> Self {
+        Self { key }
+    }
 }
 
 impl TemplateHistory {
@@ -160,10 +217,14 @@ pub struct RollbackRequest {
     /// Marks the current version as failed, for this reason. It is cut to 512 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    /// Keys with files that have served with a later version keep it. Ignored below format level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spare_keys: bool,
 }
 
 impl RollbackRequest {
     builders! {
+        with_spare_keys(spare_keys: bool) = spare_keys;
         with_to(to: u64) = Some(to);
         with_from(from: u64) = Some(from);
         with_cause(cause: impl Into<String>) = Some(cause.into());

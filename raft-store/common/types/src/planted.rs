@@ -112,6 +112,10 @@ bugs! {
     CommitIgnoresToken,
     /// Under `always`, the proxy passes the bytes of an upgraded connection on without waiting for a save.
     TunnelDoesNotWait,
+    /// A key goes back to the current version although it has served with a later one.
+    KeysFollowRollbacks,
+    /// Only the changes of a version on trial are undone.
+    OnlyTrialsAreUndone,
 
     // The built-in store.
     /// A save is committed although only one controller has it.

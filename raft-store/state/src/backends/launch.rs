@@ -124,6 +124,14 @@ impl Launch {
         self
     }
 
+    /// The same with the `egress` of another. Only the typed layout stores it.
+    #[must_use]
+    pub fn with_egress_of(mut self, other: &Self) -> Self {
+        self.is_typed |= self.options.egress != other.options.egress;
+        self.options.egress.clone_from(&other.options.egress);
+        self
+    }
+
     pub fn code(&self) -> Option<&Code> {
         self.options.code.as_deref()
     }

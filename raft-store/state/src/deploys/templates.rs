@@ -10,6 +10,15 @@ use crate::templates::{
 use holdfast_tables::{StateError, Table, count_down};
 
 pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> Result<Outcome, StateError> {
+    put_current_version(cx, name, template, None)
+}
+
+fn put_current_version(
+    cx: &mut Context,
+    name: &str,
+    template: &Template,
+    stands_for: Option<u64>,
+) -> Result<Outcome, StateError> {
     if let Some(refusal) = check_code(cx, name, template)? {
         return Ok(Outcome::Refused(refusal));
     }
@@ -23,7 +32,7 @@ pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) ->
         counts.templates += 1;
         put_counts(cx, &counts);
     }
-    add_version(cx, name, template, VersionState::Released)?;
+    add_version(cx, name, template, VersionState::Released, stands_for)?;
     let (first_version, kept_keys) =
         known.map_or((version, 0), |known| (known.first_version, known.kept_keys));
     let record = TemplateRecord { template: template.clone(), version, first_version, kept_keys };
@@ -48,12 +57,20 @@ pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, S
     Ok(Outcome::Updated(true))
 }
 
+/// Whether a rollback moves the keys that have served with a later version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rollback {
+    MovesKeys,
+    SparesKeys,
+}
+
 pub(crate) fn roll_back(
     cx: &mut Context,
     name: &str,
     from: u64,
     to: u64,
     cause: Option<&str>,
+    kind: Rollback,
 ) -> Result<Outcome, StateError> {
     let refused = |refusal| Ok(Outcome::Refused(refusal));
     match cx.view().template(name)? {
@@ -70,5 +87,6 @@ pub(crate) fn roll_back(
         let state = VersionState::Failed { backend_id: None, cause: cause.to_owned() };
         put_version(cx, name, from, &TemplateVersion { state, ..broken });
     }
-    put_template(cx, name, &target.template)
+    let stands_for = (kind == Rollback::SparesKeys).then(|| target.stands_for.unwrap_or(to));
+    put_current_version(cx, name, &target.template, stands_for)
 }

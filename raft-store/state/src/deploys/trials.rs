@@ -2,22 +2,18 @@
 //!
 //! A trial is decided here, so it ends safely even if the command that began it is interrupted.
 
+use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneRecord};
 use crate::entry::{Context, Outcome, Refusal};
 use crate::files::{FileReads, check_code};
 use crate::kept::{end_back_off, is_kept};
-use crate::starts::Need;
 use crate::templates::{
-    Template, TemplateReads, Trial, VersionReads, VersionState, add_version, close_trial, put_trial,
+    STRIKES_MAX, Template, TemplateReads, Trial, VersionReads, VersionState, add_version, close_trial,
+    put_trial,
 };
 use holdfast_tables::StateError;
 use holdfast_tables::codec::FORMAT_LEVEL_UNDO;
 use holdfast_types::KeyConfig;
-
-/// The weight of a failure. It is only 1 on a suspect drone, and 0 on one that reports a problem.
-const STRIKES_PER_FAILURE: u32 = 2;
-/// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
-const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
 
 pub(crate) fn try_template(
     cx: &mut Context,
@@ -32,7 +28,7 @@ pub(crate) fn try_template(
     if let Some(refusal) = check_code(cx, name, template)? {
         return Ok(Outcome::Refused(refusal));
     }
-    add_version(cx, name, template, VersionState::OnTrial)?;
+    add_version(cx, name, template, VersionState::OnTrial, None)?;
     if let Some(key) = &key {
         end_back_off(cx, key, name)?;
     }
@@ -79,22 +75,8 @@ pub(crate) fn judge_trial(
     if !has_failed && backend.has_worked() && (is_done || has_outlived) {
         return close_trial(cx, name, VersionState::Released);
     }
-    if has_failed
-        && start.is_evidence
-        && drone.scheduling().condition.problem.is_none()
-        && !cx.view().lacked_files(backend, drone)?
-    {
-        let need = Need {
-            namespace: backend.key.namespace.clone(),
-            start: start.clone(),
-            files: None,
-            is_trial: true,
-            changes_version: false,
-            needs_isolation: false,
-            code_store: backend.code.and(drone.scheduling().condition.code_store()).map(str::to_owned),
-        };
-        let is_suspect = need.rank(backend.drone.id, drone, cx.now_ms).is_some_and(|rank| rank.is_suspect());
-        trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
+    if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {
+        trial.strikes += strikes_for(cx, backend, drone);
     }
     // The version may have ruined this key's files. Keep it from other keys, since even an undo can fail.
     if cx.format_level >= FORMAT_LEVEL_UNDO

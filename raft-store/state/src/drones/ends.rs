@@ -5,7 +5,7 @@ use crate::backends::{
     BackendReads, BackendRecord, DroneReads, Presence, SUPPLIED_ID_KEEP_MS, backend_changed, delete_action,
     index_terminated, put_backend, put_drone, queue_terminate,
 };
-use crate::deploys::judge_trial;
+use crate::deploys::{judge_first_start, judge_trial};
 use crate::entry::{Context, PlatformState, SPAWN_SUB};
 use crate::files::count_code_backend;
 use crate::kept::{KeptReads, schedule_restart};
@@ -91,8 +91,12 @@ pub(super) fn record_state(
     })?;
     let was_ready = backend.was_ready();
     backend.history.push((cx.now_ms, state));
-    if !was_ready && backend.was_ready() {
+    let has_become_ready = !was_ready && backend.was_ready();
+    if has_become_ready {
         start_has_worked(cx, backend)?;
+    }
+    if has_become_ready || status == BackendStatus::Terminated {
+        judge_first_start(cx, id, backend)?;
     }
     // An end that has begun is not taken back.
     backend.ends_as_idle &= status < BackendStatus::Terminating;

@@ -6,6 +6,7 @@ use super::limits::{FILES_CLAIM_MS_MIN, FILES_KEYS_MAX};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::undo::UndoReads;
+use super::versions::update_versions;
 use super::writes::{bytes, put_files, put_store};
 use crate::backends::{BackendReads, DroneReads};
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
@@ -73,6 +74,7 @@ pub(super) fn change_files(
         put_store(cx, url, &store);
     }
     put_files(cx, key, stored.as_ref(), &record);
+    update_versions(cx, key, change, &before, &record)?;
     on_change(cx, key)?;
     if !now.is_held {
         // For starts that wait for the files.

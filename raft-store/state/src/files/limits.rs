@@ -2,8 +2,10 @@
 
 /// Longest wait for a backend's final save, before another version starts and before the undo of a trial.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
-/// Most keys whose trials can be undone at one time.
+/// Most undos that the leader works on at one time. Below format level 6 there are no more.
 pub const UNDOS_MAX: usize = 1_000;
+/// How many other undos are checked for being void when one is added, from format level 6 on.
+pub const UNDOS_CHECKED: usize = 4;
 /// How long starts wait for a restore after its controller has last renewed the pause.
 pub const RESTORE_PAUSE_MS: u64 = 15_000;
 /// How long an upload of code may take, and how long its save then waits for a version to name it.
@@ -12,7 +14,7 @@ pub const CODE_UPLOAD_MS: u64 = 6 * 60 * 60 * 1000;
 pub const CODE_UPLOADS_KEPT: usize = 4;
 /// How long a drone may take to delete a template's code, before the leader tries again.
 pub const CODE_DELETION_MS: u64 = 60_000;
-/// Most pinned saves of one template's code. Beyond its ten versions, only running backends keep any.
+/// Most pinned saves of one template's code. Beyond its stored versions, only running backends keep any.
 pub const CODE_SAVES_MAX: usize = 1_024;
 /// A save that someone has asked for without a name is kept until it is so old, whatever the history drops.
 pub const ASKED_SAVE_KEPT_MS: u64 = 3_600_000;

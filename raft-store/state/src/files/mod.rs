@@ -19,6 +19,7 @@ mod records;
 mod reserve;
 mod stores;
 mod undo;
+mod versions;
 mod writes;
 
 pub use backups::{BackupChange, BackupReads, BackupTarget, BackupsRecord};
@@ -36,4 +37,5 @@ pub(crate) use code::{check_code, count_code_backend, end_code_upload};
 pub(crate) use copies::set_voters;
 pub(crate) use reads::key_of;
 pub(crate) use stores::{Departure, stop_awaiting};
-pub(crate) use undo::{changed_at_ms, has_ended, put_undo, undo_for};
+pub(crate) use undo::{changed_at_ms, delete_undo, has_ended, put_undo, undo_for};
+pub(crate) use versions::begin_period;

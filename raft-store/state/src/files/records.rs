@@ -91,8 +91,8 @@ impl FilesStoreRecord {
 
 impl OneVersion for Undo {}
 
-/// `undos/{namespace}\0{name}`: the save to restore if a backend that tries a version never becomes ready. It
-/// outlasts the trial. A row that has become void stays until any trial next starts a key with files.
+/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of another version never serves. It outlasts a
+/// trial. A row that has become void may stay until another is added.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,
@@ -100,4 +100,12 @@ pub struct Undo {
     pub generation: Generation,
     /// The save with all that was written before that backend started.
     pub save: SaveId,
+}
+
+impl Undo {
+    /// The token under which a drone restores the save. No holder has it: tokens are log indexes, and the backend opened the
+    /// record in a separate entry.
+    pub fn restoring_token(&self) -> u64 {
+        self.generation.token.saturating_add(1)
+    }
 }

@@ -1,18 +1,17 @@
 //! What keeps a new version from harming a key's files.
 //!
 //! ```text
-//!   old backend ends ─▶ its final save ─▶ trial's backend ─▶ ready: its writes stay
+//!   old backend ends ─▶ its final save ─▶ first backend of the version ─▶ ready: its writes stay
 //!                                                  └─▶ ends, never ready ─▶ its final save ─▶ undo ─▶ next backend
 //! ```
 //!
-//! The undo restores the save from before the trial. It discards no acknowledged write: that save had closed
+//! The undo restores the save from before that start. It discards no acknowledged write: that save had closed
 //! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
-//! has opened or replaced the files. Every wait here ends with cluster time alone.
+//! has opened or replaced the files.
 //!
-//! Other keys that get the version have no undo. They wait for the final save too, so that an operator can
-//! restore it.
+//! A key without a [recorded version](crate::templates::KeyVersions) has an undo only in a trial, and waits for it only for a while.
 
-use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_MAX};
+use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_CHECKED, UNDOS_MAX};
 use super::reads::FileReads;
 use super::records::Undo;
 use crate::backends::{BackendReads, BackendRecord};
@@ -20,7 +19,7 @@ use crate::entry::Context;
 use crate::templates::Template;
 use easy_ext::ext;
 use holdfast_keys::KeyReads;
-use holdfast_tables::codec::{FORMAT_LEVEL_UNDO, decode};
+use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_UNDO, decode};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveProblemKind};
 use holdfast_types::run_options::ReadyCheck;
@@ -49,22 +48,22 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// All rows of `undos`, including void ones.
-    fn undos(&self) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
+    /// The first `limit` rows of `undos`, including void ones.
+    fn undos(&self, limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
         let decoded = |(row, undo): &(Vec<u8>, Vec<u8>)| {
             let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("a key of undos"))?;
             let key =
                 KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
             Ok((key, decode(undo)?))
         };
-        self.0.scan(Table::Undos, &[], None, UNDOS_MAX)?.iter().map(decoded).collect()
+        self.0.scan(Table::Undos, &[], None, limit)?.iter().map(decoded).collect()
     }
 
     fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
         self.read(Table::Undos, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// The save to which a trial may still take the key back.
+    /// The save to which an undo may still take the key back.
     fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
@@ -88,7 +87,7 @@ pub impl<R: ReadState> View<R> {
         Ok(is_valid.then_some((backend, record)))
     }
 
-    /// The restore that a free key needs, once the trial's changes are in the history or cannot get there.
+    /// The restore that a free key needs, once the failed start's changes are in the history or cannot get there.
     fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
@@ -99,15 +98,13 @@ pub impl<R: ReadState> View<R> {
         Ok(Some(DueUndo {
             key: key.clone(),
             store: record.store,
-            // No holder has this token: tokens are log indexes, and the backend opened the record in a
-            // separate entry.
-            token: backend.token.saturating_add(1),
+            token: undo.restoring_token(),
             save: undo.save,
         }))
     }
 
     fn due_undos(&self, now_ms: u64) -> Result<Vec<DueUndo>, StateError> {
-        self.undos()?.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose()).collect()
+        self.undos(UNDOS_MAX)?.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose()).collect()
     }
 
     /// Whether the final save of `last` is worth waiting for.
@@ -125,7 +122,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// How to undo the writes of the trial backend that this entry starts. `None` if it has no files, if they
+/// How to undo the writes of the backend that this entry starts. `None` if it has no files, if they
 /// have no complete save, or if it will count as ready from its start.
 pub(crate) fn undo_for(
     cx: &Context,
@@ -148,20 +145,26 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Also deletes the rows that have become void.
+/// Also deletes rows that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
+    // From format level 6 on nearly every row is deleted when its backend serves or its files are restored.
+    let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
-    for (other, earlier) in cx.view().undos()? {
+    for (other, earlier) in cx.view().undos(checked)? {
         if cx.view().undo_subject(&other, &earlier)?.is_some() {
             others += 1;
         } else {
-            cx.txn.delete(Table::Undos, row_keys::pair(&other.namespace, &other.name));
+            delete_undo(cx, &other);
         }
     }
     if others < UNDOS_MAX {
         cx.txn.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), cx.encode(undo));
     }
     Ok(())
+}
+
+pub(crate) fn delete_undo(cx: &mut Context, key: &KeyConfig) {
+    cx.txn.delete(Table::Undos, row_keys::pair(&key.namespace, &key.name));
 }
 
 pub(crate) fn changed_at_ms(backend: &BackendRecord) -> u64 {

@@ -12,6 +12,7 @@ use crate::backends::{
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::{KeyReads, KeyRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
 use holdfast_types::KeyConfig;
 
@@ -192,6 +193,11 @@ pub(crate) fn schedule_restart(
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
+    // A key that was started with an older version than the current one is pinned to it, and backs off all the same.
+    let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token > version_max {
+        true => version_max,
+        false => 0,
+    };
     let freed = |rules: &mut KeyRules| {
         let Some(keep) = &mut rules.keep else { return };
         // A job that overruns its period has not failed.
@@ -205,7 +211,7 @@ pub(crate) fn schedule_restart(
             Some(from) => {
                 let at_ms = now_ms.saturating_add(back_off_ms(keep.quick_ends));
                 (
-                    Some(Due { version: from.version.min(version_max), at_ms }),
+                    Some(Due { version: from.version.clamp(version_min, version_max), at_ms }),
                     keep.quick_ends.saturating_add(1),
                 )
             }

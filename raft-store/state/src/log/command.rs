@@ -20,10 +20,10 @@ use holdfast_keys::{Lock, LockClient, LockToken, RenewStep, SweepKey, Withdrawal
 use holdfast_tables::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
-    FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
-    FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_SITES,
-    FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_SUCCESSORS, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS,
-    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
+    FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_KEY_VERSIONS,
+    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_SITES, FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_SUCCESSORS,
+    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
 };
 use holdfast_types::files::FilesChange;
 use holdfast_types::{AccessGrant, DroneCondition, KeyConfig, TerminationKind, TerminationReason};
@@ -273,6 +273,18 @@ pub enum Command {
     StopLock(LockToken),
     /// Concerns the clusters that restores have made from this one.
     Successor(SuccessorCommand),
+    /// As [`Self::RollBack`], but keys with files that have served with a later version than `to` keep theirs.
+    RollBackSparingKeys {
+        name: String,
+        from: u64,
+        to: u64,
+        cause: Option<String>,
+    },
+    /// Lets a key that is pinned to another version try the current one of this template.
+    UnpinKey {
+        template: String,
+        key: KeyConfig,
+    },
 }
 
 impl Command {
@@ -333,6 +345,7 @@ impl Command {
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::ClaimManaged { .. } | Self::StopLock(_) => FORMAT_LEVEL_STOPPED_LOCKS,
             Self::Successor(_) => FORMAT_LEVEL_SUCCESSORS,
+            Self::RollBackSparingKeys { .. } | Self::UnpinKey { .. } => FORMAT_LEVEL_KEY_VERSIONS,
             Self::PutTemplate { template, .. } => template.level().max(FORMAT_LEVEL_TEMPLATES),
             Self::DeleteTemplate { .. }
             | Self::Keep { .. }

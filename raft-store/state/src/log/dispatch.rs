@@ -12,7 +12,9 @@ use crate::certificates::apply_tls;
 use crate::cluster::{
     accept_checksum, apply_successor, form_cluster, note_checksum_split, raise_format_level, raise_max_ttl,
 };
-use crate::deploys::{delete_template, end_trial, put_template, roll_back, try_template};
+use crate::deploys::{
+    Rollback, delete_template, end_trial, put_template, roll_back, try_template, unpin_key,
+};
 use crate::drones::{
     BATCH_ITEMS_MAX, FromDrone, apply_listed, declare_drone_lost, drain_drone, enforce_time_limits,
     note_stopping, record_activity, record_heartbeats, register_drone, report_states, undo_drone_lost,
@@ -39,7 +41,13 @@ pub(super) fn dispatch(cx: &mut Context, command: &Command) -> Result<Outcome, S
             try_template(cx, name, template, key.clone(), *watch_ms)
         }
         Command::EndTrial { name, version, releases } => end_trial(cx, name, *version, *releases),
-        Command::RollBack { name, from, to, cause } => roll_back(cx, name, *from, *to, cause.as_deref()),
+        Command::RollBack { name, from, to, cause } => {
+            roll_back(cx, name, *from, *to, cause.as_deref(), Rollback::MovesKeys)
+        }
+        Command::RollBackSparingKeys { name, from, to, cause } => {
+            roll_back(cx, name, *from, *to, cause.as_deref(), Rollback::SparesKeys)
+        }
+        Command::UnpinKey { template, key } => unpin_key(cx, template, key),
         Command::DroneCondition { drone_id, session, condition } => {
             record_condition(cx, *drone_id, session, condition)
         }

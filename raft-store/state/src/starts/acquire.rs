@@ -13,7 +13,7 @@ use crate::backends::{
 use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB};
 use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
-use crate::templates::{VersionReads, was_failing};
+use crate::templates::{KeyVersionReads, VersionReads, was_failing};
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
 use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
@@ -106,7 +106,7 @@ pub(crate) fn acquire_for_backend(
 }
 
 /// Whether a start counts on from a failed one. Another version begins anew, except while a failing key alternates between the
-/// current version and one on trial: it would never back off.
+/// current version and one on trial, or its own: it would never back off.
 fn continues_failures(
     cx: &Context,
     failed: &BackendRecord,
@@ -117,6 +117,10 @@ fn continues_failures(
         return Ok(true);
     }
     let Some(from) = template else { return Ok(false) };
+    let own = cx.view().key_versions_of(&failed.key, &from.name)?;
+    if own.zip(failed.template_version()).is_some_and(|(own, last)| own.alternates(last, from.version)) {
+        return Ok(true);
+    }
     let trial = cx.view().trial(&from.name)?;
     Ok(trial
         .is_some_and(|trial| versions.contains(&Some(trial.version)) && was_failing(failed, trial.version)))

@@ -5,6 +5,7 @@ use super::ranks::{FilesNeed, Need};
 use crate::backends::{BackendReads, Demand, DroneRecord, is_eligible};
 use crate::entry::Refusal;
 use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
+use crate::templates::KeyVersionReads;
 use easy_ext::ext;
 use holdfast_tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO};
 use holdfast_tables::{ReadState, StateError, View};
@@ -140,10 +141,20 @@ fn held_back_by_deploy(
     if let Some(undo) = view.undo(key)?
         && let Some((backend, _)) = view.undo_subject(key, &undo)?
         && record.generation == undo.generation
-        && (!has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS))
     {
-        let cause = format!("a version on trial never became ready, so save {} is being restored", undo.save);
-        return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
+        let is_brief = !has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS);
+        let save = undo.save;
+        if is_brief {
+            let cause = format!("a new version never became ready, so save {save} is being restored");
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief }));
+        }
+        if view.key_versions(key)?.is_some_and(|versions| versions.served().is_some()) {
+            let cause = format!(
+                "a new version has changed them and never became ready, and no drone has been able to restore save {save}; \
+                 repair the store, or choose another save with `holdfast files restore`"
+            );
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief }));
+        }
     }
     if !record.is_open || !(need.is_trial || need.changes_version) {
         return Ok(None);

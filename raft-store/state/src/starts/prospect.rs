@@ -1,12 +1,13 @@
 //! Who may start a template for a key.
 
 use super::commands::Starter;
+use super::version::VersionChoiceReads;
 use crate::access::{AccessReads, RevocationReads, issuer_id};
 use crate::alarms::AlarmReads;
 use crate::backends::BackendReads;
 use crate::entry::{Outcome, Refusal};
 use crate::kept::KeptReads;
-use crate::templates::{TemplateReads, TemplateRecord, VersionReads};
+use crate::templates::{KeyVersionReads, TemplateReads, TemplateRecord, VersionReads};
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
@@ -83,7 +84,7 @@ pub impl<R: ReadState> View<R> {
         let refusal = match rules.keep {
             _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
             None if *by == Starter::Leader => Some(Refusal::NotKept),
-            None if has_failed_with(self, key, name, template.version)? => self.backs_off(key, now_ms)?,
+            None if has_failed_with(self, key, name, &template, now_ms)? => self.backs_off(key, now_ms)?,
             None => None,
             Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
             Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {
@@ -100,16 +101,20 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Whether the last backend of a free key has failed to start from this version of a template, or from one that is still on
-/// trial. A newer one gets a fresh try.
+/// Whether the last backend of a free key has failed to start from the current version of a template, from one that is still on
+/// trial, or from the one that the key keeps. A newer one gets a fresh try.
 fn has_failed_with(
     view: &View<impl ReadState>,
     key: &KeyConfig,
     name: &str,
-    version: u64,
+    current: &TemplateRecord,
+    now_ms: u64,
 ) -> Result<bool, StateError> {
     let Some(of) = view.failed_start(key)?.and_then(|failed| failed.template_version()) else {
         return Ok(false);
     };
-    Ok(of == version || view.trial(name)?.is_some_and(|trial| trial.version == of))
+    Ok(of == current.version
+        || view.trial(name)?.is_some_and(|trial| trial.version == of)
+        || view.key_versions_of(key, name)?.is_some_and(|own| own.alternates(of, current.version))
+        || view.version_for(key, name, current, now_ms)?.version == of)
 }

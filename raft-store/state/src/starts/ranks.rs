@@ -2,7 +2,7 @@
 
 use super::limits::FAILED_ON_MAX;
 use crate::backends::{BackendReads, BackendRecord, DroneRecord, StartRecord, Workload};
-use crate::templates::{VersionReads, was_failing};
+use crate::templates::{KeyVersionReads, VersionReads, was_failing};
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::files::{SaveFormat, Usage};
@@ -19,9 +19,9 @@ pub struct Need {
     pub start: StartRecord,
     /// Set by `StartFilesReads::need_files`.
     pub files: Option<FilesNeed>,
-    /// The backend is to run a version that is on trial.
+    /// The backend is to run a version that is on trial, and with which its key has not served.
     pub is_trial: bool,
-    /// The key's last backend ran another version.
+    /// The key has served with another version, or else its last backend ran another.
     pub changes_version: bool,
     /// See [`crate::backends::Launch::needs_isolation`].
     pub needs_isolation: bool,
@@ -199,6 +199,12 @@ pub impl<R: ReadState> View<R> {
         let mut need = Need::new(key, workload, version, memory_bytes, last);
         need.start.is_evidence = is_evidence;
         need.is_trial = tried.is_some();
+        if let (Workload::Template(name), Some(version)) = (&need.start.workload, version)
+            && let Some(served) = self.key_versions_of(key, name)?.and_then(|versions| versions.served())
+        {
+            need.changes_version = served != version;
+            need.is_trial &= served != version;
+        }
         Ok(need)
     }
 }

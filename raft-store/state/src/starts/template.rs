@@ -3,6 +3,7 @@
 use super::acquire::acquire_for_backend;
 use super::commands::{Acquire, Start, Starter};
 use super::prospect::{StartDecision, StartReads};
+use super::version::{ChoiceKind, VersionChoice, VersionChoiceReads, note_missing_save};
 use crate::alarms::has_rung;
 use crate::backends::{BackendReads, BackendTemplate, Spawn};
 use crate::entry::{Context, Outcome};
@@ -13,6 +14,7 @@ use crate::templates::{Trial, VersionReads, put_trial};
 use holdfast_tables::StateError;
 use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
+use holdfast_types::planted::{Bug, planted};
 
 /// A trial passes only with its drone's next heartbeat, and the leader's next pass.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
@@ -33,7 +35,10 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         None => None,
     };
     let trial = if tried.is_some() { cx.view().trial(name)? } else { None };
-    let (version, template) = tried.unwrap_or((current.version, current.template));
+    let VersionChoice { version, template, kind } = match tried {
+        Some((version, template)) => VersionChoice { version, template, kind: ChoiceKind::FirstStart },
+        None => cx.view().version_for(key, name, &current, cx.now_ms)?,
+    };
     // An idle limit must not end a backend before its trial does.
     let watch_seconds = trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
     let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
@@ -45,9 +50,10 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         Starter::Url { .. } => StartCause::KeyUrl,
         Starter::Leader => StartCause::Keep,
     };
-    let undo = match trial {
-        Some(_) => undo_for(cx, key, &start.backend_id, &template)?,
-        None => None,
+    let undo = match kind {
+        _ if planted(Bug::OnlyTrialsAreUndone) && trial.is_none() => None,
+        ChoiceKind::FirstStart => undo_for(cx, key, &start.backend_id, &template)?,
+        _ => None,
     };
     let mut settings = cx.view().key_settings(&key.namespace, &key.name)?;
     settings.env.retain(|variable, _| template.key_env.contains(variable));
@@ -81,6 +87,9 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         }
         if let Some(undo) = undo {
             put_undo(cx, key, &undo)?;
+        }
+        if kind == ChoiceKind::Unsaved {
+            note_missing_save(cx, key, current.version)?;
         }
     }
     Ok(outcome)

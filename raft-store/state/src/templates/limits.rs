@@ -2,5 +2,13 @@
 
 /// Most templates.
 pub const TEMPLATES_MAX: u64 = 1_000;
-/// Most versions kept of one template. They always include the current one and the released one before it.
+/// How many of a template's last versions are kept. They always include the current one and the released one before it.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
+/// Most older versions that are kept besides, because keys with files have served last with them.
+pub const KEYS_VERSIONS_MAX: usize = 40;
+/// Most periods of versions that are remembered of one key's files.
+pub const VERSION_PERIODS_MAX: usize = 16;
+/// The weight of a failure on a drone that is not suspect.
+pub const STRIKES_PER_FAILURE: u32 = 2;
+/// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
+pub const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;

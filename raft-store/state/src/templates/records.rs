@@ -56,6 +56,14 @@ impl Template {
         self.level().max(Launch::required_level(self.launch.options())).max(FORMAT_LEVEL_TEMPLATES)
     }
 
+    /// This version for a key that is pinned to it, with the restrictions of the `current` one. Starts and proxies read
+    /// `namespaces` and `allowed_origins` from the current version in any case.
+    #[must_use]
+    pub fn under(self, current: &Self) -> Self {
+        let launch = self.launch.with_egress_of(&current.launch);
+        Self { launch, key_domain: current.key_domain.clone(), ..self }
+    }
+
     /// Whether the keys of a namespace may use it. For all other keys it does not exist.
     pub fn serves(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))

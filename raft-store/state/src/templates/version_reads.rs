@@ -1,6 +1,7 @@
 //! Reads of a template's versions, and the rules of a trial.
 
-use super::limits::{TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
+use super::key_version_records::KeyVersions;
+use super::limits::{KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
 use super::reads::TemplateReads;
 use super::records::Template;
 use super::version_records::{TemplateVersion, Trial, VersionState};
@@ -17,9 +18,12 @@ pub impl<R: ReadState> View<R> {
         let start = row_keys::template_version(name, 0);
         let end = row_keys::template_version(name, u64::MAX);
         let mut versions = Vec::new();
-        for (row, value) in
-            self.0.scan(Table::TemplateVersions, &start, Some(&end), TEMPLATE_VERSIONS_MAX + 1)?
-        {
+        for (row, value) in self.0.scan(
+            Table::TemplateVersions,
+            &start,
+            Some(&end),
+            TEMPLATE_VERSIONS_MAX + KEYS_VERSIONS_MAX + 1,
+        )? {
             let number = row.last_chunk().ok_or_else(|| damaged("a key of template_versions"))?;
             versions.push((u64::from_be_bytes(*number), decode(&value)?));
         }
@@ -30,7 +34,7 @@ pub impl<R: ReadState> View<R> {
             let state = VersionState::Released;
             versions.push((
                 current.version,
-                TemplateVersion { template: current.template, stored_at_ms: None, state },
+                TemplateVersion { template: current.template, stored_at_ms: None, state, stands_for: None },
             ));
         }
         versions.reverse();
@@ -65,7 +69,11 @@ pub impl<R: ReadState> View<R> {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
-        if has_just_tried || self.template_in(&key.namespace, name)?.is_none() {
+        // But one that has served with the version cannot go back.
+        let versions: Option<KeyVersions> =
+            self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))?;
+        let has_served = versions.is_some_and(|versions| versions.served() == Some(trial.version));
+        if (has_just_tried && !has_served) || self.template_in(&key.namespace, name)?.is_none() {
             return Ok(None);
         }
         let stored = self.template_version(name, trial.version)?;

@@ -2,10 +2,12 @@
 
 use super::records::Template;
 use bincode::{Decode, Encode};
+use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::KeyConfig;
 
-impl OneVersion for TemplateVersion {}
+appended_field!(TemplateVersion, stands_for: Option<u64>);
+
 impl OneVersion for Trial {}
 
 /// `template_versions/{name}\0{version}`.
@@ -15,6 +17,8 @@ pub struct TemplateVersion {
     /// `None` if it was stored below format level 3.
     pub stored_at_ms: Option<u64>,
     pub state: VersionState,
+    /// Set if an automatic rollback has stored it: the version whose place it takes. Keys that have served with a later one keep that.
+    pub stands_for: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

@@ -1,6 +1,7 @@
 //! Writes of a template's versions and of its trial.
 
-use super::limits::TEMPLATE_VERSIONS_MAX;
+use super::key_versions::KeyVersionReads;
+use super::limits::{KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX};
 use super::reads::TemplateReads;
 use super::records::{Template, TemplateCounts};
 use super::version_reads::VersionReads;
@@ -19,13 +20,14 @@ pub(crate) fn add_version(
     name: &str,
     template: &Template,
     state: VersionState,
+    stands_for: Option<u64>,
 ) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_VERSIONS {
         return Ok(());
     }
     close_trial(cx, name, VersionState::Withdrawn)?;
     let current = cx.view().template(name)?.map(|record| record.version);
-    let mut versions = cx.view().template_versions(name)?;
+    let versions = cx.view().template_versions(name)?;
     if let [(number, only)] = versions.as_slice() {
         put_version(cx, name, *number, only);
     }
@@ -35,13 +37,43 @@ pub(crate) fn add_version(
             Some(*number) != current && stored.state == VersionState::Released
         };
         let earlier = versions.iter().find(is_earlier).map(|(number, _)| *number);
-        versions.retain(|(number, _)| ![current, earlier].contains(&Some(*number)));
-        if let Some((oldest, _)) = versions.last() {
-            cx.txn.delete(Table::TemplateVersions, row_keys::template_version(name, *oldest));
+        let surplus = versions.len() + 1 - TEMPLATE_VERSIONS_MAX;
+        let oldest_first = versions.iter().rev().map(|(number, _)| *number);
+        let others = oldest_first.filter(|number| ![current, earlier].contains(&Some(*number)));
+        delete_old_versions(cx, name, current.unwrap_or(0), others.take(surplus))?;
+    }
+    let stored_at_ms = Some(cx.now_ms);
+    let version = TemplateVersion { template: template.clone(), stored_at_ms, state, stands_for };
+    put_version(cx, name, cx.at.index, &version);
+    Ok(())
+}
+
+/// Deletes these versions, except for up to [`KEYS_VERSIONS_MAX`] with which keys have served last. If those are too many, the
+/// oldest goes whose keys are not pinned to it: they only sleep, and most likely work with the current version.
+fn delete_old_versions(
+    cx: &mut Context,
+    name: &str,
+    current: u64,
+    old: impl Iterator<Item = u64>,
+) -> Result<(), StateError> {
+    let current_order = cx.view().version_order(name, current)?;
+    let mut needed = Vec::new();
+    let mut deleted = Vec::new();
+    for version in old {
+        let has_setbacks = !cx.view().keys_of_version(name, version, true, 1)?.is_empty();
+        if has_setbacks || !cx.view().keys_of_version(name, version, false, 1)?.is_empty() {
+            let is_pinned = has_setbacks || cx.view().version_order(name, version)? > current_order;
+            needed.push((is_pinned, version));
+        } else {
+            deleted.push(version);
         }
     }
-    let version = TemplateVersion { template: template.clone(), stored_at_ms: Some(cx.now_ms), state };
-    put_version(cx, name, cx.at.index, &version);
+    needed.sort_unstable();
+    let excess = needed.len().saturating_sub(KEYS_VERSIONS_MAX);
+    deleted.extend(needed.iter().take(excess).map(|(_, version)| *version));
+    for version in deleted {
+        cx.txn.delete(Table::TemplateVersions, row_keys::template_version(name, version));
+    }
     Ok(())
 }
 

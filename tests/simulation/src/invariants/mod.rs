@@ -224,6 +224,9 @@ impl Invariants {
             }
             _ => None,
         };
+        if matches!(proposal.command, Command::UnpinKey { .. }) {
+            self.versions_are_tried.unpinned(committed.entry.log_id.index);
+        }
         let is_stored = matches!(outcome, Outcome::Stored { .. });
         let changes_versions = is_stored || matches!(proposal.command, Command::EndTrial { .. });
         let frees_key = committed.wakeups.iter().any(|wakeup| matches!(wakeup, Wakeup::KeyFreed { .. }));

@@ -1,13 +1,14 @@
-//! Versions are tried on one key: a version on trial has at most one live backend, a broken one is never released, and one that has
-//! failed or was withdrawn is never started again.
+//! Versions are tried on one key: a version on trial has at most one live backend, a broken one never passes, and one that has
+//! failed or was withdrawn is never started again. The exception is a key with files that has served with it: only an operator moves
+//! such a key to an earlier version.
 
 use super::Check;
 use super::starts_are_placed::live_backends;
-use holdfast_state::backends::BackendRecord;
-use holdfast_state::templates::{TemplateVersion, VersionState};
+use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::templates::{KeyVersionReads, TemplateReads, TemplateVersion, VersionState};
 use holdfast_tables::codec::decode;
-use holdfast_tables::{MemState, Table};
-use std::collections::BTreeSet;
+use holdfast_tables::{MemState, Table, View};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The `source_json` of a version whose backends never become ready.
 pub const BROKEN_SOURCE: &str = r#"{"broken":true}"#;
@@ -21,6 +22,14 @@ pub struct VersionsAreTried {
     broken: BTreeSet<u64>,
     /// The backends of those.
     broken_backends: BTreeSet<String>,
+    /// For the copy that an automatic rollback has stored, the version whose place it has.
+    originals: BTreeMap<u64, u64>,
+    /// By key with files: the last version that has served, and whether an operator has let the key go back since.
+    served: BTreeMap<String, (u64, bool)>,
+    /// The log index at which an operator did that last.
+    unpinned_at: u64,
+    /// How often a key has started with its own version in place of the current one.
+    pub pinned_starts: u64,
     /// How many trials have ended in each way.
     pub released: u64,
     pub withdrawn: u64,
@@ -37,10 +46,11 @@ impl VersionsAreTried {
             if version.template.source_json == BROKEN_SOURCE {
                 self.broken.insert(number);
             }
+            self.originals.extend(version.stands_for.map(|original| (number, original)));
             let was_on_trial = u64::from(self.on_trial.remove(&number));
             match version.state {
                 VersionState::OnTrial => _ = self.on_trial.insert(number),
-                VersionState::Released if self.broken.contains(&number) => {
+                VersionState::Released if was_on_trial > 0 && self.broken.contains(&number) => {
                     return Err(format!("version {number} was never ready, and is released"));
                 }
                 VersionState::Released => self.released += was_on_trial,
@@ -59,9 +69,40 @@ impl VersionsAreTried {
 
     /// An entry has scheduled this backend.
     pub fn scheduled(&mut self, rows: &MemState, id: &str, backend: &BackendRecord) -> Check {
+        let key = &backend.key.name;
+        let view = View(rows);
+        let previous = backend.start.as_ref().and_then(|start| start.previous.as_deref());
+        let previous = previous.and_then(|id| view.backend(id).expect("the state can be read"));
+        if let Some(previous) =
+            previous.filter(|it| it.was_ready() && it.start.as_ref().is_some_and(|it| it.files.is_some()))
+            && let Some(version) = previous.template_version()
+            && self.served.get(key).is_none_or(|(known, _)| *known != version)
+            && view
+                .key_versions(&backend.key)
+                .expect("the state can be read")
+                .is_some_and(|it| it.served().is_some())
+        {
+            self.served.insert(key.clone(), (version, self.unpinned_at > previous.token));
+        }
         let Some(version) = backend.template_version() else { return Ok(()) };
         if self.broken.contains(&version) {
             self.broken_backends.insert(id.to_owned());
+        }
+        let order = |version: u64| self.originals.get(&version).copied().unwrap_or(version);
+        match self.served.get(key).copied() {
+            Some((served, _)) if served == version => {
+                let current = view
+                    .template(backend.template_name().unwrap_or_default())
+                    .expect("the state can be read");
+                self.pinned_starts += u64::from(current.is_some_and(|it| it.version != version));
+                return Ok(());
+            }
+            Some((served, false)) if order(version) < order(served) => {
+                return Err(format!(
+                    "{id} starts version {version}, although {key} has served with {served}"
+                ));
+            }
+            _ => {}
         }
         if self.ended.contains(&version) {
             return Err(format!("{id} starts version {version}, which has failed or was withdrawn"));
@@ -72,6 +113,12 @@ impl VersionsAreTried {
             return Err(format!("{id} is a second live backend of version {version}, which is on trial"));
         }
         Ok(())
+    }
+
+    /// The entry with this index lets the keys go back.
+    pub fn unpinned(&mut self, index: u64) {
+        self.unpinned_at = index;
+        self.served.values_mut().for_each(|(_, may_go_back)| *may_go_back = true);
     }
 
     pub fn is_broken(&self, backend: &str) -> bool {

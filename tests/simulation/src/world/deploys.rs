@@ -1,6 +1,6 @@
 //! In a run with a broken drone, the operator tries, withdraws and rolls back versions of the kept key's
-//! template. In half of the runs with files, one of those keys tries versions, and the controllers undo the
-//! trials that never became ready.
+//! template. In half of the runs with files, one of those keys gets versions with and without a trial, and the
+//! controllers undo the first starts that never became ready.
 
 use super::files::FILES_KEYS;
 use super::registration::DRONE_CLUSTER;
@@ -15,7 +15,7 @@ use holdfast_state::files::{DueUndo, FileReads, FilesAction, UndoReads};
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads, VersionState};
-use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 use holdfast_types::files::FilesConfig;
 use std::time::Duration;
 
@@ -108,21 +108,35 @@ impl World {
         let Some(controller) = self.hosts[host].controller() else { return };
         let current =
             controller.state.read(|view| view.template(FILES_TEMPLATE)).expect("the state can be read");
+        let versions = controller
+            .state
+            .read(|view| view.template_versions(FILES_TEMPLATE))
+            .expect("the state can be read");
+        let has_key_versions = controller.format_level() >= FORMAT_LEVEL_KEY_VERSIONS;
         let name = FILES_TEMPLATE.to_owned();
         let mut template = Box::new(Template {
             cluster: DRONE_CLUSTER.to_owned(),
             launch: controller.launch(Some(FilesConfig::default().with_every_seconds(1))),
             ..Template::default()
         });
-        if current.is_none() {
-            return self.order(host, Command::PutTemplate { name, template });
-        }
+        let Some(current) = current else { return self.order(host, Command::PutTemplate { name, template }) };
         if self.dice.chance(600) {
             BROKEN_SOURCE.clone_into(&mut template.source_json);
         }
         let key = self.dice.chance(700).then(|| files_key(TRYING_KEY));
         let watch_ms = self.dice.below(WATCH_MS_MAX);
-        self.order(host, Command::TryTemplate { name, template, key, watch_ms });
+        let earlier = versions
+            .iter()
+            .find(|(number, it)| *number < current.version && it.state == VersionState::Released);
+        let command = match (self.dice.below(10), earlier) {
+            (0..3, _) if has_key_versions => Command::PutTemplate { name, template },
+            (3..5, Some((to, _))) if has_key_versions => {
+                Command::RollBackSparingKeys { name, from: current.version, to: *to, cause: None }
+            }
+            (5, _) if has_key_versions => Command::UnpinKey { template: name, key: files_key(TRYING_KEY) },
+            _ => Command::TryTemplate { name, template, key, watch_ms },
+        };
+        self.order(host, command);
         self.restart_soon(host, TRYING_KEY);
     }
 

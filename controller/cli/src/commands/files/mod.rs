@@ -29,7 +29,6 @@ use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::key_settings::KnownKey;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
@@ -70,12 +69,12 @@ pub(crate) async fn run(
         }
         FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
-            let (saves, names) = match files_store {
-                // Only the cluster knows the names.
-                Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, BTreeMap::new()),
+            let (saves, info) = match files_store {
+                // Only the cluster knows the names and the versions.
+                Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, None),
                 None => history(&client()?, &of).await?,
             };
-            listing::print(&saves, out, "no saves", |save| text::save_row(save, &names))
+            listing::print(&saves, out, "no saves", |save| text::save_row(save, info.as_ref()))
         }
         FilesCommand::Restore(args) => match &args.from {
             Some(url) => restore_from(&client()?, access, url, &args, out).await,
@@ -110,13 +109,13 @@ pub(crate) async fn run(
     }
 }
 
-/// A key's saves, and its checkpoints.
-async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, BTreeMap<String, Save>), CliError> {
+/// A key's saves, and what the cluster knows of its files.
+async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
     match client.files(&of.name, &of.namespace).await {
         // After a take-over, the store may have saves of a key that the cluster has no record of.
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok((saves, BTreeMap::new())),
-        info => Ok((saves, info?.checkpoints)),
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok((saves, None)),
+        info => Ok((saves, Some(info?))),
     }
 }
 

@@ -43,14 +43,19 @@ pub(super) fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator
     checkpoints.iter().filter(|(name, save)| **name != save.id.to_string())
 }
 
-pub(super) fn save_row(save: &Save, checkpoints: &BTreeMap<String, Save>) -> Vec<Cell> {
-    let names = named_saves(checkpoints).filter(|(_, named)| named.id == save.id);
+pub(super) fn save_row(save: &Save, info: Option<&FilesInfo>) -> Vec<Cell> {
+    let names = info.iter().flat_map(|info| named_saves(&info.checkpoints));
+    let names = names.filter(|(_, named)| named.id == save.id);
+    let version = info.and_then(|info| info.version_of(save.id)).and_then(|period| {
+        Some(format!("{}{}", period.version?, if period.served { "" } else { " (never ready)" }))
+    });
     vec![
         Cell::Left("SAVE", save.id.to_string()),
         Cell::Left("AS OF", as_of(save)),
         Cell::Left("KIND", word(&save.kind)),
         Cell::Right("SIZE", HumanBytes(save.bytes).to_string()),
         Cell::Right("FILES", save.files.to_string()),
+        Cell::Maybe("VERSION", version.unwrap_or_default()),
         Cell::Maybe("NAME", Vec::from_iter(names.map(|(name, _)| name.as_str())).join(", ")),
     ]
 }

@@ -176,7 +176,7 @@ pub(crate) async fn show(
     }
 }
 
-fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
+fn status_fields(status: &KeyStatus) -> [(&'static str, String); 5] {
     let alarm = status.alarm.as_ref().map(|alarm| {
         let state = match (alarm.due, alarm.awaits_save) {
             (true, _) => ", due",
@@ -187,6 +187,7 @@ fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
     });
     [
         ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
+        ("version", status.pinned.as_ref().map(|pin| pin.describe()).unwrap_or_default()),
         ("kept with", status.kept.clone().unwrap_or_default()),
         ("alarm", alarm.unwrap_or_default()),
         ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),

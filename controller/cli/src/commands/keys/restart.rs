@@ -1,6 +1,6 @@
 //! `holdfast keys restart`.
 
-use crate::common::format::{cause, key, started_from};
+use crate::common::format::{cause, clean, key, started_from};
 use crate::common::{CliError, KeyArgs, Out, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
 use holdfast_api::ApiErrorKind::NotFound;
@@ -58,7 +58,12 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     match restarted {
         Restarted::Works(new) => {
             let from = started_from(Some(&template), new.template_version);
-            out.result(&new, &format!("{named} is restarted from {from}: {} is {}", new.id, new.status))
+            let mut text = format!("{named} is restarted from {from}: {} is {}", new.id, new.status);
+            if let Some(pin) = restarter.pin_of(&only).await? {
+                text +=
+                    &format!("\nIt {}; see `holdfast templates history {template}`", clean(&pin.describe()));
+            }
+            out.result(&new, &text)
         }
         Restarted::Fails(ended) => {
             let output = restarter.output(&ended.id).await;

@@ -2,6 +2,7 @@
 
 use crate::common::format::{clean, word};
 use crate::common::{Cell, CliError, Clock, Out, table};
+use crate::rollout::Restarter;
 use holdfast_api::template_versions::{TemplateVersionInfo, TemplateVersionState};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
@@ -28,7 +29,11 @@ pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), C
             Cell::Maybe("CAUSE", stored.cause.clone().unwrap_or_default()),
         ]
     };
-    out.result(&history, &table(history.versions.iter().map(row)))
+    let mut text = table(history.versions.iter().map(row));
+    if !out.json && !history.pinned_keys.is_empty() {
+        text += &format!("\n{}", Restarter::new(client, name, 0, out).pinned_report().await);
+    }
+    out.result(&history, &text)
 }
 
 pub(crate) async fn diff(

@@ -6,6 +6,7 @@ mod file;
 mod history;
 mod new;
 mod prefetch;
+mod retry;
 mod roll;
 
 use crate::commands::files::store::Access;
@@ -18,6 +19,7 @@ use deploy::{DeployArgs, RollbackArgs};
 use file::TemplateFile;
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_client::Client;
+use retry::RetryArgs;
 use roll::RollArgs;
 use serde_json::json;
 use std::path::PathBuf;
@@ -52,7 +54,7 @@ pub(crate) enum TemplatesCommand {
   holdfast templates deploy app app.toml --code ./app
   holdfast keys url doc-7 --template app")]
     Deploy(DeployArgs),
-    /// List the last ten versions of a template
+    /// List the last versions of a template, and the keys that are pinned to another than the current one
     #[command(after_help = "Example:\n  holdfast templates history app")]
     History {
         /// Name of the template
@@ -71,6 +73,9 @@ pub(crate) enum TemplatesCommand {
     /// Store an earlier version again, and restart the backends that run anything else
     #[command(after_help = "Example:\n  holdfast templates rollback app")]
     Rollback(RollbackArgs),
+    /// Try the current version again on the keys that are pinned to an earlier or a later one
+    #[command(after_help = "Example:\n  holdfast templates retry app --key doc-7")]
+    Retry(RetryArgs),
     /// List the templates
     List {
         #[command(flatten)]
@@ -120,6 +125,7 @@ pub(crate) async fn run(
         TemplatesCommand::History { name } => history::list(&client()?, &name, out).await,
         TemplatesCommand::Diff { name, from, to } => history::diff(&client()?, &name, from, to, out).await,
         TemplatesCommand::Rollback(args) => deploy::roll_back(&client()?, args, out).await,
+        TemplatesCommand::Retry(args) => retry::run(&client()?, args, out).await,
         TemplatesCommand::List { limit } => {
             let client = client()?;
             let templates = client.templates(listing::page_rows(limit.rows));

@@ -5,7 +5,7 @@
 
 use super::prefetch;
 use crate::commands::keys::kept::state;
-use crate::common::format::{cause, count, named};
+use crate::common::format::{cause, clean, count, named};
 use crate::common::{CliError, Out, cluster_now};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
 use crate::rollout::many_keys::{Setback, Watching};
@@ -77,11 +77,28 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
     loop {
         let kept = KeptKeys::read(&restarter, history.as_ref(), &failing).await?;
         let version = kept.version;
+        if restarter.has_history && skip_pinned(&client.template_versions(&name).await?, &kept, &mut failing)
+        {
+            continue;
+        }
         let working = kept.keys.iter().filter(|key| kept.has_settled(key, settle_ms)).count();
         if let Some(key) = kept.next_to_prove(working) {
             out.note(&format!("waiting until {} works with version {version}", named(&key.key)));
             restarted += u64::from(key.running.is_some());
-            match restarter.restart(&key, settle_ms).await? {
+            let restarted = match restarter.restart(&key, settle_ms).await? {
+                Restarted::Works(new) => {
+                    let pin =
+                        restarter.pin_of(&key.key).await?.filter(|pin| pin.failed_version == Some(version));
+                    match pin.and_then(|pin| pin.backend) {
+                        Some(id) => {
+                            client.get_backend(&id).await?.map_or(Restarted::Works(new), Restarted::Fails)
+                        }
+                        None => Restarted::Works(new),
+                    }
+                }
+                other => other,
+            };
+            match restarted {
                 Restarted::Works(_) => {}
                 Restarted::TimedOut(why) => return Err(too_slow(&why)),
                 Restarted::Fails(ended) if key.was_failing => {
@@ -103,7 +120,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
             let rollout = restarter.restart_all(outdated, working, settle_ms, Watching::Meanwhile).await?;
             restarted += rollout.restarted;
             match &rollout.stopped_by {
-                Some(Setback { backend: None, text, .. }) => {
+                Some(Setback { backend: None, text, .. }) if rollout.pinned.is_empty() => {
                     return Err(too_slow(&format!("version {version} of {name} {text}")));
                 }
                 Some(setback) => return Err(restarter.give_up(version, None, setback).await),
@@ -112,6 +129,19 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Adds the keys to `failing` that a restart would not give the newest version. Returns whether there were any.
+fn skip_pinned(history: &TemplateHistory, kept: &KeptKeys, failing: &mut FailingKeys) -> bool {
+    let before = failing.len();
+    for pin in &history.pinned_keys {
+        if pin.failed_version.map_or(pin.ahead, |failed| failed == kept.version)
+            && let Some(key) = kept.keys.iter().find(|it| key_id(&it.key) == key_id(&pin.key))
+        {
+            failing.insert(key.key.clone(), format!("it {}", clean(&pin.describe())));
+        }
+    }
+    failing.len() > before
 }
 
 /// Reaching `--timeout` never rolls back.
@@ -152,6 +182,7 @@ impl KeptKeys {
                 token: key.token,
                 // Without a history, an earlier failure may be that of another broken version.
                 was_failing: key.was_failing && history.is_some(),
+                pin: None,
             }
         };
         Ok(Self { version: template.version, now, keys: listed.into_iter().map(key).collect(), skipped })

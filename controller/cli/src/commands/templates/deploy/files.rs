@@ -30,6 +30,10 @@ impl TrialFiles {
         Self { key, version, saves: BTreeMap::new(), advised: None }
     }
 
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
     /// Records the last save. `None` if the key has no files; no trial fails because they cannot be read.
     async fn poll(&mut self, client: &Client) -> Option<FilesInfo> {
         let info = client.files(&self.key.name, &self.key.namespace).await.ok()?;
@@ -93,7 +97,7 @@ impl TrialFiles {
         let why = if works {
             "It works with that version, so it needs no restore unless its data is wrong."
         } else {
-            "Only a trial that never becomes ready is undone."
+            "Only a start that never becomes ready is undone."
         };
         let kept = format!(
             "No files are restored: {} keeps what version {} has written. {why}",

@@ -39,7 +39,7 @@ pub(crate) struct DeployArgs {
     /// Terminate no backend but that of --try-key: each keeps its version until it ends, as by its idle limit
     #[arg(long)]
     when_idle: bool,
-    /// Start this key for the trial if no other is running; by default the next start tries the version
+    /// Start this key for the trial if no other is running, or if it is the first version; by default the next start tries it
     #[arg(long, value_name = "KEY")]
     try_key: Option<String>,
     /// Namespace of --try-key
@@ -81,41 +81,50 @@ pub(crate) async fn run(
         let result = json!({ "name": name, "version": version, "state": state });
         out.result(&result, &format!("version {version} of {name} is {text}"))
     };
-    let history = match client.template_versions(&name).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-            report(client.put_template(&name, &config).await?.version, "stored", "stored")?;
-            if config.get(CODE_FIELD).is_some() {
-                out.note(&format!(
-                    "A first version gets no trial. To see that its code starts: \
-                     `holdfast connect --key KEY --template {name} --wait`"
-                ));
-            }
-            return Ok(());
-        }
-        history => history?,
-    };
     // The default timeout covers only the default drain, grace period and ready timeout.
     let spawn = TemplateConfig::of_shown(&config).spawn;
     let restart_seconds: u32 =
         [spawn.drain_seconds, spawn.grace_seconds, spawn.ready_timeout_seconds].into_iter().flatten().sum();
     let restarter =
         Restarter::new(client, &name, timeout.timeout_ms.max(u64::from(restart_seconds) * 1000), out);
+    let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
+    let history = match client.template_versions(&name).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            let version = client.put_template(&name, &config).await?.version;
+            let Some(key) = try_key else {
+                report(version, "stored", "stored")?;
+                if config.get(CODE_FIELD).is_some() {
+                    out.note(
+                        "Nothing has started it yet. To see that it works, deploy it with `--try-key KEY`.",
+                    );
+                }
+                return Ok(());
+            };
+            trial::try_first_version(&restarter, version, &config, &key).await?;
+            return report(version, "stored", &format!("stored, and works on {}", named(&key)));
+        }
+        history => history?,
+    };
     let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
     if pending.is_none() && !force && *history.spawn_config(history.current) == config {
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
+        }
+        // A first deploy that has failed must not pass when it is repeated.
+        if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
+            trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
         if when_idle {
             return report(history.current, "unchanged", &format!("unchanged; {LEFT_RUNNING}"));
         }
         return spread(&restarter, Change::Unchanged).await;
     }
-    let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
     let config = with_explicit_code(config, &history);
     let mut files = None;
     let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
         .await
     {
+        Err(CliError::Failed(text)) => Err(CliError::Failed(text + &restarter.pinned_report().await)),
         Err(error) => Err(error),
         Ok(trial::Tried::Released) if when_idle => {
             report(client.template(&name).await?.version, "released", &format!("released; {LEFT_RUNNING}"))
@@ -134,10 +143,11 @@ pub(crate) async fn run(
             report(version, "on_trial", text)
         }
     };
-    match deployed {
-        Err(error) => Err(with_advice(&restarter, error, files).await),
-        deployed => deployed,
-    }
+    let Err(error) = deployed else { return Ok(()) };
+    // Nothing has become of the files of the trial's key if its version is current.
+    let current = client.template(&name).await.map(|it| it.version).ok();
+    files.take_if(|files| Some(files.version()) == current);
+    Err(with_advice(&restarter, error, files).await)
 }
 
 /// A checked template without code lacks the field, which in a request would mean to keep the current code.
@@ -178,9 +188,16 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
             target.version
         )));
     }
+    let restarter = Restarter::new(client, &args.name, args.timeout.timeout_ms, out);
     if args.to.is_none() && history.trial.is_some() && client.withdraw_trial(&args.name).await? {
         out.note("the version on trial is withdrawn; run this again to leave the current version too");
-        let restarter = Restarter::new(client, &args.name, args.timeout.timeout_ms, out);
+        let now = client.template_versions(&args.name).await?;
+        let tried = history.trial.map(|trial| trial.version);
+        let ahead = Vec::from_iter(now.pinned_keys.iter().filter(|it| Some(it.version) == tried).cloned());
+        let failures = restarter.unpin_all(&now, &ahead).await?;
+        if !failures.is_empty() {
+            return Err(CliError::Failed(failures.join("\n") + &restarter.pinned_report().await));
+        }
         return spread(&restarter, Change::Unchanged).await;
     }
     if let Some(target) = args.to.or_else(|| previous_version(&history)) {
@@ -194,7 +211,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
     request.to = args.to;
     client.roll_back_template(&args.name, &request).await?;
-    spread(&Restarter::new(client, &args.name, args.timeout.timeout_ms, out), Change::RolledBack).await
+    spread(&restarter, Change::RolledBack).await
 }
 
 /// How the current version came to be so.
@@ -220,20 +237,26 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     // After a trial the same content counts as outdated too, which is what `--force` is for.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
-            runs != version && (previous.is_some() || history.spawn_config(runs) != config)
+            runs != version
+                && !key.refuses(version)
+                && (previous.is_some() || history.spawn_config(runs) != config)
         })
     };
     let (outdated, others): (Vec<_>, Vec<_>) =
         restarter.keys(&history, Some(version)).await?.into_iter().partition(is_outdated);
     let working = others.iter().filter(|key| key.is_ready()).count().max(proven);
     let is_rollback = change == Change::RolledBack;
+    if is_rollback {
+        let keys = outdated.iter().chain(&others).map(|it| &it.key);
+        restarter.explain_saves(&Vec::from_iter(keys)).await;
+    }
     let config = TemplateConfig::of_shown(config);
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let watching = if config.has_own_data() { Watching::BeforeNext } else { Watching::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
     // Keys that already failed are not blamed on a version, but a rollback should fix some of them.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
-    let has_failed = rollout.blamed > 0 || (is_rollback && none_works);
+    let has_failed = rollout.blamed > 0 || !rollout.pinned.is_empty() || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;
     for key in others.iter().filter(|key| key.is_down()) {
         if now.iter().any(|it| it.key == key.key && it.is_down()) {
@@ -246,18 +269,18 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         Change::RolledBack => "restored, as a copy of the earlier version;",
     };
     let text = format!("version {version} of {name} is {outcome} {}", rollout.summary());
-    match &rollout.stopped_by {
-        Some(_) if is_rollback => Err(CliError::Failed(text)),
-        Some(setback) => {
-            let error = restarter.give_up(version, previous, setback).await;
-            let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
-            Err(with_advice(restarter, error, files).await)
-        }
-        None if has_failed => Err(CliError::Failed(text)),
-        None => {
-            let result = json!({ "name": name, "version": version, "state": state, "restarted": rollout.restarted,
-                "failing": rollout.failing });
-            out.result(&result, &text)
-        }
+    if let Some(setback) = rollout.stopped_by.as_ref().filter(|_| !is_rollback) {
+        let error = restarter.give_up(version, previous, setback).await;
+        let error = CliError::Failed(format!("{error}{}", restarter.pinned_report().await));
+        let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
+        return Err(with_advice(restarter, error, files).await);
     }
+    let text = text + &restarter.pinned_report().await;
+    if has_failed || rollout.stopped_by.is_some() {
+        return Err(CliError::Failed(text));
+    }
+    let pinned = client.template_versions(name).await?.pinned_keys;
+    let result = json!({ "name": name, "version": version, "state": state, "restarted": rollout.restarted,
+        "failing": rollout.failing, "pinned_keys": pinned });
+    out.result(&result, &text)
 }

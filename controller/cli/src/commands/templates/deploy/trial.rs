@@ -5,6 +5,7 @@ use crate::common::format::{cause, clean, duration, named};
 use crate::common::{CliError, progress};
 use crate::rollout::decisions::{TemplateKey, key_id};
 use crate::rollout::{RETRY, Restarted, Restarter, STARTS_MAX};
+use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::{
     TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
 };
@@ -66,7 +67,7 @@ pub(super) async fn run(
             "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial continues if you interrupt this command"
         ));
         let files = last_files.insert(TrialFiles::new(key.key.clone(), version));
-        let Some(verdict) = verdict(restarter, &key.key, &trial, files).await? else {
+        let Some(verdict) = verdict(restarter, &key, &trial, files).await? else {
             if let Some(why) = harm(restarter, &key, files).await? {
                 let old = history.current;
                 return Err(CliError::Failed(format!(
@@ -86,9 +87,22 @@ pub(super) async fn run(
                 "version {version} of {name} was withdrawn or replaced by someone else"
             )));
         };
-        let why = clean(&verdict.cause.unwrap_or_default());
-        out.note(&format!("{named} fails with version {version}: {why}{}", restarter.output(&id).await));
-        let old = history.current;
+        // A later failure may only follow from what the first one has done to the files.
+        let first = failures(restarter, &key, version).await?.into_iter().min_by_key(|it| it.fencing_token);
+        let first = first.filter(|_| TemplateConfig::of_shown(&request.spawn_config).has_own_data());
+        let why = first.as_ref().map_or_else(|| clean(&verdict.cause.unwrap_or_default()), cause);
+        let output = restarter.output(first.as_ref().map_or(&id, |first| &first.id)).await;
+        out.note(&format!("{named} fails with version {version}: {why}{output}"));
+        let failed = format!("version {version} of {name} has failed its trial: {why}");
+        let old = match restarter.pin_of(&key.key).await? {
+            Some(pin) if pin.version == version => {
+                return Err(CliError::Failed(format!(
+                    "{failed}\nVersion {} is still current, and no other key got the new one.",
+                    history.current
+                )));
+            }
+            pin => pin.map_or(history.current, |pin| pin.version),
+        };
         out.note(&format!("checking that {named} works with version {old}"));
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
@@ -110,14 +124,56 @@ pub(super) async fn run(
                 cause(&ended)
             ),
         };
-        return Err(CliError::Failed(format!(
-            "version {version} of {name} has failed its trial: {why}\n{end}"
-        )));
+        return Err(CliError::Failed(format!("{failed}\n{end}")));
     }
     Err(CliError::Failed(format!(
         "no key could try the new version of {name}, so version {} is still current. --try-key names another key.",
         history.current
     )))
+}
+
+/// Starts a key with a template's only version, which has no trial, since there is nothing to go back to.
+pub(super) async fn try_first_version(
+    restarter: &Restarter<'_>,
+    version: u64,
+    config: &Value,
+    key: &KeyConfig,
+) -> Result<(), CliError> {
+    let Restarter { client, name, out, .. } = restarter;
+    let named = named(key);
+    let failed =
+        |why: &str| Err(CliError::Failed(format!("version {version} of {name} is stored, but {why}")));
+    if client
+        .get_key(&key.name, &key.namespace)
+        .await
+        .is_ok_and(|held| held.template.as_deref() != Some(name))
+    {
+        return failed(&format!("{named} cannot try it, because something else holds that key"));
+    }
+    let watch_ms = watch_ms(TemplateConfig::of_shown(config).spawn.live.as_ref());
+    out.note(&format!(
+        "trying version {version} of {name} on {named}, which must stay ready for {}",
+        duration(watch_ms)
+    ));
+    let known = restarter.survey(Some(key), &[]).await?.pop().unwrap_or_default();
+    match restarter.restart(&TemplateKey { key: key.clone(), running: None, ..known }, watch_ms).await? {
+        Restarted::Works(_) => Ok(()),
+        Restarted::Fails(ended) => {
+            failed(&format!("it fails on {named}: {}{}", cause(&ended), restarter.output(&ended.id).await))
+        }
+        Restarted::TimedOut(why) => failed(&why),
+    }
+}
+
+/// The key's last backends that have failed with this version.
+async fn failures(
+    restarter: &Restarter<'_>,
+    key: &TemplateKey,
+    version: u64,
+) -> Result<Vec<BackendInfo>, CliError> {
+    let mut backends = restarter.client.key_status(&key.key.name, &key.key.namespace).await?.backends;
+    backends.retain(|it| it.template_version == Some(version) && key.has_failed(it));
+    Ok(backends)
 }
 
 /// The reason to stop trying other keys after this one did not get the version: it was healthy, and now fails
@@ -143,8 +199,8 @@ async fn harm(
     })
 }
 
-/// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing, `try_key`, other ready ones,
-/// kept ones that are down. Kept keys go first, because a backend that exits with 0 fails only for them.
+/// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing and are not pinned, `try_key`,
+/// other ready ones, those that are kept or still starting. Kept keys go first, because a backend that exits with 0 fails only for them.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -154,10 +210,11 @@ fn candidates(
         let found = known.iter().find(|it| key_id(&it.key) == key_id(&key)).cloned();
         found.unwrap_or_else(|| TemplateKey { key, ..TemplateKey::default() })
     };
-    let mut useful: Vec<_> = known.iter().filter(|key| key.is_ready() || key.is_kept).cloned().collect();
+    let mut useful: Vec<_> =
+        known.iter().filter(|key| key.running.is_some() || key.is_kept).cloned().collect();
     useful.sort_by_key(|key| (!key.is_ready(), !key.is_kept));
     let (healthy, others): (Vec<_>, Vec<_>) =
-        useful.into_iter().partition(|key| key.is_ready() && !key.was_failing);
+        useful.into_iter().partition(|key| key.is_ready() && !key.was_failing && key.pin.is_none());
     let mut keys = Vec::<TemplateKey>::new();
     for key in chosen.map(find).into_iter().chain(healthy).chain(try_key.map(find)).chain(others) {
         if keys.len() < KEYS_MAX && !keys.iter().any(|it| key_id(&it.key) == key_id(&key.key)) {
@@ -171,11 +228,12 @@ fn candidates(
 /// is then withdrawn.
 async fn verdict(
     restarter: &Restarter<'_>,
-    key: &KeyConfig,
+    known: &TemplateKey,
     trial: &TrialInfo,
     files: &mut TrialFiles,
 ) -> Result<Option<TemplateVersionInfo>, CliError> {
     let Restarter { client, name, .. } = restarter;
+    let key = &known.key;
     let version = trial.version;
     let limit_ms = restarter.limit_ms(trial.watch_ms, STARTS_MAX);
     let began = Instant::now();
@@ -207,12 +265,19 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
+        // A failing key gives no verdict, and once it has served with the version it gets no other.
+        if known.was_failing
+            && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
+            && client.withdraw_trial(name).await?
+        {
+            return Ok(None);
+        }
         if began.elapsed().as_millis() > u128::from(limit_ms) && client.withdraw_trial(name).await? {
             let key = named(key);
             let waited = duration(limit_ms);
             return Err(CliError::Failed(format!(
                 "version {version} of {name} is withdrawn, because {key} has not passed after {waited}: {state}\n\
-                 `holdfast keys restart` puts that key back on the current version."
+                 `holdfast keys restart` starts that key again."
             )));
         }
         tokio::time::sleep(RETRY).await;

@@ -1,0 +1,122 @@
+//! Keys with files that keep another version than the current one: what to say of them, and how to move them.
+
+use super::decisions::{TemplateKey, key_id};
+use super::{Restarted, Restarter};
+use crate::commands::files::text::described;
+use crate::common::format::{cause, clean, count, named};
+use holdfast_api::KeyConfig;
+use holdfast_api::template_versions::{PinnedKey, TemplateHistory, UnpinRequest, watch_ms};
+use holdfast_api::templates::TemplateConfig;
+use holdfast_client::ClientError;
+
+/// Most keys whose output or saves are shown.
+const DETAILED_MAX: usize = 5;
+
+impl Restarter<'_> {
+    pub(crate) async fn pin_of(&self, key: &KeyConfig) -> Result<Option<PinnedKey>, ClientError> {
+        if !self.has_history {
+            return Ok(None);
+        }
+        Ok(self.client.key_status(&key.name, &key.namespace).await?.pinned)
+    }
+
+    /// A line for each pinned key, with the output of its first failure, to append to a message. Empty if there is none.
+    pub(crate) async fn pinned_report(&self) -> String {
+        let Ok(history) = self.client.template_versions(self.name).await else { return String::new() };
+        let mut text = String::new();
+        for (at, pinned) in history.pinned_keys.iter().enumerate() {
+            text += &format!("\n{} {}", named(&pinned.key), clean(&pinned.describe()));
+            if let Some(id) = pinned.backend.as_ref().filter(|_| at < DETAILED_MAX) {
+                text += &self.output(id).await;
+            }
+        }
+        if !text.is_empty() {
+            let keys = if history.pinned_keys.len() == 1 { "that key" } else { "these keys" };
+            text += &format!(
+                "\n`holdfast templates retry {}` tries the current version, {}, on {keys}.",
+                self.name, history.current
+            );
+        }
+        text
+    }
+
+    /// Before keys go back to an earlier version, says which of their saves the later one has written.
+    pub(crate) async fn explain_saves(&self, keys: &[&KeyConfig]) {
+        let mut has_files = false;
+        for key in keys.iter().take(DETAILED_MAX) {
+            if let Some(text) = self.saves_by_version(key).await {
+                has_files = true;
+                self.out.note(&text);
+            }
+        }
+        if has_files {
+            self.out.note(
+                "Going back changes no files. `holdfast files history KEY` shows the version of each save, and \
+                 `holdfast files restore KEY --save SAVE --restart` goes back to one, which discards all later writes.",
+            );
+        }
+    }
+
+    async fn saves_by_version(&self, key: &KeyConfig) -> Option<String> {
+        let info = self.client.files(&key.name, &key.namespace).await.ok()?;
+        let last = info.versions.iter().rfind(|it| it.served)?.version?;
+        let saves = self.client.files_history(&key.name, &key.namespace).await.unwrap_or_default();
+        let earlier = saves.iter().find_map(|save| {
+            let period = info.version_of(save.id).filter(|it| it.served)?;
+            period.version.filter(|version| *version != last).map(|version| (version, save))
+        });
+        let before = match earlier {
+            Some((version, save)) => format!("The last save of version {version} is {}.", described(save)),
+            None => "No save of another version is kept.".to_owned(),
+        };
+        Some(format!("The files of {} belong to version {last}. {before}", named(key)))
+    }
+
+    /// Tries the current version on these keys, one at a time. Returns a line for each key that does not run with it.
+    pub(crate) async fn unpin_all(
+        &self,
+        history: &TemplateHistory,
+        keys: &[PinnedKey],
+    ) -> Result<Vec<String>, ClientError> {
+        let ahead = keys.iter().filter(|it| it.ahead).map(|it| &it.key);
+        self.explain_saves(&Vec::from_iter(ahead)).await;
+        let version = history.current;
+        let live = TemplateConfig::of_shown(history.spawn_config(version)).spawn.live;
+        let mut failures = Vec::new();
+        for PinnedKey { key, .. } in keys {
+            let named = named(key);
+            self.client.unpin_key(self.name, &UnpinRequest::new(key.clone())).await?;
+            let known =
+                self.survey(Some(key), &[]).await?.into_iter().find(|it| key_id(&it.key) == key_id(key));
+            let known = match known {
+                Some(known) => known,
+                None if self.is_suspended(key).await => {
+                    self.out.note(&format!(
+                        "{named} is suspended, and tries version {version} at its next start"
+                    ));
+                    continue;
+                }
+                None => TemplateKey { key: key.clone(), ..TemplateKey::default() },
+            };
+            self.out.note(&format!("trying version {version} of {} on {named}", self.name));
+            match self.restart(&known, watch_ms(live.as_ref())).await? {
+                Restarted::Works(new) if new.template_version == Some(version) => {}
+                Restarted::Works(_) => failures.push(format!("{named} does not run with it")),
+                Restarted::Fails(ended) => failures.push(format!("{named} is failing: {}", cause(&ended))),
+                Restarted::TimedOut(why) => failures.push(why),
+            }
+        }
+        Ok(failures)
+    }
+
+    async fn is_suspended(&self, key: &KeyConfig) -> bool {
+        let status = self.client.key_status(&key.name, &key.namespace).await;
+        status.is_ok_and(|status| status.reason.is_some_and(|reason| reason.starts_with("suspended")))
+    }
+}
+
+/// "1 key keeps its version".
+pub(crate) fn keep_their_version(keys: usize) -> String {
+    let verb = if keys == 1 { "keeps its" } else { "keep their" };
+    format!("{} {verb} version", count(keys as u64, "key"))
+}

@@ -1,0 +1,88 @@
+//! Records which version of its template a key's files belong to, whenever they are opened or replaced.
+
+use super::records::Undo;
+use super::undo::{UndoReads, delete_undo};
+use crate::backends::{BackendReads, BackendTemplate};
+use crate::entry::Context;
+use crate::templates::{KeyVersionReads, KeyVersions, VersionPeriod, change_key_versions};
+use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveKind};
+
+/// Follows a change that has made `record` of `before`.
+pub(super) fn update_versions(
+    cx: &mut Context,
+    key: &KeyConfig,
+    change: &FilesChange,
+    before: &FilesRecord,
+    record: &FilesRecord,
+) -> Result<(), StateError> {
+    if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS || record.generation == before.generation {
+        return Ok(());
+    }
+    match change {
+        FilesChange::Open { .. } => match cx.view().last_backend(key)?.and_then(|(_, it)| it.template) {
+            Some(from) => begin_period(cx, key, &from, record),
+            None => Ok(()),
+        },
+        FilesChange::Replace { save, .. } => replaced(cx, key, before, save),
+        _ => Ok(()),
+    }
+}
+
+/// A backend of this version has the files that `record` describes.
+pub(crate) fn begin_period(
+    cx: &mut Context,
+    key: &KeyConfig,
+    from: &BackendTemplate,
+    record: &FilesRecord,
+) -> Result<(), StateError> {
+    let period = VersionPeriod {
+        from: record.generation,
+        after_ms: record.head.map_or(0, |head| head.as_of_ms),
+        version: Some(from.version),
+        has_served: false,
+    };
+    let begin = |versions: &mut KeyVersions| {
+        if versions.template != from.name {
+            *versions = KeyVersions { template: from.name.clone(), ..KeyVersions::default() };
+        }
+        versions.begin(period);
+    };
+    change_key_versions(cx, key, begin).map(drop)
+}
+
+/// A restored save brings its version back. An import leaves the version as it is.
+fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save) -> Result<(), StateError> {
+    let undo = cx.view().undo(key)?;
+    if undo.is_some() {
+        delete_undo(cx, key);
+    }
+    let Some(known) = cx.view().key_versions(key)? else { return Ok(()) };
+    let undo = undo.filter(|undo| undo.restoring_token() == save.id.generation.token);
+    let source = match (save.kind, &undo) {
+        (SaveKind::Delete, _) => {
+            return change_key_versions(cx, key, |versions| *versions = KeyVersions::default()).map(drop);
+        }
+        (SaveKind::Restore, Some(Undo { generation, .. })) => {
+            known.periods.iter().rfind(|period| period.from < *generation)
+        }
+        (SaveKind::Restore, None) => known.periods.iter().rfind(|period| period.after_ms < save.as_of_ms),
+        _ => return Ok(()),
+    };
+    let period = VersionPeriod {
+        from: save.id.generation,
+        after_ms: before.head.map_or(0, |head| head.as_of_ms),
+        version: source.and_then(|period| period.version),
+        has_served: source.is_some_and(|period| period.has_served),
+    };
+    let restore = |versions: &mut KeyVersions| {
+        versions.begin(period);
+        if undo.is_none() {
+            // The failures were those of other files.
+            versions.setback = None;
+        }
+    };
+    change_key_versions(cx, key, restore).map(drop)
+}

@@ -1,0 +1,81 @@
+//! Which versions of its template have had a key's files. [`crate::starts`] chooses the next one from this.
+
+use super::limits::{STRIKES_MAX, VERSION_PERIODS_MAX};
+use bincode::{Decode, Encode};
+use holdfast_tables::codec::OneVersion;
+use holdfast_types::files::Generation;
+
+impl OneVersion for KeyVersions {}
+
+/// `key_versions/{namespace}\0{name}`: there for each key whose files a template's backend has had at format level 6.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct KeyVersions {
+    pub template: String,
+    /// Oldest first; at most [`VERSION_PERIODS_MAX`].
+    pub periods: Vec<VersionPeriod>,
+    /// Why the key has not moved to another version.
+    pub setback: Option<Setback>,
+    /// An operator lets the key go back to this version, although it has served with a later one.
+    pub may_go_back_to: Option<u64>,
+}
+
+/// Consecutive saves of a key that belong to one version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct VersionPeriod {
+    /// The generation of its first save.
+    pub from: Generation,
+    /// The `as_of_ms` of the newest save before it. A restored save has a new id, and keeps only its time.
+    pub after_ms: u64,
+    /// `None` if a save was restored whose version is not known.
+    pub version: Option<u64>,
+    /// Whether anyone may rely on what that version has written.
+    pub has_served: bool,
+}
+
+/// A version that a key should have moved to, and has not.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Setback {
+    pub version: u64,
+    /// The first backend that failed with it. `None` if it was not started, for lack of a final save.
+    pub backend_id: Option<String>,
+    /// For people.
+    pub cause: String,
+    /// The weight of the failures so far.
+    pub strikes: u32,
+    /// The key's own version has worked after those failures, so they were not the fault of a machine.
+    pub is_confirmed: bool,
+}
+
+impl KeyVersions {
+    /// The last version that may have served from the files.
+    pub fn served(&self) -> Option<u64> {
+        self.periods.iter().rfind(|period| period.has_served || period.version.is_none())?.version
+    }
+
+    /// Whether a version has changed the files without serving, and that was not undone.
+    pub fn has_unproven_changes(&self) -> bool {
+        self.periods.last().is_some_and(|period| !period.has_served)
+    }
+
+    /// Whether the key has failed with this version so often that it does not get it again.
+    pub fn has_given_up(&self, version: u64) -> bool {
+        self.setback.as_ref().is_some_and(|it| it.version == version && it.strikes >= STRIKES_MAX)
+    }
+
+    /// Whether the key alternates between these two versions, because one of them has failed.
+    pub(crate) fn alternates(&self, one: u64, other: u64) -> bool {
+        let pair = self.setback.as_ref().map(|setback| setback.version).zip(self.served());
+        pair == Some((one, other)) || pair == Some((other, one))
+    }
+
+    /// Begins a period, unless the last one is of that version and has not served less.
+    pub(crate) fn begin(&mut self, period: VersionPeriod) {
+        let last = self.periods.last().copied();
+        if last.is_some_and(|last| last.version == period.version && last.has_served >= period.has_served) {
+            return;
+        }
+        let after_ms = period.after_ms.max(last.map_or(0, |last| last.after_ms));
+        self.periods.push(VersionPeriod { after_ms, ..period });
+        self.periods.drain(..self.periods.len().saturating_sub(VERSION_PERIODS_MAX));
+    }
+}
