@@ -149,6 +149,28 @@ fn what_a_backend_leaves_is_seen_by_its_commands_and_not_by_its_neighbour() {
 }
 
 #[tokio::test]
+async fn no_system_call_creates_a_vsock() {
+    if lacks_root() {
+        return;
+    }
+    let ann = Backend::start("ann", |_| {});
+    let errno = |call: String| ann.sh(&format!("perl -e 'syscall({call}); print $! + 0'"));
+    let directly = errno(format!("{}, {}, 1, 0", libc::SYS_socket, libc::AF_VSOCK));
+    assert_eq!(directly, libc::EAFNOSUPPORT.to_string());
+    assert_eq!(errno(format!("{}, 1, 0", libc::SYS_io_uring_setup)), libc::ENOSYS.to_string());
+    if cfg!(target_arch = "x86_64") {
+        // push rbx; mov eax, 102; mov ebx, 1; xor ecx, ecx; int 0x80; pop rbx; ret. Without the filter that gives EFAULT.
+        let socketcall = "import ctypes, mmap; m = mmap.mmap(-1, 4096, prot=7); \
+            m.write(bytes.fromhex('53b866000000bb0100000031c9cd805bc3')); \
+            print(-ctypes.CFUNCTYPE(ctypes.c_int)(ctypes.addressof(ctypes.c_char.from_buffer(m)))())";
+        // A kernel without the 32-bit ABI sends SIGSEGV.
+        let script = format!("/usr/bin/python3 -c \"{socketcall}\" 2>/dev/null || echo $?");
+        let refusals = [libc::EAFNOSUPPORT, 128 + libc::SIGSEGV].map(|number| number.to_string());
+        assert!(refusals.contains(&ann.sh(&script)), "{}", ann.sh(&script));
+    }
+}
+
+#[tokio::test]
 async fn the_machine_stays_read_only_and_gets_back_what_it_unmounts() {
     if lacks_root() {
         return;

@@ -5,23 +5,28 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::network::is_public;
 use holdfast_state::backends::DroneReads;
+use holdfast_state::certificates::CertificateReads;
 use holdfast_state::machines::MachineReads;
 use holdfast_state::proxies::{ProxyAddresses, ProxyReads};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// A drone's machine counts for this long after its last heartbeat, or for as long as it is a joined machine.
 const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
 /// These keep the message below a drone's limit of 2 MiB, even if all addresses are IPv6.
 const MACHINES_MAX: usize = 30_000;
 const OF_PROXIES_MAX: usize = 8_000;
+/// Proxies redirect from there to HTTPS.
+const HTTP_PORT: u16 = 80;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AddressDirectory {
     /// Only public addresses. Drones block the others anyway, so a private network causes no updates.
     machines: BTreeSet<IpAddr>,
     proxies: BTreeSet<ProxyAddresses>,
+    /// Whether the proxies also have [`HTTP_PORT`] open, because the cluster orders certificates.
+    serves_http: bool,
 }
 
 impl AddressDirectory {
@@ -49,7 +54,7 @@ impl AddressDirectory {
             machines.extend(condition.ip.or_else(|| drone.session.address.parse().ok()));
         })?;
         machines.retain(|address| is_public(*address));
-        Ok(Self { machines, proxies })
+        Ok(Self { machines, proxies, serves_http: view.tls_settings()?.acme.is_some() })
     }
 
     /// The proxies of other clusters are not admitted, and can be visited only at their public addresses.
@@ -59,10 +64,14 @@ impl AddressDirectory {
         let sources = own.iter().flat_map(|proxy| proxy.machine.iter().chain(&proxy.translated));
         let foreign = others.iter().flat_map(|proxy| &proxy.listeners).filter(|at| is_public(at.ip()));
         let listeners = own.iter().flat_map(|proxy| &proxy.listeners).chain(foreign);
+        let mut listeners = Vec::from_iter(listeners.copied());
+        if self.serves_http {
+            listeners.extend(Vec::from_iter(listeners.iter().map(|at| SocketAddr::new(at.ip(), HTTP_PORT))));
+        }
         ClusterAddresses {
             machines: bounded(self.machines.iter(), MACHINES_MAX),
             proxy_sources: bounded(sources, OF_PROXIES_MAX),
-            proxy_listeners: bounded(listeners, OF_PROXIES_MAX),
+            proxy_listeners: bounded(listeners.iter(), OF_PROXIES_MAX),
         }
     }
 }

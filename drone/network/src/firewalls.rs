@@ -39,6 +39,15 @@ pub fn update_nftables(run: RunCommand, tables: &[ListedTable], wanted: Accepts)
     result
 }
 
+/// The tables that deny by default and would refuse our accepts, as one does that another program owns.
+pub fn refusing<'a, 'b>(run: RunCommand, tables: &'a [ListedTable<'b>]) -> Vec<&'a ListedTable<'b>> {
+    let refuses = |table: &&ListedTable| {
+        let script = nftables_changes(table, Accepts::Present);
+        !script.is_empty() && !nftables::would_accept(run, &script)
+    };
+    tables.iter().filter(refuses).collect()
+}
+
 pub fn update_legacy(run: RunCommand, wanted: Accepts) -> io::Result<()> {
     for family in ["ip", "ip6"] {
         // Listing a table that is not in use would create it.

@@ -114,6 +114,11 @@ impl Layout {
         [53, 54, 55].map(|offset| self.address(offset))
     }
 
+    /// The sources with which a drone, and a check beside it, test the machine's firewall.
+    pub fn probe_sources(&self) -> [Ipv4Addr; 2] {
+        [100, 101].map(|offset| self.address(offset))
+    }
+
     pub fn gateway(&self) -> Ipv4Addr {
         self.address(self.half_size() + 1)
     }

@@ -20,6 +20,7 @@ mod attachment;
 mod backends;
 mod config;
 mod dns;
+mod firewall_probe;
 mod firewalls;
 mod forwarding;
 mod kernel;
@@ -37,4 +38,4 @@ pub use config::{BackendKind, ClusterAddresses, Destination, NetworkConfig, Outb
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 pub use layout::Trunk;
 pub use machine::remove_leftovers;
-pub use network::{Network, check};
+pub use network::{Network, check, check_firewall};

@@ -3,6 +3,7 @@
 use crate::attachment::Attachment;
 use crate::config::{NetworkConfig, RunCommand};
 use crate::dns::Resolvers;
+use crate::firewall_probe;
 use crate::firewalls::{self, Accepts};
 use crate::forwarding::{self, Forwarding};
 use crate::kernel::blackholes::{self, Blackhole};
@@ -30,6 +31,8 @@ pub struct Machine {
     state: Mutex<TableState>,
     /// The failures to open other firewalls that have been logged, by the kind of firewall.
     firewall_errors: Mutex<BTreeMap<&'static str, String>>,
+    /// The tables that have refused our accepts, as they were at the last test, and its result.
+    tested_firewall: Mutex<(String, Option<String>)>,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +83,7 @@ impl Machine {
             table: NftTable::open(&machine_name(layout.id))?,
             state: Mutex::new(TableState { ports, ..TableState::default() }),
             firewall_errors: Mutex::default(),
+            tested_firewall: Mutex::default(),
         })
     }
 
@@ -206,8 +210,32 @@ impl Machine {
                 );
             }
         }
-        self.log_firewall("nftables", firewalls::update_nftables(self.run, &tables, Accepts::Present));
+        let opened = firewalls::update_nftables(self.run, &tables, Accepts::Present);
+        let refusing = if opened.is_err() { firewalls::refusing(self.run, &tables) } else { Vec::new() };
+        self.log_firewall("nftables", opened);
+        self.test_firewall(&refusing);
         delete_orphaned_tables(self.run, &self.links, &tables)
+    }
+
+    /// The test changes the ruleset, so it is repeated only if one of these tables has changed.
+    fn test_firewall(&self, refusing: &[&ListedTable]) {
+        let rules = format!("{refusing:?}");
+        if self.tested_firewall.lock().0 == rules {
+            return;
+        }
+        let names = Vec::from_iter(refusing.iter().map(|table| table.name));
+        let [source, _] = self.layout.probe_sources();
+        let problem =
+            firewall_probe::problem(self.run, &names, !self.layout.id, source).unwrap_or_else(|error| {
+                warn!(%error, "cannot test whether the firewall lets backends out");
+                None
+            });
+        *self.tested_firewall.lock() = (rules, problem);
+    }
+
+    /// Says which firewall keeps backends from the internet, and what to do.
+    pub fn firewall_problem(&self) -> Option<String> {
+        self.tested_firewall.lock().1.clone()
     }
 
     pub fn repair_legacy_firewall(&self) {

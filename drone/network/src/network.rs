@@ -3,13 +3,15 @@
 use crate::attachment::Attachment;
 use crate::backends::Backends;
 use crate::config::{BackendKind, ClusterAddresses, NetworkConfig, Outbound, RunCommand};
-use crate::kernel::namespace;
+use crate::kernel::{namespace, nftables};
 use crate::layout::{Layout, NAME_PREFIX, Trunk, machine_name};
 use crate::machine::{self, Machine};
 use crate::monitor::Monitor;
 use crate::router::{self, Router};
+use crate::rules::listing;
 use crate::survey;
 use crate::worker::Worker;
+use crate::{firewall_probe, firewalls};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -34,6 +36,15 @@ pub fn check(config: &NetworkConfig) -> io::Result<()> {
     })
 }
 
+/// Says which of the machine's firewalls would keep backends from the internet, and what to do. It leaves the machine as it was.
+pub fn check_firewall(config: &NetworkConfig) -> io::Result<Option<String>> {
+    let [_, source] = survey::layout(config, None, NAME_PREFIX)?.probe_sources();
+    let text = nftables::list(config.run)?;
+    let tables = listing::parse(&text);
+    let names = Vec::from_iter(firewalls::refusing(config.run, &tables).iter().map(|table| table.name));
+    firewall_probe::problem(config.run, &names, config.id, source)
+}
+
 /// Dropping this leaves the attached backends connected, for the next drone. Methods that return a `Result`
 /// block, and must be called in the network namespace in which it was opened.
 #[derive(Debug)]
@@ -43,6 +54,7 @@ pub struct Network {
     router: Arc<Router>,
     backends: Arc<Backends>,
     monitor: Arc<Monitor>,
+    machine: Arc<Machine>,
     /// Detaches released backends and prepares spare namespaces.
     turnover: Worker,
     maintenance: [Worker; 4],
@@ -77,7 +89,7 @@ impl Network {
                 Ok(())
             })?,
         ];
-        Ok(Self { layout, run: config.run, router, backends, monitor, turnover, maintenance })
+        Ok(Self { layout, run: config.run, router, backends, monitor, machine, turnover, maintenance })
     }
 
     /// Returns the router's namespace, which each guard must hold.
@@ -129,9 +141,9 @@ impl Network {
         self.monitor.set_cluster(cluster)
     }
 
-    /// Says why the network cannot be maintained. The text stays the same while the failure lasts.
+    /// Says why the network cannot be maintained, or does not let backends out. The text stays the same while the failure lasts.
     pub fn problem(&self) -> Option<String> {
-        self.workers().find_map(Worker::problem)
+        self.workers().find_map(Worker::problem).or_else(|| self.machine.firewall_problem())
     }
 
     /// Returns the text of a new backend's `/etc/resolv.conf`.

@@ -12,7 +12,9 @@ mod settings;
 mod subprocess;
 mod survivors;
 
-pub use settings::{CannotIsolate, check_isolation, check_isolation_defaults, network_config};
+pub use settings::{
+    CannotIsolate, check_firewall, check_isolation, check_isolation_defaults, network_config,
+};
 
 use crate::config::Config;
 use crate::disk::data_dir::BackendsDir;

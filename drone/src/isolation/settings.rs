@@ -39,12 +39,21 @@ pub fn check_isolation(config: &NetworkConfig) -> Result<(), CannotIsolate> {
 
 /// The same for a drone of processes with the default settings.
 pub fn check_isolation_defaults() -> Result<(), CannotIsolate> {
-    check_isolation(&NetworkConfig {
+    check_isolation(&default_config())
+}
+
+/// Says which firewall would keep such a drone's backends from the internet, and what to do.
+pub fn check_firewall() -> io::Result<Option<String>> {
+    holdfast_network::check_firewall(&default_config())
+}
+
+fn default_config() -> NetworkConfig {
+    NetworkConfig {
         id: rand::random(),
         ip: Ipv4Addr::LOCALHOST.into(),
         allow_inbound: Vec::new(),
         subnet: None,
         backends: BackendKind::Processes,
         run: subprocess::run,
-    })
+    }
 }

@@ -1,7 +1,7 @@
 //! `holdfast-drone check`: what a drone can guarantee on this machine, as JSON for `holdfast doctor`.
 
 use crate::disk::data_id::{Machine, boot_id};
-use crate::isolation::check_isolation_defaults;
+use crate::isolation::{check_firewall, check_isolation_defaults};
 use crate::program::run::{ENGINE_KILLS_LOSS, SHARED_USER_LOSS};
 use holdfast_guard::open_files::{BACKENDS_MAX, OpenFiles};
 use holdfast_guard::{probe, processes};
@@ -23,6 +23,7 @@ struct Finding {
 /// Prints the findings.
 pub fn check() -> ExitCode {
     let findings = [hidden_files(), containers(), isolation(), reboots(), open_files()];
+    let findings = Vec::from_iter(findings.into_iter().chain(firewall()));
     let printed = serde_json::to_string(&findings)
         .map_err(std::io::Error::other)
         .and_then(|json| writeln!(std::io::stdout(), "{json}"));
@@ -46,6 +47,11 @@ pub(crate) fn probe_isolation() -> std::io::Result<()> {
 fn isolation() -> Finding {
     let problem = check_isolation_defaults().err().map(|refusal| refusal.to_string());
     finding("isolation", problem, "--isolate-backends works on this machine")
+}
+
+/// `None` unless it is known to block backends. Whoever cannot test it cannot isolate backends either.
+fn firewall() -> Option<Finding> {
+    Some(Finding { what: "firewall", is_good: false, says: check_firewall().ok()?? })
 }
 
 fn hidden_files() -> Finding {

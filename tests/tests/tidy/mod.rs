@@ -57,7 +57,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("holdfast-copies", &["api", "files", "keys", "state", "tables", "types"]),
     ("holdfast-guard", &["logging", "types"]),
-    ("holdfast-network", &[]),
+    ("holdfast-network", &["types"]),
     ("holdfast-agent", &["api", "types"]),
     ("holdfast-files", &["members", "resolver", "tls", "types"]),
     (

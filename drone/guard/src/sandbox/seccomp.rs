@@ -1,5 +1,8 @@
 //! Closes two interfaces of the kernel that a sandbox's namespaces do not divide: keyrings, which belong to
 //! a user, and vsock, which leads past the network's filter. Both fail as on a kernel without them.
+//!
+//! A filter sees only the registers of a system call. So it also closes the two ways to create a socket whose family it cannot see:
+//! io_uring, and `socketcall` of 32-bit x86.
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, sock_filter};
 use nix::errno::Errno;
@@ -12,14 +15,20 @@ struct Abi {
     /// `request_key` and `keyctl` are the next two.
     add_key: u32,
     socket: u32,
+    socketcall: Option<u32>,
 }
 
-const X86_64: Abi = Abi { arch: 0xC000_003E, add_key: 248, socket: 41 };
-const I386: Abi = Abi { arch: 0x4000_0003, add_key: 286, socket: 359 };
-const AARCH64: Abi = Abi { arch: 0xC000_00B7, add_key: 217, socket: 198 };
-const ARM: Abi = Abi { arch: 0x4000_0028, add_key: 309, socket: 281 };
+const X86_64: Abi = Abi { arch: 0xC000_003E, add_key: 248, socket: 41, socketcall: None };
+const I386: Abi = Abi { arch: 0x4000_0003, add_key: 286, socket: 359, socketcall: Some(102) };
+const AARCH64: Abi = Abi { arch: 0xC000_00B7, add_key: 217, socket: 198, socketcall: None };
+const ARM: Abi = Abi { arch: 0x4000_0028, add_key: 309, socket: 281, socketcall: None };
 /// The x32 ABI has the numbers of x86-64 with this bit.
 const X32_BIT: u32 = 0x4000_0000;
+
+/// The same in all ABIs. Without it a process gets no ring.
+const IO_URING_SETUP: u32 = 425;
+/// The first argument with which `socketcall` creates a socket.
+const SOCKETCALL_SOCKET: u32 = 1;
 
 /// Offsets in `struct seccomp_data`.
 const NUMBER: u32 = 0;
@@ -47,19 +56,26 @@ impl SyscallFilter {
         let allow = statement(BPF_RET, libc::SECCOMP_RET_ALLOW);
         let mut program = vec![load(ARCH)];
         for abi in if cfg!(target_arch = "aarch64") { [AARCH64, ARM] } else { [X86_64, I386] } {
-            let rules = [
+            let mut rules = vec![
                 load(NUMBER),
                 statement(BPF_ALU | BPF_AND, !X32_BIT),
+                skip_if(IO_URING_SETUP, 3),
                 skip_if(abi.add_key, 2),
                 skip_if(abi.add_key + 1, 1),
                 skip_unless(abi.add_key + 2, 1),
                 fail(Errno::ENOSYS),
-                skip_unless(abi.socket, 3),
-                load(FIRST_ARGUMENT),
-                skip_unless(libc::AF_VSOCK as u32, 1),
-                fail(Errno::EAFNOSUPPORT),
-                allow,
             ];
+            let by_socketcall = abi.socketcall.map(|number| (number, SOCKETCALL_SOCKET));
+            for (number, argument) in by_socketcall.into_iter().chain([(abi.socket, libc::AF_VSOCK as u32)]) {
+                rules.extend([
+                    skip_unless(number, 4),
+                    load(FIRST_ARGUMENT),
+                    skip_unless(argument, 1),
+                    fail(Errno::EAFNOSUPPORT),
+                    allow,
+                ]);
+            }
+            rules.push(allow);
             program.push(skip_unless(abi.arch, rules.len() as u8));
             program.extend(rules);
         }

@@ -6,7 +6,8 @@
 use super::syntax::{add_elements, each, family};
 use crate::config::{ClusterAddresses, Destination};
 use crate::layout::{Layout, in_family_of};
-use ipnet::{IpNet, Ipv4Net};
+use holdfast_types::network::{NAT64, NOT_PUBLIC_V4, PUBLIC_V6};
+use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -29,13 +30,6 @@ pub const GROUP_INTERNET: u32 = 2;
 /// more.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
-
-/// The single address is Azure's host agent.
-const NOT_INTERNET_V4: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16/32, 169.254.0.0/16, \
-    172.16.0.0/12, 192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
-const INTERNET_V6: &str = "2000::/3";
-/// A NAT64 gateway forwards an address of this /96 to the IPv4 address in its last bits, even a private one.
-const NAT64: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
 
 fn through_nat64(ip: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(NAT64.to_bits() | u128::from(ip.to_bits()))
@@ -62,9 +56,11 @@ pub fn base(layout: &Layout, allow_inbound: &[IpNet], connections_max: u32) -> S
     });
     let refuse_subnet =
         each(layout.subnets(), |subnet| format!("{} daddr {subnet} goto refuse", family(subnet.addr())));
-    let refuse_private_nat64 = each(NOT_INTERNET_V4.split(", ").flat_map(str::parse), |range: Ipv4Net| {
-        format!("ip6 daddr {}/{} goto refuse", through_nat64(range.addr()), 96 + range.prefix_len())
+    let refuse_private_nat64 = each(NOT_PUBLIC_V4, |(first, len)| {
+        format!("ip6 daddr {}/{} goto refuse", through_nat64(first), 96 + len)
     });
+    let not_public_v4 = NOT_PUBLIC_V4.map(|(first, len)| format!("{first}/{len}")).join(", ");
+    let public_v6 = format!("{}/{}", PUBLIC_V6.0, PUBLIC_V6.1);
     format!(
         r#"
 table inet {TABLE} {{
@@ -128,9 +124,9 @@ table inet {TABLE} {{
         iifgroup vmap @egress
         ip daddr . tcp dport @proxy_listeners_ip accept
         ip6 daddr . tcp dport @proxy_listeners_ip6 accept
-        ip daddr != @own_ip ip daddr != @machines_ip ip daddr != {{ {NOT_INTERNET_V4} }} accept
+        ip daddr != @own_ip ip daddr != @machines_ip ip daddr != {{ {not_public_v4} }} accept
         {refuse_private_nat64}
-        ip6 daddr != @own_ip6 ip6 daddr != @machines_ip6 ip6 daddr {{ {INTERNET_V6}, {NAT64}/96 }} accept
+        ip6 daddr != @own_ip6 ip6 daddr != @machines_ip6 ip6 daddr {{ {public_v6}, {NAT64}/96 }} accept
         goto refuse
     }}
     chain refuse {{

@@ -3,7 +3,9 @@
 use crate::site::*;
 use holdfast_network::Network;
 use nix::sched::{CloneFlags, unshare};
+use std::io::Write;
 use std::net::UdpSocket;
+use std::process::{Command, Stdio};
 
 fn settings_and_rules() -> String {
     sh("ip -brief link | cut -d' ' -f1; nft --stateless list ruleset; iptables-legacy -S
@@ -31,7 +33,7 @@ fn two_drones_pass_every_kind_of_firewall_and_the_last_restores_the_machine() {
         assert_eq!(visit_from(&in_b, "203.0.113.1:80"), "outside");
         assert_eq!(visit_from(&in_b, "[2001:db8::1]:80"), "outside");
         drop(two);
-        holdfast_network::remove_leftovers(2, std::process::Command::output).unwrap();
+        holdfast_network::remove_leftovers(2, Command::output).unwrap();
         assert_eq!(settings_and_rules(), before);
     });
 }
@@ -113,5 +115,35 @@ fn backends_reach_a_resolver_on_the_machines_loopback() {
         assert!(source.ip().is_loopback());
         resolver.send_to(b"response", source).unwrap();
         assert_eq!(client.recv(&mut [0; 8]).unwrap(), 8);
+    });
+}
+
+#[test]
+fn a_firewall_that_owns_its_table_is_named_for_as_long_as_it_blocks_backends() {
+    on_machine(|_| {
+        let mut owner = Command::new("/usr/sbin/nft");
+        let mut owner =
+            owner.arg("--interactive").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        let mut commands = owner.stdin.take().unwrap();
+        let chain = "chain inet firewalld forward { type filter hook forward priority 10; policy drop; }";
+        let replies = "rule inet firewalld forward ct state established accept";
+        writeln!(commands, "add table inet firewalld {{ flags owner; }}; add {chain}; add {replies}")
+            .unwrap();
+        wait_until(|| sh("nft list ruleset").contains("established"));
+        let before = settings_and_rules();
+        let checked = || holdfast_network::check_firewall(&config(7, "127.0.0.1")).unwrap();
+        assert!(checked().unwrap().contains("`firewall-cmd --zone=trusted --add-interface='hfnet-+'`"));
+        assert_eq!(settings_and_rules(), before);
+        let network = Network::open(config(1, "127.0.0.1"), None).unwrap();
+        assert_eq!(network.problem(), checked());
+
+        writeln!(commands, r#"add rule inet firewalld forward iifname "hfnet-*" oifname eth0 accept"#)
+            .unwrap();
+        wait_until(|| network.problem().is_none());
+        assert_eq!(checked(), None);
+        let (_, backend) = start(&network, "127.0.0.1:20001", "a", &INTERNET);
+        assert_eq!(visit_from(&backend, "203.0.113.1:80"), "outside");
+        drop(commands);
+        owner.wait().unwrap();
     });
 }

@@ -6,7 +6,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use utoipa::openapi::{ArrayBuilder, OneOfBuilder, RefOr, Schema};
@@ -35,13 +35,37 @@ pub struct EgressRule {
     pub ports: RangeInclusive<u16>,
 }
 
-/// Whether an address lies outside the private, loopback and link-local ranges.
+/// The IPv4 ranges that are not the internet, with their prefix lengths. Isolated backends cannot reach them, and no tenant can make
+/// a controller contact them. The single address is Azure's host agent.
+pub const NOT_PUBLIC_V4: [(Ipv4Addr, u8); 11] = [
+    (Ipv4Addr::new(0, 0, 0, 0), 8),
+    (Ipv4Addr::new(10, 0, 0, 0), 8),
+    (Ipv4Addr::new(100, 64, 0, 0), 10),
+    (Ipv4Addr::new(127, 0, 0, 0), 8),
+    (Ipv4Addr::new(168, 63, 129, 16), 32),
+    (Ipv4Addr::new(169, 254, 0, 0), 16),
+    (Ipv4Addr::new(172, 16, 0, 0), 12),
+    (Ipv4Addr::new(192, 0, 0, 0), 24),
+    (Ipv4Addr::new(192, 168, 0, 0), 16),
+    (Ipv4Addr::new(198, 18, 0, 0), 15),
+    (Ipv4Addr::new(224, 0, 0, 0), 3),
+];
+/// The IPv6 range of the internet.
+pub const PUBLIC_V6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0), 3);
+/// A NAT64 gateway forwards an address of this /96 to the IPv4 address in its last bits, even a private one.
+pub const NAT64: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
+
+/// Whether an address is one of the internet.
 pub fn is_public(address: IpAddr) -> bool {
-    let is_local = match address.to_canonical() {
-        IpAddr::V4(v4) => v4.is_private() || v4.is_link_local() || v4.is_loopback(),
-        IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_loopback(),
-    };
-    !is_local && !address.is_unspecified()
+    let address = address.to_canonical();
+    match address {
+        IpAddr::V4(_) => NOT_PUBLIC_V4.iter().all(|(first, len)| first_address(address, *len) != *first),
+        IpAddr::V6(v6) if first_address(address, 96) == NAT64 => {
+            let [.., a, b, c, d] = v6.octets();
+            is_public([a, b, c, d].into())
+        }
+        IpAddr::V6(_) => first_address(address, PUBLIC_V6.1) == PUBLIC_V6.0,
+    }
 }
 
 fn bit_count(address: IpAddr) -> u8 {
@@ -162,6 +186,24 @@ impl utoipa::ToSchema for Egress {}
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn no_notation_makes_a_private_address_public() {
+        let public = |text: &str| is_public(text.parse().unwrap());
+        for private in
+            ["10.9.0.5", "100.64.7.5", "198.18.7.5", "169.254.169.254", "0.0.0.0", "255.255.255.255"]
+        {
+            assert!(
+                ![private, &format!("::ffff:{private}"), &format!("64:ff9b::{private}")]
+                    .into_iter()
+                    .any(public)
+            );
+        }
+        assert!(!["::", "::1", "fd00::1", "fe80::1", "fec0::1", "ff02::1"].into_iter().any(public));
+        assert!(
+            ["100.128.0.1", "203.0.113.1", "64:ff9b::203.0.113.1", "2001:db8::1"].into_iter().all(public)
+        );
+    }
 
     #[test]
     fn egress_reaches_the_drone_as_it_was_written() {

@@ -1,0 +1,114 @@
+//! What a change of host names would do to a site that is live.
+
+use crate::common::format::{clean, first_few, key};
+use crate::common::{CliError, Out, warn_first};
+use futures::{StreamExt, TryStreamExt};
+use holdfast_api::key_settings::KeyHost;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::templates::TemplateConfig;
+use holdfast_client::{Client, KeyFilter};
+use serde_json::Value;
+use std::future::ready;
+use std::pin::pin;
+
+/// The sentences to show before `wanted` is added. What the caller may not read is not checked.
+pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Vec<String> {
+    let KeyHost { name, namespace, .. } = wanted;
+    let held = client.get_key(name, namespace).await.ok().and_then(|held| held.template);
+    let template = match held {
+        Some(template) => Some(template),
+        None => client.files(name, namespace).await.ok().and_then(|files| files.template),
+    };
+    judge(wanted, present(client, wanted).await.as_ref(), template.as_deref())
+}
+
+/// The name as the key has it now.
+async fn present(client: &Client, wanted: &KeyHost) -> Option<KeyHost> {
+    let host = wanted.host.trim_end_matches('.').to_ascii_lowercase();
+    let namespace = Some(wanted.namespace.clone());
+    // Listing a namespace's names is slow, and most names are new.
+    let filter =
+        KeyFilter { namespace: namespace.clone(), prefix: Some(wanted.name.clone()), page_rows: Some(1) };
+    if let Ok(first) = pin!(client.list_all_keys(filter)).try_next().await
+        && first.is_none_or(|known| known.name != wanted.name || !known.hosts.contains(&host))
+    {
+        return None;
+    }
+    let hosts =
+        client.list_hosts(namespace, Some(LIST_LIMIT_MAX)).try_skip_while(|it| ready(Ok(it.host < host)));
+    pin!(hosts).next().await?.ok().filter(|it| it.host == host && it.name == wanted.name)
+}
+
+/// `template` is the one whose backend holds the key, or has had its files last.
+fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) -> Vec<String> {
+    let host = clean(&wanted.host);
+    let named = key(&wanted.namespace, &wanted.name);
+    let mut risks = Vec::new();
+    match present.map(|present| (present.public, wanted.public)) {
+        Some((true, false)) => risks.push(format!(
+            "{host} was public, and without --public it no longer is: every visitor without a token gets a 401."
+        )),
+        Some((false, true)) => risks.push(format!("{host} needed a token, and with --public everyone gets in.")),
+        _ => {}
+    }
+    if let Some(present) = present.filter(|present| present.tag != wanted.tag) {
+        risks.push(format!(
+            "{host} had the tag {:?}. With another, its visitors are refused until the backend of {named} has ended.",
+            present.tag
+        ));
+    }
+    let earlier = template.or(present.map(|present| present.template.as_str()));
+    if let Some(earlier) = earlier.filter(|earlier| *earlier != wanted.template) {
+        risks.push(format!(
+            "{named} belongs to the template {}. Visitors of {host} are refused while that runs, and then start {} on its files.",
+            clean(earlier),
+            clean(&wanted.template)
+        ));
+    }
+    risks
+}
+
+/// The host names that start this template.
+pub(crate) async fn hosts_of_template(client: &Client, template: &str) -> Vec<KeyHost> {
+    let hosts = client.list_hosts(None, Some(LIST_LIMIT_MAX)).try_filter(|it| ready(it.template == template));
+    hosts.try_collect().await.unwrap_or_default()
+}
+
+/// Says first if the `namespaces` of a template's next version leave out that of one of its host names.
+pub(crate) async fn warn_of_excluded_hosts(
+    client: &Client,
+    template: &str,
+    namespaces: Option<&Value>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let Some(namespaces) = namespaces.and_then(Value::as_array) else { return Ok(()) };
+    let Ok(current) = client.template(template).await else { return Ok(()) };
+    let current = TemplateConfig::of_shown(&current.spawn_config);
+    let serves = |namespace: &str| namespaces.iter().any(|it| it == namespace);
+    let mut hosts = hosts_of_template(client, template).await;
+    hosts.retain(|it| current.serves(&it.namespace) && !serves(&it.namespace));
+    if hosts.is_empty() {
+        return Ok(());
+    }
+    let hosts = first_few(&Vec::from_iter(hosts.iter().map(|it| clean(&it.host))));
+    let risk = format!(
+        "The new `namespaces` of {template} leave out those of these sites, which go offline: {hosts}."
+    );
+    warn_first(&risk, "Store it?", out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_that_visitors_would_notice_is_a_risk() {
+        let live = KeyHost::new("a.test", "k", "app").with_public(true);
+        let risks = |wanted: KeyHost, present| judge(&wanted, present, Some("app")).join(" ");
+        assert_eq!(risks(live.clone(), Some(&live)), "");
+        assert_eq!(risks(live.clone().with_public(false), None), "");
+        assert!(risks(live.clone().with_public(false), Some(&live)).contains("gets a 401"));
+        assert!(risks(live.clone().with_tag("new"), Some(&live)).contains("had the tag"));
+        assert!(risks(KeyHost::new("b.test", "k", "shop"), None).contains("start shop on its files"));
+    }
+}

@@ -1,0 +1,112 @@
+//! Checks from time to time that the names with a certificate still lead to the proxies, and only to them. The leader does it, and
+//! records a result only when it changes.
+
+use super::attempt::precheck;
+use super::lease::{AttemptError, propose};
+use crate::app::App;
+use futures::StreamExt;
+use holdfast_acme::DnsVerdict;
+use holdfast_state::certificates::{CertificateReads, TlsCommand, TlsName};
+use holdfast_state::proxies::ProxyReads;
+use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
+use holdfast_types::backend::message;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Time between two checks of all names, unless the proxies' addresses change.
+const ALL_INTERVAL: Duration = Duration::from_secs(600);
+/// The same for the names that have a problem.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A problem is recorded only if a second check finds it too, this much later.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
+const PAGE_ROWS: usize = 256;
+/// Most names that are checked at once.
+const CHECKS_MAX: usize = 16;
+
+#[derive(Default)]
+struct DnsWatch {
+    proxies: BTreeSet<IpAddr>,
+    checked_all_at: Option<Instant>,
+    checked_problems_at: Option<Instant>,
+    /// Whether the last pass has left a name with a problem.
+    has_problems: bool,
+}
+
+pub async fn watch_dns(app: App) {
+    let mut watch = DnsWatch::default();
+    while app.until_leader().await {
+        if let Err(error) = watch.check_if_due(&app).await {
+            tracing::debug!(%error, "the DNS records of host names were not checked");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl DnsWatch {
+    async fn check_if_due(&mut self, app: &App) -> Result<(), AttemptError> {
+        let point = app.store.local();
+        let Some(config) = point.view.tls_settings()?.acme else { return Ok(()) };
+        if point.view.format_level()? < FORMAT_LEVEL_HOST_CHECKS {
+            return Ok(());
+        }
+        let addresses = point.view.addresses(point.now_ms)?;
+        let proxies = addresses.proxies.keys().flat_map(|proxy| proxy.machine.iter().copied()).collect();
+        let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);
+        let checks_all = proxies != self.proxies || is_due(self.checked_all_at, ALL_INTERVAL);
+        if !(checks_all || (self.has_problems && is_due(self.checked_problems_at, PROBLEMS_INTERVAL))) {
+            return Ok(());
+        }
+        let mut has_problems = false;
+        let mut page = point.view.tls_names("", PAGE_ROWS)?;
+        while let Some(after) = page.last().map(|(name, _)| name.clone()) {
+            page.retain(|(_, record)| {
+                record.issued.is_some()
+                    && record.retired_at_ms.is_none()
+                    && (checks_all || record.dns_problem.is_some())
+            });
+            let checks = page.into_iter().map(|(name, record)| {
+                let precheck = precheck(app, &name, &config, None, &addresses);
+                check(app, precheck, name, record)
+            });
+            let results: Vec<_> =
+                futures::stream::iter(Vec::from_iter(checks)).buffer_unordered(CHECKS_MAX).collect().await;
+            for result in results {
+                has_problems |= result?;
+            }
+            page = app.store.local().view.tls_names(&after, PAGE_ROWS)?;
+        }
+        self.has_problems = has_problems;
+        self.checked_problems_at = Some(Instant::now());
+        if checks_all {
+            self.proxies = proxies;
+            self.checked_all_at = self.checked_problems_at;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the name has a problem now.
+async fn check(
+    app: &App,
+    precheck: holdfast_acme::Precheck,
+    name: String,
+    record: TlsName,
+) -> Result<bool, AttemptError> {
+    let mut verdict = precheck.review(&name).await;
+    if matches!(verdict, DnsVerdict::Wrong(_)) && record.dns_problem.is_none() {
+        tokio::time::sleep(CONFIRMATION_DELAY).await;
+        verdict = precheck.review(&name).await;
+    }
+    let problem = match verdict {
+        DnsVerdict::Right => None,
+        DnsVerdict::Wrong(problem) => Some(message(&problem)),
+        DnsVerdict::Unknown => return Ok(record.dns_problem.is_some()),
+    };
+    let has_problem = problem.is_some();
+    if problem != record.dns_problem {
+        propose(app, TlsCommand::NoteDns { name, problem }).await?;
+    }
+    Ok(has_problem)
+}
