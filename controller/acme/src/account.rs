@@ -46,6 +46,22 @@ impl CaAccount {
         Ok(self.0.update_contacts(&[&format!("mailto:{email}")]).await?)
     }
 
+    /// Whether the CA refuses even a request about the account itself, as after its deactivation.
+    pub async fn is_void(&self, email: &str) -> bool {
+        matches!(self.set_contact(email).await, Err(AcmeError::Unauthorized(_) | AcmeError::AccountGone(_)))
+    }
+
+    /// Makes the account's key worthless, with the validations that the CA remembers for it. Succeeds if it is void already.
+    pub async fn deactivate(self) -> Result<(), AcmeError> {
+        // The library's own method ignores the CA's response.
+        self.0.clone().deactivate().await?;
+        match self.0.update_contacts(&[]).await.map_err(AcmeError::from) {
+            Err(AcmeError::Unauthorized(_) | AcmeError::AccountGone(_)) => Ok(()),
+            Err(error) => Err(error),
+            Ok(()) => Err(AcmeError::Refused("the CA has not deactivated the account".to_owned())),
+        }
+    }
+
     /// Asks when the first certificate in `pem` should be renewed.
     pub async fn renewal_advice(&self, pem: &str) -> RenewalAdvice {
         let Some(id) = identify(pem) else { return RenewalAdvice::Unsupported };
@@ -85,7 +101,7 @@ impl CaAccount {
     pub async fn resume(&self, name: &str, url: &str) -> Result<Option<CaOrder>, AcmeError> {
         match self.0.order(url.to_owned()).await.map_err(AcmeError::from) {
             Ok(order) => Ok(Some(CaOrder::new(name, order))),
-            Err(AcmeError::Refused(_)) => Ok(None),
+            Err(AcmeError::Refused(_) | AcmeError::Unauthorized(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -20,6 +20,12 @@ pub enum AcmeError {
     /// The CA no longer accepts the account, so a new one is needed.
     #[error("{0}")]
     AccountGone(String),
+    /// The CA does not let the account do this. That is also its response to a deactivated account.
+    #[error("{0}")]
+    Unauthorized(String),
+    /// The validation has failed, because the CA could not connect to the address that it chose.
+    #[error("{0}")]
+    NotConnected(String),
     /// The order has failed permanently.
     #[error("{0}")]
     Refused(String),
@@ -36,6 +42,15 @@ pub(crate) fn describe(problem: &Problem) -> String {
     format!("the CA reports {}: {}", kind_of(problem), details.join("; "))
 }
 
+impl AcmeError {
+    pub(crate) fn of_validation(problem: &Problem) -> Self {
+        match kind_of(problem) {
+            "connection" => Self::NotConnected(describe(problem)),
+            _ => Self::Refused(describe(problem)),
+        }
+    }
+}
+
 impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         match error {
@@ -43,6 +58,7 @@ impl From<Error> for AcmeError {
                 let reason = describe(&problem);
                 match kind_of(&problem) {
                     "accountDoesNotExist" => Self::AccountGone(reason),
+                    "unauthorized" => Self::Unauthorized(reason),
                     // The last two mean that a request of the lease's previous holder arrived first.
                     "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
                         Self::Deferred { reason, retry_after: None }

@@ -17,6 +17,6 @@ mod transport;
 pub use account::CaAccount;
 pub use error::AcmeError;
 pub use order::{CaOrder, ChallengeResponse, new_key};
-pub use precheck::Precheck;
+pub use precheck::{DnsVerdict, Precheck};
 pub use renewal::{RenewalAdvice, RenewalPlan};
 pub use transport::CaTransport;

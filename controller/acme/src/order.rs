@@ -70,8 +70,10 @@ impl CaOrder {
         let chain = match self.advance(key).await {
             Ok(chain) => chain,
             Err(error) if self.order.state().status == OrderStatus::Invalid => {
-                let reason = self.validation_error().await;
-                return Err(AcmeError::Refused(reason.unwrap_or_else(|| error.to_string())));
+                return Err(self
+                    .validation_error()
+                    .await
+                    .unwrap_or_else(|| AcmeError::Refused(error.to_string())));
             }
             Err(error) => return Err(error),
         };
@@ -120,10 +122,14 @@ impl CaOrder {
     }
 
     /// The reason for a failed validation is in the challenge, and not always in the order.
-    async fn validation_error(&mut self) -> Option<String> {
+    async fn validation_error(&mut self) -> Option<AcmeError> {
         let mut authorizations = self.order.authorizations();
         let authorization = authorizations.next().await?.ok()?;
-        authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref()).map(describe)
+        authorization
+            .challenges
+            .iter()
+            .find_map(|challenge| challenge.error.as_ref())
+            .map(AcmeError::of_validation)
     }
 }
 

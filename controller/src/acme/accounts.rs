@@ -2,7 +2,9 @@
 
 use super::lease::{AttemptError, propose};
 use crate::app::{App, Consistency};
+use crate::error::Failure;
 use holdfast_acme::{AcmeError, CaAccount, CaTransport};
+use holdfast_api::ApiErrorKind;
 use holdfast_state::certificates::{AcmeAccount, AcmeConfig, CertificateReads, TlsCommand};
 use std::sync::OnceLock;
 use std::time::Instant;
@@ -73,6 +75,22 @@ impl Accounts {
         propose(app, TlsCommand::SetAccount { previous, account }).await?;
         stored(app, config).await?.ok_or(AttemptError::Superseded)
     }
+}
+
+/// Deactivates the stored account at the CA, and registers another. If only the first succeeds, the next order does the second.
+pub async fn replace_account(app: &App, config: &AcmeConfig) -> Result<(), Failure> {
+    let accounts = Accounts::default();
+    let replaced = async {
+        let Some(old) = stored(app, config).await? else { return Ok(()) };
+        CaAccount::open(&accounts.transport()?, &old.credentials).await?.deactivate().await?;
+        accounts.stored_or_new(app, config, Some(&old.thumbprint)).await.map(drop)
+    };
+    replaced.await.map_err(|error| match error {
+        AttemptError::Cluster(failure) => failure,
+        other => {
+            Failure::new(ApiErrorKind::ChangeUnsafe, format!("the account is not replaced yet: {other}"))
+        }
+    })
 }
 
 async fn stored(app: &App, config: &AcmeConfig) -> Result<Option<AcmeAccount>, AttemptError> {

@@ -2,19 +2,22 @@
 
 use super::accounts::Accounts;
 use super::lease::{AttemptError, NameLease};
-use crate::app::Consistency;
+use crate::app::{App, Consistency};
 use holdfast_acme::{
     AcmeError, CaAccount, CaOrder, ChallengeResponse, Precheck, RenewalAdvice, RenewalPlan, new_key,
 };
 use holdfast_api::key_url::host_name;
 use holdfast_api::machines::connect_host;
 use holdfast_state::certificates::{
-    AcmeConfig, CertificateReads, FailureKind, IssuedCertificate, OrderStep, PendingOrder, Validity,
+    AcmeConfig, CertificateReads, FAILED_ORDERS_PER_HOUR_MAX, FailureKind, IssuedCertificate, OrderStep,
+    PendingOrder, Validity,
 };
 use holdfast_state::proxies::{AddressesRecord, ProxyReads};
+use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// Returns the step that ends the lease.
@@ -23,8 +26,12 @@ pub async fn run(lease: &NameLease, accounts: &Accounts) -> Result<OrderStep, At
     if let Some(plan) = attempt.later_renewal().await {
         return Ok(OrderStep::Checked { renew_at_ms: plan.renew_at_ms, next_check_ms: plan.check_at_ms });
     }
+    let dead_address = match attempt.check_name().await {
+        Ok(dead_address) => dead_address,
+        Err(error) => return Ok(attempt.failed(&error, None)),
+    };
     match attempt.obtain().await {
-        Err(AttemptError::Acme(error)) => Ok(attempt.failed(&error)),
+        Err(AttemptError::Acme(error)) => Ok(attempt.failed(&error, dead_address)),
         other => other,
     }
 }
@@ -38,6 +45,8 @@ struct OrderAttempt<'a> {
     pending: Option<PendingOrder>,
     last_reason: Option<String>,
     precheck: Precheck,
+    /// The name's failed orders of the last hour. `None` below the format level that knows of dead addresses.
+    failed_orders: Option<usize>,
     began: Instant,
     /// The leader's wall clock at `began`. This machine's may be wrong.
     began_ms: u64,
@@ -51,12 +60,19 @@ impl<'a> OrderAttempt<'a> {
         let pem = point.view.tls_pems(&record)?.issued;
         let is_setup = record.issued.is_none() && config.names.contains(&lease.name);
         let joined: usize = point.view.proxies()?.iter().map(|(_, record)| record.proxies.len()).sum();
-        let precheck =
-            precheck(lease, &config, is_setup.then_some(joined), &point.view.addresses(point.now_ms)?);
+        let precheck = precheck(
+            &lease.app,
+            &lease.name,
+            &config,
+            is_setup.then_some(joined),
+            &point.view.addresses(point.now_ms)?,
+        );
+        let knows_dead_addresses = point.view.format_level()? >= FORMAT_LEVEL_HOST_CHECKS;
         Ok(Self {
             lease,
             accounts,
             current: record.issued.filter(|issued| issued.directory == config.directory).zip(pem),
+            failed_orders: knows_dead_addresses.then_some(record.progress.attempts.len()),
             pending: record.progress.order,
             last_reason: record.progress.failure.map(|failure| failure.reason),
             precheck,
@@ -86,17 +102,36 @@ impl<'a> OrderAttempt<'a> {
         Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
     }
 
+    /// Returns an address of the name at which the CA would find no proxy. The last order of an hour is then saved for when that
+    /// machine is back, or its record is gone.
+    async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
+        let name = &self.lease.name;
+        match self.precheck.run(name).await?.zip(self.failed_orders) {
+            Some((address, failed)) if self.pending.is_none() && failed + 1 >= FAILED_ORDERS_PER_HOUR_MAX => {
+                Err(AcmeError::Precheck(format!(
+                    "{failed} orders have failed within an hour; {}",
+                    dead(name, address)
+                )))
+            }
+            found => Ok(found.map(|(address, _)| address)),
+        }
+    }
+
     async fn obtain(&self) -> Result<OrderStep, AttemptError> {
         let app = &self.lease.app;
-        self.precheck.run(&self.lease.name).await?;
         let account = self.accounts.open(app, &self.config, None).await?;
-        match self.order(&account).await {
-            Err(AttemptError::Acme(AcmeError::AccountGone(reason))) => {
-                tracing::warn!(reason, "registering a new account at the CA");
-                self.order(&self.accounts.open(app, &self.config, Some(account.thumbprint())).await?).await
+        let reason = match self.order(&account).await {
+            Err(AttemptError::Acme(AcmeError::AccountGone(reason))) => reason,
+            Err(AttemptError::Acme(AcmeError::Unauthorized(reason))) => {
+                if !account.is_void(&self.config.email).await {
+                    return Err(AcmeError::Unauthorized(reason).into());
+                }
+                reason
             }
-            other => other,
-        }
+            other => return other,
+        };
+        tracing::warn!(reason, "registering a new account at the CA");
+        self.order(&self.accounts.open(app, &self.config, Some(account.thumbprint())).await?).await
     }
 
     async fn order(&self, account: &CaAccount) -> Result<OrderStep, AttemptError> {
@@ -141,14 +176,23 @@ impl<'a> OrderAttempt<'a> {
         Ok((account.place(name, replaced).await?, new_key()?))
     }
 
-    fn failed(&self, error: &AcmeError) -> OrderStep {
+    fn failed(&self, error: &AcmeError, dead_address: Option<IpAddr>) -> OrderStep {
         let (kind, retry_after) = match error {
             AcmeError::Precheck(_) => (FailureKind::Precheck, None),
             AcmeError::Unreachable(_) => (FailureKind::Unreachable, None),
             AcmeError::Deferred { retry_after, .. } => (FailureKind::Unreachable, *retry_after),
-            AcmeError::AccountGone(_) | AcmeError::Refused(_) => (FailureKind::Refused, None),
+            AcmeError::NotConnected(_) if dead_address.is_some() => (FailureKind::DeadAddress, None),
+            AcmeError::AccountGone(_)
+            | AcmeError::Unauthorized(_)
+            | AcmeError::NotConnected(_)
+            | AcmeError::Refused(_) => (FailureKind::Refused, None),
         };
-        let reason = message(&error.to_string());
+        let reason = match (kind, dead_address) {
+            (FailureKind::DeadAddress, Some(address)) => {
+                message(&format!("{}; {error}", dead(&self.lease.name, address)))
+            }
+            _ => message(&error.to_string()),
+        };
         if self.last_reason.as_ref() != Some(&reason) {
             tracing::warn!(
                 name = self.lease.name.as_str(),
@@ -160,18 +204,24 @@ impl<'a> OrderAttempt<'a> {
     }
 }
 
+fn dead(name: &str, address: IpAddr) -> String {
+    format!(
+        "{name} also resolves to {address}, where no proxy responds: start that machine, or remove its record"
+    )
+}
+
 /// The cluster's name within a wildcard's domain. During a change of domain it is not the public name yet.
 fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
     names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
 }
 
-fn precheck(
-    lease: &NameLease,
+pub(super) fn precheck(
+    app: &App,
+    name: &str,
     config: &AcmeConfig,
     joined_during_setup: Option<usize>,
     addresses: &AddressesRecord,
 ) -> Precheck {
-    let app = &lease.app;
     let proxies = addresses.proxies.keys();
     let default = app.settings.default_cluster.clone();
     let clusters: BTreeSet<_> =
@@ -180,7 +230,7 @@ fn precheck(
     let public = app.names.borrow().public_host(cluster);
     Precheck {
         joined_during_setup,
-        host: host_under(&lease.name, &config.names).unwrap_or_else(|| host_name(&public)),
+        host: host_under(name, &config.names).unwrap_or_else(|| host_name(&public)),
         clusters,
         proxies: proxies.flat_map(|proxy| proxy.machine.iter().copied()).collect(),
     }

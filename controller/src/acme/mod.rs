@@ -3,7 +3,11 @@
 
 mod accounts;
 mod attempt;
+mod dns_watch;
 mod lease;
+
+pub use accounts::replace_account;
+pub use dns_watch::watch_dns;
 
 use crate::app::App;
 use accounts::Accounts;

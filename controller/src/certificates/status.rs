@@ -34,6 +34,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
                 .filter(|it| it.expires_at.is_some())
                 .max_by_key(|it| it.expires_at));
         }
+        info.dns_problem.clone_from(&record.dns_problem);
         info.reason = progress.failure.as_ref().map(|failure| failure.reason.clone());
         if info.reason.is_some() && info.state != CertificateState::Expired {
             info.state = CertificateState::Failing;

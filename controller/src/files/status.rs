@@ -102,6 +102,7 @@ pub fn info<R: ReadState>(
         loss,
         note,
         checkpoints,
+        template: record.checkpoints.template,
         versions: versions.collect(),
     })
 }

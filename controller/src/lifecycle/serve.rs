@@ -147,6 +147,7 @@ pub async fn serve_on(
         .map_err(|error| ServeError::Failed(format!("cannot start a thread: {error}")))?;
     spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::acme::order_certificates(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::acme::watch_dns(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::health::visits::follow_reports(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::backups::record_schedule(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::lifecycle::wall_clock::record_offsets(app.clone()));

@@ -1,5 +1,6 @@
 //! The certificates that proxies serve, and the settings for ordering them.
 
+use crate::acme::replace_account;
 use crate::app::{App, Consistency};
 use crate::certificates::{CertificateReader, cluster_names};
 use crate::error::Failure;
@@ -45,7 +46,7 @@ pub fn routes() -> Vec<Route> {
             )
             .body::<EnableAcme>()
             .answers::<AcmeStatus>("The new settings.")
-            .refuses(409, LEVEL_5)
+            .refuses(409, &format!("{LEVEL_5} Also if the CA has not replaced the account."))
             .serve(Users::Admins, enable_acme),
         Operation::delete("/ctrl/acme", "disableAcme", "Stop ordering certificates")
             .about("Proxies serve the present certificates until they expire.")
@@ -86,13 +87,16 @@ async fn show_acme(State(app): State<App>, query: QueryArgs) -> Result<Json<Acme
 async fn enable_acme(State(app): State<App>, write: Write) -> Result<Json<AcmeStatus>, Failure> {
     let request: EnableAcme = write.json()?;
     request.check()?;
-    let EnableAcme { email, directory, .. } = request;
+    let EnableAcme { email, directory, new_account, .. } = request;
     let in_use = app.read(Consistency::Linearizable).await?.view.tls_settings()?.acme;
     let names = cluster_names::wanted(&app);
     let directory = directory.or(in_use.map(|acme| acme.directory));
     let directory = directory.unwrap_or_else(|| DEFAULT_ACME_DIRECTORY.to_owned());
     let acme = AcmeConfig { email, directory, names };
     propose(&app, TlsCommand::Configure(Some(acme.clone())), write).await?;
+    if new_account {
+        replace_account(&app, &acme).await?;
+    }
     Ok(Json(status(acme)))
 }
 

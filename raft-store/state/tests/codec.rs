@@ -931,6 +931,25 @@ fn key_versions(out: &mut String) {
     line(out, "record", "key_versions", &record);
 }
 
+fn host_checks(out: &mut String) {
+    use holdfast_state::certificates::{FailureKind, OrderStep, TlsCommand, TlsName};
+    let text = str::to_owned;
+    let step =
+        OrderStep::Failed { kind: FailureKind::DeadAddress, reason: text("timeout"), not_before_ms: None };
+    for (name, command) in [
+        ("tls_note_dns", TlsCommand::NoteDns { name: text("a.test"), problem: Some(text("stale")) }),
+        ("tls_dead_address", TlsCommand::Step { name: text("a.test"), lease: 7, step }),
+    ] {
+        line_at(out, "proposal", name, &plain(Command::Tls(Box::new(command))), 6);
+    }
+    line(
+        out,
+        "record",
+        "tls_name_with_dns_problem",
+        &TlsName { dns_problem: Some(text("stale")), ..TlsName::default() },
+    );
+}
+
 fn backups(out: &mut String) {
     use holdfast_state::files::{BackupChange, BackupsRecord};
     let mut record = BackupsRecord::default();
@@ -1023,6 +1042,7 @@ fn certificates(out: &mut String) {
     line(out, "record", "tls-settings", &settings);
     let validity = Validity { not_before_ms: 1, not_after_ms: 2 };
     let record = TlsName {
+        dns_problem: None,
         namespace: Some(text("games")),
         own: Some(validity),
         issued: Some(IssuedCertificate { directory: text("ca"), validity, renew_at_ms: 3 }),
@@ -1576,6 +1596,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     stopped_locks(&mut out, locked);
     successors(&mut out);
     key_versions(&mut out);
+    host_checks(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

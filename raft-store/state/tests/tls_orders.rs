@@ -4,8 +4,8 @@ use crate::common::fleet::Fleet;
 use crate::common::templates::{put, template};
 use crate::common::tls::{add_host, command, enable, failed, issued, lease, order, remove_host, step};
 use holdfast_state::certificates::{
-    CertificateReads, FailureKind, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS, OrderStep,
-    TLS_REVIEW_HOSTS_MAX, TlsCommand,
+    CertificateReads, FailureKind, NAMESPACE_ORDERS_PER_HOUR_MAX, NAMESPACE_SUBDOMAINS_PER_WEEK_MAX,
+    ORDER_LEASE_MS, OrderStep, TLS_REVIEW_HOSTS_MAX, TlsCommand,
 };
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 const NAME: &str = "a.test";
 
 fn fleet() -> Fleet {
-    let mut fleet = Fleet::at_level(5);
+    let mut fleet = Fleet::at_level(6);
     fleet.apply(put("t", template()));
     fleet.apply(enable("ca", &[]));
     fleet.apply(add_host(NAME, ""));
@@ -75,6 +75,7 @@ proptest! {
                 0 => finish(&mut fleet, NAME, id, 12 * WEEK_MS),
                 // The holder dies.
                 1 => {}
+                2 => _ = fleet.apply(step(NAME, id, failed(FailureKind::DeadAddress, None))),
                 _ => _ = fleet.apply(step(NAME, id, failed(FailureKind::Refused, None))),
             }
             let times = if ending == 0 { &mut certificates } else { &mut failures };
@@ -120,6 +121,46 @@ fn a_namespace_at_its_limit_delays_neither_its_renewals_nor_another_namespace() 
     assert!(begin(&mut fleet, NAME).is_some() && begin(&mut fleet, "other.test").is_some());
     fleet.now_ms = HOUR_MS;
     assert!(begin(&mut fleet, &host(NAMESPACE_ORDERS_PER_HOUR_MAX)).is_some());
+}
+
+#[test]
+fn one_namespace_cannot_spend_the_certificates_of_the_clusters_domain() {
+    let mut fleet = fleet();
+    fleet.apply(enable("ca", &["*.own.test"]));
+    let begins = |fleet: &mut Fleet, name: &str, namespace: &str| {
+        fleet.apply(add_host(name, namespace));
+        begin(fleet, name)
+    };
+    let id = begins(&mut fleet, "refused.a.own.test", "").unwrap();
+    fleet.apply(step("refused.a.own.test", id, failed(FailureKind::Refused, None)));
+    for number in 0..NAMESPACE_SUBDOMAINS_PER_WEEK_MAX {
+        let name = format!("h{number}.a.own.test");
+        let id = begins(&mut fleet, &name, "").unwrap();
+        finish(&mut fleet, &name, id, 12 * WEEK_MS);
+    }
+    fleet.now_ms += 2 * HOUR_MS;
+    assert_eq!(begins(&mut fleet, "late.a.own.test", ""), None);
+    assert!(begins(&mut fleet, "other.b.own.test", "other").is_some());
+    assert!(begins(&mut fleet, "shop.blown.test", "").is_some());
+    assert!(begin(&mut fleet, "h0.a.own.test").is_some(), "a renewal");
+    fleet.now_ms = WEEK_MS;
+    assert!(begin(&mut fleet, "late.a.own.test").is_some());
+}
+
+#[test]
+fn neither_our_own_check_nor_a_dead_address_backs_a_name_off_for_long() {
+    for (kind, pause_ms) in [(FailureKind::Precheck, 20_000), (FailureKind::DeadAddress, HOUR_MS / 4)] {
+        let mut fleet = fleet();
+        for id in 0..100 {
+            assert!(accepts(&mut fleet, lease(NAME, id)), "{kind:?} {id}");
+            fleet.apply(step(NAME, id, failed(kind, None)));
+            fleet.now_ms += pause_ms;
+        }
+        fleet.apply(lease(NAME, 100));
+        fleet.apply(step(NAME, 100, failed(FailureKind::Unreachable, None)));
+        fleet.now_ms += 5_000;
+        assert_eq!(due(&fleet, 2), [NAME], "another kind of failure begins with a short pause");
+    }
 }
 
 #[test]

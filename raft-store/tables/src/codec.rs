@@ -133,6 +133,8 @@ pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
 /// From this level on, a key with files has a version of its own, and every first start with another one can be undone.
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
+/// From this level on, the DNS of host names is watched, and orders are retried and limited by what has failed.
+pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 6;
 /// The version byte of types that have had one layout only.

@@ -66,6 +66,7 @@
 //! | `tls_pems` | `{revision: u64 BE}` | `TlsPems`; one for each name that has had a certificate |
 //! | `tls_due` | `{indexed_at_ms: u64 BE}{key in tls_names}` | `TlsDue`; one for each name |
 //! | `tls_orders` | `{end of an hour, in ms: u64 BE}{namespace}` | its orders in that hour, u64 BE |
+//! | | `{end of a week, in ms: u64 BE}\0{namespace}` | its first certificates below the cluster's domain in that week, u64 BE |
 //! | `code_backends` | `{template}\0{save id}` | the number of its backends that have not terminated, u64 BE |
 //! | `key_versions` | `{namespace}\0{name}` | `KeyVersions` |
 //! | `version_keys` | `{template}\0{has a setback: u8}{version: u64 BE}{namespace}\0{name}` | empty; one for each of those that has served |

@@ -1,5 +1,5 @@
-//! A bad version of a template harms the files of no key if it never becomes ready, and otherwise those of
-//! one.
+//! A key's version and its files move together. A bad version harms the files of no key if it never becomes
+//! ready, and otherwise those of one.
 
 use super::database::Engine;
 use super::key::{Key, saved_at_the_end};
@@ -28,6 +28,14 @@ fn named(key: &Key, name: &str) -> Key {
     let mut key = key.clone();
     key.name = name.to_owned();
     key
+}
+
+async fn versions<const N: usize>(site: &Site, keys: [&str; N]) -> [u64; N] {
+    let mut versions = [0; N];
+    for (version, key) in versions.iter_mut().zip(keys) {
+        *version = site.cluster.client().get_key(key, "").await.unwrap().template_version.unwrap();
+    }
+    versions
 }
 
 /// A kept key with rows that only its backend's final save will have. That save takes longer than the leader
@@ -103,7 +111,7 @@ async fn a_healthy_key_that_fails_after_its_trial_ends_the_deploy() {
     version.script = "touch migrated; exit 1".to_owned();
     let said = site.templates("deploy", TEMPLATE, &version, 1).await;
     assert_eq!(site.cluster.key("b").await.map(|held| held.token), Some(before.fencing_token), "{said}");
-    assert!(said.contains("no other key got it"), "{said}");
+    assert!(said.contains("no other key got the new one"), "{said}");
 
     let advised = said.lines().rev().find_map(|line| line.strip_prefix("  holdfast ")).expect(&said);
     site.holdfast(&Vec::from_iter(advised.split(' ')), 0).await;
@@ -111,7 +119,7 @@ async fn a_healthy_key_that_fails_after_its_trial_ends_the_deploy() {
 }
 
 #[tokio::test]
-async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files() {
+async fn a_migration_that_fails_for_one_customer_leaves_that_one_on_its_version_and_its_files() {
     let (store, site) = Store::with_site().await;
     let mut version = old_version(&site);
     site.templates("put", TEMPLATE, &version, 0).await;
@@ -119,19 +127,58 @@ async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files()
     for name in ["a", "b", "c"] {
         site.wake(&mut named(&version, name)).await;
     }
-    let last = site.cluster.key("c").await.unwrap().token;
+    let client = site.cluster.client();
+    let old = client.template(TEMPLATE).await.unwrap().version;
 
     // A start that did not wait would abort the old backend's final save.
     store.s3.set_fault(Some(Fault::Slow(Duration::from_millis(200))));
+    version.script = r#"touch migrated; [ "$SESSION_BACKEND_KEY" != b ] || [ "$MENDED" ] || { echo duplicate row; exit 1; }"#.to_owned();
+    version.config["key_env"] = json!(["MENDED"]);
+    let said = site.templates("deploy", TEMPLATE, &version, 1).await;
+    store.s3.set_fault(None);
+    let new = client.template(TEMPLATE).await.unwrap().version;
+    assert_eq!(versions(&site, ["a", "b", "c"]).await, [new, old, new], "{said}");
+    let pinned = format!("stays on version {old}, because version {new} fails");
+    assert!(said.contains(&format!("b {pinned}")) && said.contains("| duplicate row"), "{said}");
+    let status = site.holdfast(&["cluster", "status"], 0).await;
+    assert!(status.contains(&pinned), "{status}");
+    let saves = site.holdfast(&["files", "history", "b"], 0).await;
+    assert!(saves.contains(&format!("{new} (never ready)")), "{saves}");
+
+    site.holdfast(&["keys", "env", "b", "MENDED=1"], 0).await;
+    site.holdfast(&["templates", "retry", TEMPLATE], 0).await;
+    assert_eq!(versions(&site, ["b"]).await, [new]);
+}
+
+#[tokio::test]
+async fn a_deploy_that_goes_back_leaves_the_customers_that_it_has_migrated_on_their_version() {
+    let (_store, site) = Store::with_site().await;
+    let mut version = old_version(&site);
+    site.templates("put", TEMPLATE, &version, 0).await;
+    version.template = Some(TEMPLATE);
+    for name in ["a", "b", "c", "d"] {
+        site.wake(&mut named(&version, name)).await;
+    }
+    let last = site.cluster.key("d").await.unwrap().token;
+
     version.script = r#"touch migrated; [ "$SESSION_BACKEND_KEY" = a ] || exit 1"#.to_owned();
     let said = site.templates("deploy", TEMPLATE, &version, 1).await;
-    assert_eq!(site.cluster.key("c").await.map(|held| held.token), Some(last), "{said}");
-    assert!(site.cluster.key("a").await.is_some(), "{said}");
-    assert!(said.contains("It is rolled back") && said.contains("left running on 1 key"), "{said}");
-    assert!(said.contains("what it has written: a."), "{said}");
-    let spared = Vec::from_iter(said.lines().filter(|line| line.contains("needs no restore")));
-    assert!(matches!(spared[..], [line] if line.contains(": a keeps")), "{said}");
-    assert!(said.contains("holdfast files restore b --save") && !said.contains("It lacks"), "{said}");
+    assert_eq!(site.cluster.key("d").await.map(|held| held.token), Some(last), "{said}");
+    let [new] = versions(&site, ["a"]).await;
+    assert!(
+        said.contains("It is rolled back") && said.contains(&format!("a stays on the later version {new}")),
+        "{said}"
+    );
+    site.holdfast(&["keys", "restart", "a"], 0).await;
+    assert_eq!(versions(&site, ["a"]).await, [new]);
+
+    // The earlier version refuses its files, so even an operator's attempt leaves it running.
+    let said = site.holdfast(&["templates", "retry", TEMPLATE, "--key", "a"], 1).await;
+    assert!(
+        said.contains(&format!("The files of a belong to version {new}. The last save of version")),
+        "{said}"
+    );
+    assert_eq!(versions(&site, ["a"]).await, [new]);
 }
 
 #[tokio::test]

@@ -106,6 +106,32 @@ async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
 }
 
 #[tokio::test]
+async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_became_ready() {
+    let site = Site::start().await;
+    let file = site.cluster.dir().join("template.json");
+    let deploy = async |executable: serde_json::Value, flags: &[&str], exit_code| {
+        std::fs::write(&file, json!({"executable": executable}).to_string()).unwrap();
+        site.holdfast(&[&["templates", "deploy", "first", file.to_str().unwrap()], flags].concat(), exit_code)
+            .await
+    };
+    for _ in 0..2 {
+        let said =
+            deploy(json!({"command": ["sh", "-c", "echo no such module; exit 2"]}), &["--try-key", "new"], 1)
+                .await;
+        assert!(said.contains("it fails on new") && said.contains("| no such module"), "{said}");
+    }
+    site.holdfast(&["keys", "env", "new", "A=b"], 0).await;
+    let listed = site.holdfast(&["keys", "list", "--all", "--prefix", "new"], 0).await;
+    assert!(listed.contains("failing") && listed.contains("exit code 2"), "{listed}");
+
+    std::fs::write(&file, json!({"executable": {"command": ["sleep", "600"]}}).to_string()).unwrap();
+    site.holdfast(&["templates", "put", "first", file.to_str().unwrap()], 0).await;
+    site.holdfast(&["connect", "--key", "new", "--template", "first"], 0).await;
+    let said = deploy(json!(site.version("fix").spawn_config("").executable), &[], 0).await;
+    assert!(said.contains("on new,") && said.contains("is released"), "{said}");
+}
+
+#[tokio::test]
 async fn backends_outside_the_new_namespaces_are_left_running() {
     let site = Site::start().await;
     site.tokens("old").await;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
-use verdict::{OwnAddresses, PortProbe, check_all_joined};
+use verdict::{OwnAddresses, PortProbe, check_all_joined, dead_addresses, target_of};
 
 /// Proxies respond to this token with the name of their cluster.
 const PROBE_TOKEN: &str = "holdfast-probe";
@@ -46,16 +46,38 @@ pub struct Precheck {
     pub joined_during_setup: Option<usize>,
 }
 
+/// Whether a name that has a certificate still leads to the proxies alone.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DnsVerdict {
+    Right,
+    Wrong(String),
+    /// The fault may be this machine's, or that of the proxies, which is reported elsewhere.
+    Unknown,
+}
+
 impl Precheck {
-    /// For a wildcard it checks the delegation of `_acme-challenge`, and otherwise port 80.
-    pub async fn run(&self, name: &str) -> Result<(), AcmeError> {
+    /// For a wildcard it checks the delegation of `_acme-challenge`, and otherwise port 80. Returns an address of the name at which
+    /// no proxy responds, although one does at another.
+    pub async fn run(&self, name: &str) -> Result<Option<IpAddr>, AcmeError> {
         let resolver = fresh_resolver()
             .map_err(|error| AcmeError::Unreachable(format!("cannot use /etc/resolv.conf: {error}")))?;
         let checked = match name.strip_prefix("*.") {
-            Some(domain) => self.check_delegation(&resolver, domain).await,
+            Some(domain) => self.check_delegation(&resolver, domain).await.map(|()| None),
             None => self.check_port(&resolver, name).await,
         };
         checked.map_err(AcmeError::Precheck)
+    }
+
+    /// Checks the addresses of a name that is in use. For a wildcard, those are the addresses of any name that it covers.
+    pub async fn review(&self, name: &str) -> DnsVerdict {
+        let Ok(resolver) = fresh_resolver() else { return DnsVerdict::Unknown };
+        let covered = name.replacen('*', PROBE_TOKEN, 1);
+        let Ok(found) = addresses(&resolver, &covered).await else { return DnsVerdict::Unknown };
+        if found.is_empty() {
+            return DnsVerdict::Wrong(self.no_address(name));
+        }
+        let own = self.own_addresses(&resolver).await;
+        own.review(name, &self.probe_all(&covered, found, &own).await)
     }
 
     /// Waits while a proxy at the cluster's name is seen to lack `response`. After a timeout the order goes
@@ -92,23 +114,39 @@ impl Precheck {
         }
     }
 
-    async fn check_port(&self, resolver: &TokioResolver, name: &str) -> Result<(), String> {
-        let host = self.host.as_str();
+    async fn check_port(&self, resolver: &TokioResolver, name: &str) -> Result<Option<IpAddr>, String> {
         let found = addresses(resolver, name).await?;
         if found.is_empty() {
-            let target = if name == host { "the proxies" } else { host };
-            return Err(format!("{name} has no address in DNS; point it at {target}"));
+            return Err(self.no_address(name));
         }
-        let of_host = addresses(resolver, host).await.unwrap_or_default();
-        let own = &OwnAddresses { host, of_host, of_proxies: &self.proxies };
+        let own = self.own_addresses(resolver).await;
+        let probes = self.probe_all(name, found, &own).await;
+        own.judge(name, &probes)?;
+        self.joined_during_setup.map_or(Ok(()), |proxies| check_all_joined(name, &probes, proxies))?;
+        Ok(dead_addresses(&probes).next())
+    }
+
+    fn no_address(&self, name: &str) -> String {
+        format!("{name} has no address in DNS; point it at {}", target_of(name, &self.host))
+    }
+
+    async fn own_addresses(&self, resolver: &TokioResolver) -> OwnAddresses<'_> {
+        let of_host = addresses(resolver, &self.host).await.unwrap_or_default();
+        OwnAddresses { host: &self.host, of_host, of_proxies: &self.proxies }
+    }
+
+    async fn probe_all(
+        &self,
+        name: &str,
+        found: BTreeSet<IpAddr>,
+        own: &OwnAddresses<'_>,
+    ) -> BTreeMap<IpAddr, PortProbe> {
         let probes = found.into_iter().take(PROBES_MAX).map(|address| async move {
             // A tenant's DNS record must not direct requests into the private network.
             let may_probe = is_public(address) || own.contains(&address);
             (address, if may_probe { self.probe(address, name).await } else { PortProbe::Silent })
         });
-        let probes: BTreeMap<_, _> = join_all(probes).await.into_iter().collect();
-        own.judge(name, &probes)?;
-        self.joined_during_setup.map_or(Ok(()), |proxies| check_all_joined(name, &probes, proxies))
+        join_all(probes).await.into_iter().collect()
     }
 
     async fn probe(&self, address: IpAddr, name: &str) -> PortProbe {

@@ -1,5 +1,6 @@
 //! Decides from probes of port 80 whether a name leads to the cluster's proxies. No IO.
 
+use super::DnsVerdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -51,6 +52,48 @@ impl OwnAddresses<'_> {
         }
         Ok(())
     }
+
+    /// Stricter than [`Self::judge`]: the cluster's own name may still list a machine that has left.
+    pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
+        let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
+        let is_served = served.peek().is_some();
+        // Behind NAT, a machine may be unable to reach its own public address.
+        let knows_all = served.any(|(address, _)| self.of_proxies.contains(address));
+        let is_stale =
+            |address: &IpAddr| !self.contains(address) || (knows_all && !self.of_proxies.contains(address));
+        let stale = match is_served {
+            true => dead_addresses(probes).find(is_stale),
+            false => probes.keys().copied().find(|address| !self.contains(address)),
+        };
+        match stale {
+            // Addresses of a CDN are foreign too, and pass no probe while no proxy responds.
+            Some(_) if self.of_proxies.is_empty() => DnsVerdict::Unknown,
+            Some(address) if is_served => DnsVerdict::Wrong(format!(
+                "{name} also resolves to {address}, which is not a proxy of this cluster; remove that record"
+            )),
+            Some(address) => DnsVerdict::Wrong(format!(
+                "{name} resolves to {address}, which is not a proxy of this cluster; point it at {}",
+                target_of(name, self.host)
+            )),
+            None => DnsVerdict::Right,
+        }
+    }
+}
+
+/// What the DNS records of a name should point at, if `host` is the cluster's.
+pub(super) fn target_of<'a>(name: &str, host: &'a str) -> &'a str {
+    if name == host || name.starts_with('*') { "the proxies" } else { host }
+}
+
+/// The addresses at which no proxy responds, if one does at another. Silence on IPv6 may be this machine's lack of it.
+pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Iterator<Item = IpAddr> {
+    let is_served = probes.values().any(|probe| *probe == PortProbe::OurProxy);
+    let is_dead = move |(address, probe): &(&IpAddr, &PortProbe)| match probe {
+        PortProbe::OurProxy => false,
+        PortProbe::Silent => is_served && address.is_ipv4(),
+        PortProbe::OtherServer | PortProbe::Refused => is_served,
+    };
+    probes.iter().filter(is_dead).map(|(address, _)| *address)
 }
 
 /// During setup, DNS often lists machines that have not joined yet, and the CA may pick one of those.
@@ -102,6 +145,27 @@ mod tests {
             let error = judge(&[PROXY], &[(PUBLIC, OurProxy), stale]).unwrap_err();
             assert!(error.contains(stale.0) && error.ends_with("point it at connect.test"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_name_in_use_is_wrong_if_it_lists_a_machine_that_has_left() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let review = |probes: &[(&str, PortProbe)]| {
+            let of_proxies = &[ip(PROXY), ip("10.0.0.2")].into();
+            let own = OwnAddresses { host: "connect.test", of_host: [ip(PUBLIC)].into(), of_proxies };
+            match own.review("shop.test", &probes.iter().map(|(text, probe)| (ip(text), *probe)).collect()) {
+                DnsVerdict::Wrong(problem) => problem,
+                other => format!("{other:?}"),
+            }
+        };
+        assert!(review(&[(PROXY, OurProxy), (UNKNOWN, Silent)]).contains("also resolves to 198.51.100.1"));
+        assert!(
+            review(&[(PROXY, OurProxy), (PUBLIC, Silent)]).contains(PUBLIC),
+            "the cluster's name has it too"
+        );
+        assert!(review(&[(UNKNOWN, OtherServer)]).ends_with("point it at connect.test"));
+        assert_eq!(review(&[(PROXY, OurProxy), ("10.0.0.2", Refused)]), "Right", "a proxy restarts");
+        assert_eq!(review(&[(UNKNOWN, OurProxy), (PUBLIC, Silent), (UNKNOWN_V6, Silent)]), "Right", "NAT");
     }
 
     #[test]

@@ -133,6 +133,9 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
     };
     verdict(&problems)?;
+    if acme.is_some() && !is_resumed {
+        checks::warn_of_challenge_ports(&args.machine, &machine, out);
+    }
 
     let plan = Plan {
         layout: &layout,

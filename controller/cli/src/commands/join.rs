@@ -105,6 +105,9 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
             problems.extend(isolation::problem().await);
         }
     }
+    if terms.orders_certificates && !is_resumed {
+        checks::warn_of_challenge_ports(given, &machine, out);
+    }
     let mut own_store = StoreAccess::default();
     if terms.files_store.as_deref().is_some_and(is_remote) && machine.has(MachineRole::Drone) {
         own_store = StoreAccess::of_environment().map_err(|found| problems.extend(found)).unwrap_or_default();

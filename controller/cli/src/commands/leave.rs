@@ -1,6 +1,7 @@
 //! `holdfast leave`.
 
 use crate::commands::cluster::when_free;
+use crate::common::certificates::STALE_RECORDS;
 use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
@@ -59,6 +60,9 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
             Some(controllers) => format!("{name} has left. The cluster has {}.", tolerance(controllers)),
             None => format!("{name} was not part of the cluster any more."),
         });
+    }
+    if machine.has(MachineRole::Proxy) {
+        lines.push(STALE_RECORDS.to_owned());
     }
     if has_systemd(&layout) {
         let _spinner = progress::spinner("stopping the programs");

@@ -49,12 +49,20 @@ pub(crate) fn acme_requirements(names: &[String]) -> String {
     text + "\nTo see whether they have arrived, run `holdfast hosts certificate`."
 }
 
+/// What to say when a machine with a proxy has left.
+pub(crate) const STALE_RECORDS: &str = "Its proxy is gone, so remove its public address from DNS: from the cluster's `*.DOMAIN`, and from \
+    each host name that has A or AAAA records and no CNAME. If the cluster orders certificates, `holdfast hosts certificate` \
+    shows the names that still have it.";
+
 /// The last columns of a table. They are left out if no row has a certificate.
 pub(crate) fn cells(certificate: Option<&CertificateInfo>) -> [Cell; 3] {
     [
         Cell::Maybe("CERTIFICATE", certificate.map(|it| word(&it.state)).unwrap_or_default()),
         Cell::Maybe("EXPIRES", certificate.and_then(|it| it.expires_at).map(time).unwrap_or_default()),
-        Cell::Maybe("REASON", certificate.and_then(|it| it.reason.clone()).unwrap_or_default()),
+        Cell::Maybe(
+            "REASON",
+            certificate.and_then(|it| it.reason.clone().or(it.dns_problem.clone())).unwrap_or_default(),
+        ),
     ]
 }
 

@@ -19,6 +19,15 @@ pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Resu
     }
 }
 
+/// States the risk, and on a terminal asks the question. A script goes on, as it did in the versions that did not know the risk.
+pub(crate) fn warn_first(risk: &str, question: &str, out: &Out) -> Result<(), CliError> {
+    if std::io::stdin().is_terminal() {
+        return confirm(risk, question, "", out);
+    }
+    out.note(&format!("warning: {risk}"));
+    Ok(())
+}
+
 /// Asks for one of `rows` rows that are numbered from 1, and returns its position, counted from 0.
 pub(crate) fn ask_number(question: &str, rows: usize, out: &Out) -> Result<usize, CliError> {
     let stdin = std::io::stdin();

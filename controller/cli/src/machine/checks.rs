@@ -6,7 +6,7 @@ use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::can_hold;
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
-use crate::common::{CliError, beside_this};
+use crate::common::{CliError, Out, beside_this};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
@@ -193,6 +193,27 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
         ))
     };
     bound.iter().filter_map(problem).collect()
+}
+
+/// Warns of other servers on the ports at which the CA validates names. They may pass its requests on, so nothing is refused.
+pub(crate) fn warn_of_challenge_ports(args: &MachineArgs, machine: &Machine, out: &Out) {
+    if !machine.has(MachineRole::Proxy) {
+        return;
+    }
+    let is_taken =
+        |error: Option<std::io::Error>| error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse);
+    if is_taken(bind(SocketAddr::new(args.proxy_listen.ip(), 80)).err()) {
+        out.note(
+            "warning: another server has port 80, so the CA cannot validate host names here, and http:// URLs lead to that server. \
+             Stop it, as with `systemctl disable --now nginx apache2`; the proxy then takes the port by itself",
+        );
+    }
+    if is_taken(UdpSocket::bind(machine.at(53)).err()) {
+        out.note(
+            "warning: another name server has port 53, so the CA cannot validate the wildcard here. Stop it, or let it listen \
+             only on loopback",
+        );
+    }
 }
 
 /// Like the proxy, this takes `[::]` for `0.0.0.0` if the kernel has no IPv6.

@@ -15,9 +15,9 @@ use crate::common::format::{clean, count, shell_word};
 use crate::common::{CliError, Out, fields, progress, sharing};
 use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::machine::{MachineRole, roles_text};
+use holdfast_api::network::is_public;
 use holdfast_client::Client;
 use serde_json::json;
-use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -220,14 +220,6 @@ fn backups_text(plan: &Plan<'_>) -> String {
     }
     let backups = plan.layout.data.join(BACKUPS);
     format!("hourly in {}, without keys' files; keep a copy of that elsewhere", backups.display())
-}
-
-fn is_public(address: IpAddr) -> bool {
-    match address {
-        // 100.64.0.0/10 is that of carrier-grade NAT and of some VPNs.
-        IpAddr::V4(v4) => !(v4.is_private() || v4.is_loopback() || matches!(v4.octets(), [100, 64..128, ..])),
-        IpAddr::V6(v6) => !(v6.is_unique_local() || v6.is_loopback()),
-    }
 }
 
 /// What a cluster of so many controllers survives.

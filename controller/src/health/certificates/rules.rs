@@ -41,6 +41,7 @@ pub fn judge(mut facts: CertificateFacts) -> CertificateVerdict {
     problems.extend(facts.differences());
     let mut notes = Vec::from_iter(facts.summary().into_iter().chain(facts.uncovered()).chain(facts.unfed()));
     notes.extend(facts.overridden());
+    notes.extend(facts.misdirected());
 
     let mut faults = Vec::from_iter(facts.stored.values().filter_map(|it| Some((it, facts.fault(it)?))));
     // Names that have never worked must not hide one that is about to stop working.
@@ -139,6 +140,14 @@ impl CertificateFacts {
         );
         let note = Finding::of(Kind::Certificates, message).with_advice("see `holdfast hosts certificate`");
         (!self.stored.is_empty()).then_some(note)
+    }
+
+    /// Names whose visitors, or some of them, reach no proxy. The cluster's own come first.
+    fn misdirected(&self) -> Vec<Finding> {
+        let mut wrong = Vec::from_iter(self.stored.values().filter(|it| !self.is_abandoned(&it.name)));
+        wrong.sort_by_key(|it| !self.own_names.contains(&it.name));
+        let problems = wrong.into_iter().filter_map(|it| it.dns_problem.clone());
+        problems.map(|problem| Finding::of(Kind::WrongDns, problem)).collect()
     }
 
     /// Host names that nothing covers or will cover. If a proxy has no TLS, a front may cover them.

@@ -17,6 +17,7 @@ use holdfast_api::machines::{
     ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
 use holdfast_joining::{machine_token, program_token};
+use holdfast_state::certificates::CertificateReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::machines::{Admission, Join, MachineCommand, MachineReads};
 use std::net::SocketAddr;
@@ -77,6 +78,7 @@ async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>
             token: token_info(token, point.now_ms),
             controllers,
             isolates_backends: settings.isolates_backends(),
+            orders_certificates: point.view.tls_settings()?.acme.is_some(),
             files_store: settings.files_store,
         })
     });

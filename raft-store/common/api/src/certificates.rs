@@ -20,16 +20,20 @@ pub struct EnableAcme {
     /// The `https` URL of the CA's directory. By default the one in use, or else that of Let's Encrypt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
+    /// Deactivates the cluster's account at the CA and registers another, as after the theft of a backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_account: bool,
 }
 
 impl EnableAcme {
     /// Uses the default directory.
     pub fn new(email: impl Into<String>) -> Self {
-        Self { email: email.into(), directory: None }
+        Self { email: email.into(), directory: None, new_account: false }
     }
 
     builders! {
         with_directory(directory: impl Into<String>) = Some(directory.into());
+        with_new_account(new_account: bool) = new_account;
     }
 
     /// Checks the form of both fields.
@@ -134,6 +138,9 @@ pub struct CertificateInfo {
     /// Why the last attempt has failed, in the CA's own words if the CA has refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// What is wrong with the name's DNS records, although it has an ordered certificate. Needs format level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_problem: Option<String>,
 }
 
 /// One page of GET `/ctrl/certificates`, which can be empty even if more follow, or what POST has installed.

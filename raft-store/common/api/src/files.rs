@@ -91,6 +91,9 @@ pub struct FilesInfo {
     /// name, and are kept for an hour, stand under their ids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
+    /// The template of the last backend that had them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
     /// Which version of the key's template its last saves belong to, oldest first. Needs format level 6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<FilesVersion>,

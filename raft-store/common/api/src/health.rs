@@ -94,8 +94,9 @@ pub enum FindingKind {
     // Problems after a restore.
     Superseded,
     OtherCluster,
-    // A note.
+    // Notes.
     KeysPinned,
+    WrongDns,
 }
 
 impl fmt::Display for FindingKind {

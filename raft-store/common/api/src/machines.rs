@@ -211,6 +211,9 @@ pub struct JoinTerms {
     /// Whether its drone must be able to isolate backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
+    /// Whether its proxy needs ports 80 and 53, because the cluster orders certificates.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub orders_certificates: bool,
 }
 
 /// POST `/machine/join`.

@@ -1,7 +1,7 @@
 //! Passes each command for certificates to its rule.
 
 use super::commands::TlsCommand;
-use super::names::{configure_acme, install_certificate, review_hosts, set_account, set_own};
+use super::names::{configure_acme, install_certificate, note_dns, review_hosts, set_account, set_own};
 use super::orders::{lease_order, order_step};
 use super::reads::CertificateReads;
 use super::records::AcmeConfig;
@@ -20,6 +20,7 @@ pub(crate) fn apply_tls(cx: &mut Context, command: &TlsCommand) -> Result<Outcom
         TlsCommand::Install { names, pem, validity } => install_certificate(cx, names, pem, *validity),
         TlsCommand::Uninstall { name } => set_own(cx, name, None).map(Outcome::Updated),
         TlsCommand::Lease { name, controller, id } => lease_order(cx, name, *controller, *id),
+        TlsCommand::NoteDns { name, problem } => note_dns(cx, name, problem.as_deref()),
         TlsCommand::Step { name, lease, step } => order_step(cx, name, *lease, step),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::records::{AcmeAccount, AcmeConfig, FailureKind, PendingOrder, Validity};
 use bincode::{Decode, Encode};
+use holdfast_tables::codec::{FORMAT_LEVEL_HOST_CHECKS, FORMAT_LEVEL_TLS};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 
@@ -25,6 +26,21 @@ pub enum TlsCommand {
     Lease { name: String, controller: u64, id: u64 },
     /// Accepted only while `lease` is the id of the name's last lease.
     Step { name: String, lease: u64, step: OrderStep },
+    /// Records what is wrong with the DNS of a name that has a certificate, or that nothing is.
+    NoteDns { name: String, problem: Option<String> },
+}
+
+impl TlsCommand {
+    /// The lowest format level at which it may be proposed.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::NoteDns { .. }
+            | Self::Step { step: OrderStep::Failed { kind: FailureKind::DeadAddress, .. }, .. } => {
+                FORMAT_LEVEL_HOST_CHECKS
+            }
+            _ => FORMAT_LEVEL_TLS,
+        }
+    }
 }
 
 /// What the holder of a lease does. The first three extend the lease, and the others end it.

@@ -12,6 +12,9 @@ pub const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
 pub const CERTIFICATES_PER_WEEK_MAX: usize = 5;
 /// Most orders of one namespace in an hour of the clock, so that it cannot use up the account's limit.
 pub const NAMESPACE_ORDERS_PER_HOUR_MAX: u64 = 50;
+/// Most first certificates of one namespace, in a week of the clock, for names below the cluster's domain. Let's Encrypt issues 50
+/// for a domain in any seven days, which can span two such weeks.
+pub const NAMESPACE_SUBDOMAINS_PER_WEEK_MAX: u64 = 20;
 /// Longest time until the record of a certificate is looked at again.
 pub const TLS_WAIT_MS_MAX: u64 = WEEK_MS;
 /// Most host names that one entry reschedules after the settings for certificates have changed.

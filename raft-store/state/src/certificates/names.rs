@@ -12,6 +12,7 @@ use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::hosts::HostReads;
 use holdfast_tables::{StateError, Table, WEEK_MS, count_down, row_keys};
 use holdfast_types::SecretText;
+use holdfast_types::backend::message;
 use std::collections::BTreeSet;
 
 pub(super) fn too_large() -> Outcome {
@@ -122,6 +123,13 @@ pub(super) fn set_own(
     change_pems(cx, name, &mut record, |pems| pems.own = pem)?;
     put_tls_name(cx, name, record)?;
     Ok(true)
+}
+
+pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> Result<Outcome, StateError> {
+    let Some(record) = cx.view().tls_name(name)? else { return Ok(Outcome::Updated(false)) };
+    let record = TlsName { dns_problem: problem.map(message), ..record };
+    cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
+    Ok(Outcome::Updated(true))
 }
 
 /// Follows a change of the host names or of the settings. It writes nothing in a cluster that has never

@@ -2,13 +2,14 @@
 
 use super::commands::OrderStep;
 use super::limits::{
-    CERTIFICATES_PER_WEEK_MAX, FAILED_ORDERS_PER_HOUR_MAX, NAMESPACE_ORDERS_PER_HOUR_MAX, ORDER_LEASE_MS,
-    PEM_BYTES_MAX, TLS_WAIT_MS_MAX,
+    CERTIFICATES_PER_WEEK_MAX, FAILED_ORDERS_PER_HOUR_MAX, NAMESPACE_ORDERS_PER_HOUR_MAX,
+    NAMESPACE_SUBDOMAINS_PER_WEEK_MAX, ORDER_LEASE_MS, PEM_BYTES_MAX, TLS_WAIT_MS_MAX,
 };
 use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
 use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
 use crate::entry::{Context, Outcome};
+use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
@@ -18,9 +19,18 @@ const AFTER_REFUSAL: Backoff = Backoff::from_ms(30_000, 6 * HOUR_MS);
 const AFTER_SETBACK: Backoff = Backoff::from_ms(5_000, 5 * 60_000);
 /// After this many setbacks, which take about a day, a name is tried only once an hour.
 const FREQUENT_SETBACKS_MAX: u32 = 300;
+/// Our own check costs the CA nothing, so a name whose DNS was corrected need not wait long.
+const AFTER_PRECHECK: Backoff = Backoff::from_ms(5_000, 20_000);
+/// After this many failed checks, which take about a day, a name is checked only every [`RARE_PRECHECK_MS`].
+const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
+const RARE_PRECHECK_MS: u64 = 120_000;
+/// A validation at a dead address is a matter of luck, so the next one comes as soon as the hourly limit allows.
+const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
+/// After this many refusals in a row, luck is no explanation. Let's Encrypt pauses a name after about a thousand.
+const UNLUCKY_REFUSALS_MAX: u32 = 200;
 /// Least time between two leases of a name, whatever its holder asks for.
 const WAIT_MS_MIN: u64 = 1_000;
-/// Counts of past hours that a new order deletes. It adds at most one.
+/// Counts of past hours that a new order deletes. It adds at most two.
 const OLD_COUNTS_PER_ORDER: usize = 4;
 
 /// A limit that allows no order for now.
@@ -47,6 +57,20 @@ fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
     Some(row_keys::timed(end_of_hour_ms(now_ms), record.namespace.as_ref()?.as_bytes()))
 }
 
+/// The row of `tls_orders` that counts a namespace's first certificates below the cluster's domain, if this would be one.
+fn subdomains_row(cx: &Context, name: &str, record: &TlsName) -> Result<Option<Vec<u8>>, StateError> {
+    let names = cx.view().tls_settings()?.acme.map(|acme| acme.names).unwrap_or_default();
+    let is_below = names.iter().filter_map(|own| own.strip_prefix('*')).any(|suffix| name.ends_with(suffix));
+    let counts = cx.format_level >= FORMAT_LEVEL_HOST_CHECKS && is_below && record.issued.is_none();
+    let (true, Some(namespace)) = (counts, &record.namespace) else { return Ok(None) };
+    // No namespace begins with a zero byte, so it differs from the row of an hour that ends at the same time.
+    Ok(Some(row_keys::timed(end_of_week_ms(tls_now_ms(cx)?), &[&[0], namespace.as_bytes()].concat())))
+}
+
+fn end_of_week_ms(now_ms: u64) -> u64 {
+    (now_ms - now_ms % WEEK_MS).saturating_add(WEEK_MS)
+}
+
 fn step_bytes(step: &OrderStep) -> usize {
     match step {
         OrderStep::Store(order) => {
@@ -63,17 +87,30 @@ impl OrderProgress {
         *self = Self { directory, attempts, next_at_ms, ..Self::default() };
     }
 
-    fn fail(&mut self, failure: OrderFailure, not_before_ms: Option<u64>, now_ms: u64) {
+    fn fail(&mut self, failure: OrderFailure, not_before_ms: Option<u64>, now_ms: u64, format_level: u32) {
         self.lease = None;
-        let pause_ms = if failure.kind == FailureKind::Refused {
+        let has_own_pace = |kind| kind == FailureKind::Precheck && format_level >= FORMAT_LEVEL_HOST_CHECKS;
+        if self.failure.as_ref().is_some_and(|last| has_own_pace(last.kind) != has_own_pace(failure.kind)) {
+            self.setbacks = 0;
+        }
+        let pause_ms = if failure.kind.is_refusal() {
             self.order = None;
             self.refusals = self.refusals.saturating_add(1);
-            AFTER_REFUSAL.pause(self.refusals - 1).as_millis() as u64
+            match (failure.kind, self.refusals) {
+                (FailureKind::DeadAddress, ..=UNLUCKY_REFUSALS_MAX) => AFTER_DEAD_ADDRESS_MS,
+                _ => AFTER_REFUSAL.pause(self.refusals - 1).as_millis() as u64,
+            }
         } else {
             self.setbacks = self.setbacks.saturating_add(1);
-            match self.setbacks {
-                ..=FREQUENT_SETBACKS_MAX => AFTER_SETBACK.pause(self.setbacks - 1).as_millis() as u64,
-                _ => HOUR_MS,
+            match (has_own_pace(failure.kind), self.setbacks) {
+                (true, ..=FREQUENT_PRECHECKS_MAX) => {
+                    AFTER_PRECHECK.pause(self.setbacks - 1).as_millis() as u64
+                }
+                (true, _) => RARE_PRECHECK_MS,
+                (false, ..=FREQUENT_SETBACKS_MAX) => {
+                    AFTER_SETBACK.pause(self.setbacks - 1).as_millis() as u64
+                }
+                (false, _) => HOUR_MS,
             }
         };
         self.not_before_ms = not_before_ms.map_or(0, |at_ms| bounded(at_ms, now_ms));
@@ -85,7 +122,7 @@ impl OrderProgress {
         self.lease = None;
         self.next_at_ms = limit.until_ms;
         // The CA's reason tells an operator more than the limit that follows from it.
-        if self.failure.as_ref().is_none_or(|failure| failure.kind != FailureKind::Refused) {
+        if self.failure.as_ref().is_none_or(|failure| !failure.kind.is_refusal()) {
             self.failure =
                 Some(OrderFailure { kind: FailureKind::Limited, reason: limit.reason, controller });
         }
@@ -103,7 +140,7 @@ pub(super) fn lease_order(
     let holds = |record: &TlsName| record.progress.lease.is_some_and(|lease| lease.id == id);
     if !holds(&record) && order_time_ms(cx, name, &record)?.is_some_and(|at_ms| at_ms <= now_ms) {
         let needs_new_order = record.issued.is_none() && record.progress.order.is_none();
-        if needs_new_order && let Some(limit) = reached_limit(cx, &record, now_ms)? {
+        if needs_new_order && let Some(limit) = reached_limit(cx, name, &record, now_ms)? {
             record.progress.wait_for(limit, controller);
         } else {
             record.progress.lease = Some(OrderLease { id, controller, has_begun: false });
@@ -155,12 +192,16 @@ pub(super) fn order_step(
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
             // No validation starts before its order is stored, so the CA has counted no failure.
-            if kind != FailureKind::Refused && lease.has_begun && record.progress.order.is_none() {
+            let is_stored = record.progress.order.is_some();
+            if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();
                 count_orders(cx, &record, -1)?;
             }
+            if (is_stored && kind.is_refusal()) || (lease.has_begun && !is_stored) {
+                add_to_count(cx, subdomains_row(cx, name, &record)?, -1)?;
+            }
             let failure = OrderFailure { kind, reason: message(reason), controller: lease.controller };
-            record.progress.fail(failure, not_before_ms, now_ms);
+            record.progress.fail(failure, not_before_ms, now_ms, cx.format_level);
         }
     }
     put_tls_name(cx, name, record)?;
@@ -180,22 +221,28 @@ fn begin_order(
         return Ok(false);
     }
     record.progress.order = None;
-    if let Some(limit) = reached_limit(cx, record, now_ms)? {
+    if let Some(limit) = reached_limit(cx, name, record, now_ms)? {
         record.progress.wait_for(limit, lease.controller);
         return Ok(false);
     }
     record.progress.lease = Some(OrderLease { has_begun: true, ..lease });
     count_orders(cx, record, 1)?;
+    add_to_count(cx, subdomains_row(cx, name, record)?, 1)?;
     record.progress.attempts.push(now_ms.saturating_add(HOUR_MS));
     Ok(true)
 }
 
-fn count_orders(cx: &mut Context, record: &TlsName, change: i64) -> Result<(), StateError> {
-    let now_ms = tls_now_ms(cx)?;
-    if let Some(row) = count_row(record, now_ms) {
+fn add_to_count(cx: &mut Context, row: Option<Vec<u8>>, change: i64) -> Result<(), StateError> {
+    if let Some(row) = row {
         let count = cx.view().tls_orders(&row)?.saturating_add_signed(change);
         cx.txn.put(Table::TlsOrders, row, count.to_be_bytes().into());
     }
+    Ok(())
+}
+
+fn count_orders(cx: &mut Context, record: &TlsName, change: i64) -> Result<(), StateError> {
+    let now_ms = tls_now_ms(cx)?;
+    add_to_count(cx, count_row(record, now_ms), change)?;
     let past = row_keys::after_time(now_ms);
     for (row, _) in cx.txn.scan(Table::TlsOrders, &[], Some(&past), OLD_COUNTS_PER_ORDER)? {
         cx.txn.delete(Table::TlsOrders, row);
@@ -203,7 +250,12 @@ fn count_orders(cx: &mut Context, record: &TlsName, change: i64) -> Result<(), S
     Ok(())
 }
 
-fn reached_limit(cx: &Context, record: &TlsName, now_ms: u64) -> Result<Option<ReachedLimit>, StateError> {
+fn reached_limit(
+    cx: &Context,
+    name: &str,
+    record: &TlsName,
+    now_ms: u64,
+) -> Result<Option<ReachedLimit>, StateError> {
     let OrderProgress { directory, attempts, .. } = &record.progress;
     let issuances = record.issuances.iter().filter(|(by, _)| by == directory).map(|(_, until)| *until);
     let (until_ms, reason) = if issuances.clone().count() >= CERTIFICATES_PER_WEEK_MAX {
@@ -215,6 +267,13 @@ fn reached_limit(cx: &Context, record: &TlsName, now_ms: u64) -> Result<Option<R
     {
         let reason = format!("{NAMESPACE_ORDERS_PER_HOUR_MAX} orders an hour for one namespace");
         (Some(end_of_hour_ms(now_ms)), reason)
+    } else if let Some(row) = subdomains_row(cx, name, record)?
+        && cx.view().tls_orders(&row)? >= NAMESPACE_SUBDOMAINS_PER_WEEK_MAX
+    {
+        let reason = format!(
+            "{NAMESPACE_SUBDOMAINS_PER_WEEK_MAX} new certificates a week for one namespace's names below the cluster's domain"
+        );
+        (Some(end_of_week_ms(now_ms)), reason)
     } else {
         return Ok(None);
     };

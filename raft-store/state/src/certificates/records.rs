@@ -3,14 +3,16 @@
 
 use bincode::{Decode, Encode};
 use holdfast_tables::WEEK_MS;
+use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 
 impl OneVersion for TlsSettings {}
-impl OneVersion for TlsName {}
 impl OneVersion for TlsPems {}
 impl OneVersion for TlsDue {}
+
+appended_field!(TlsName, dns_problem: Option<String>);
 
 /// The wildcard that covers a host name. A wildcard is its own.
 pub fn covering_wildcard(name: &str) -> String {
@@ -81,6 +83,8 @@ pub struct TlsName {
     pub revision: u64,
     /// Its time in `tls_due`.
     pub indexed_at_ms: u64,
+    /// Why its DNS records no longer lead to the proxies alone, although it has a certificate.
+    pub dns_problem: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -101,7 +105,7 @@ pub struct OrderProgress {
     pub lease: Option<OrderLease>,
     pub order: Option<PendingOrder>,
     pub failure: Option<OrderFailure>,
-    /// Failures of the kind [`FailureKind::Refused`] since the last success.
+    /// [Refusals](FailureKind::is_refusal) since the last success.
     pub refusals: u32,
     /// Other failures since the last success.
     pub setbacks: u32,
@@ -147,6 +151,16 @@ pub enum FailureKind {
     Refused,
     /// One of our own limits on orders is reached.
     Limited,
+    /// As `Refused`, but the CA could not connect, and the name has an address at which no proxy responds. The next validation may
+    /// try another.
+    DeadAddress,
+}
+
+impl FailureKind {
+    /// Whether the CA has counted it against its limit on failed orders.
+    pub fn is_refusal(self) -> bool {
+        matches!(self, Self::Refused | Self::DeadAddress)
+    }
 }
 
 /// The certificates of a name, each as key and chain in PEM. A change moves the row to the end of its table,

@@ -23,7 +23,7 @@ use holdfast_tables::codec::{
     FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_KEY_VERSIONS,
     FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
     FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_SITES, FORMAT_LEVEL_STOPPED_LOCKS, FORMAT_LEVEL_SUCCESSORS,
-    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
+    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
 };
 use holdfast_types::files::FilesChange;
 use holdfast_types::{AccessGrant, DroneCondition, KeyConfig, TerminationKind, TerminationReason};
@@ -372,7 +372,7 @@ impl Command {
             Self::RenewLocks { .. } => FORMAT_LEVEL_LOCK_ROUNDS,
             Self::Backup { .. } => FORMAT_LEVEL_BACKUP_STATUS,
             Self::Addresses { .. } => FORMAT_LEVEL_ISOLATION,
-            Self::Tls(_) => FORMAT_LEVEL_TLS,
+            Self::Tls(command) => command.level(),
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };

@@ -104,6 +104,43 @@ async fn a_lost_account_is_replaced_and_the_ca_can_ask_for_an_early_renewal() {
 }
 
 #[tokio::test]
+async fn a_stolen_account_is_replaced_and_a_name_that_has_moved_away_is_reported() {
+    if lacks_root() {
+        return;
+    }
+    let (ca, [mut one]) = Pebble::with_machines().await;
+    ca.point(SHOP, one.address);
+    one.init("");
+    ca.boot(&mut one);
+    let enable = format!("hosts acme me@example.test --acme-directory {}", ca.directory());
+    cli(&one, &enable).await;
+    wait_for(&ca, &one, CLUSTER, is_issued).await;
+    let challenge = || ca.curl(&format!("http://{}/.well-known/acme-challenge/token", one.address));
+    let stolen = challenge().unwrap();
+    cli(&one, &format!("{enable} --new-account")).await;
+    wait_slowly("the proxy's response changes", LONG, async || {
+        challenge()?.ne(&stolen).then_some(()).ok_or(String::new())
+    })
+    .await;
+    add_hosts(&ca, &one, &[SHOP]).await;
+    ca.served(&one, SHOP).await;
+
+    // A leader begins with a check of all names.
+    ca.point(SHOP, ca.machine.address);
+    one.kill();
+    ca.boot(&mut one);
+    wait_for(&ca, &one, SHOP, |info| info.dns_problem.is_some()).await;
+    let problem = format!("{SHOP} resolves to {}, which is not a proxy", ca.machine.address);
+    assert!(cli(&one, "hosts list").await.contains(&problem));
+    wait_slowly("the note", LONG, async || {
+        get(&ca, &one, "health")?.contains(&problem).then_some(()).ok_or(String::new())
+    })
+    .await;
+    ca.point(SHOP, one.address);
+    wait_for(&ca, &one, SHOP, |info| info.dns_problem.is_none()).await;
+}
+
+#[tokio::test]
 async fn another_controller_completes_the_order_of_one_that_is_killed_after_finalising() {
     if lacks_root() {
         return;

@@ -22,12 +22,21 @@ pub(crate) struct AcmeArgs {
     /// Stop ordering and renewing certificates
     #[arg(long)]
     off: bool,
+    /// Deactivate the cluster's account at the CA and register another, as after the theft of a backup or a machine
+    #[arg(long, requires = "email")]
+    new_account: bool,
 }
 
 pub(super) async fn run(client: &Client, args: AcmeArgs, out: &Out) -> Result<(), CliError> {
     let status = match acme_request(args.email.as_deref(), args.acme_directory.as_deref())? {
         Some(_) if args.off => return Err(CliError::Usage("--off takes no email address".to_owned())),
-        Some(request) => client.enable_acme(&request).await?,
+        Some(request) => {
+            let status = client.enable_acme(&request.with_new_account(args.new_account)).await?;
+            if args.new_account {
+                out.note("the key of the cluster's earlier account is worthless now");
+            }
+            status
+        }
         None => {
             if args.off {
                 client.disable_acme().await?;

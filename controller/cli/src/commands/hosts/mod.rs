@@ -2,10 +2,11 @@
 
 mod acme;
 mod certificate;
+pub(crate) mod risks;
 
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, certificates, sharing};
+use crate::common::{Cell, CliError, Out, certificates, sharing, warn_first};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -16,7 +17,7 @@ pub(crate) enum HostsCommand {
     /// Send the requests for a host name to a key, which they start if it sleeps
     #[command(after_help = "\
 The name's DNS record must lead to the proxies, or to a front that ends TLS and keeps the Host header.
-If its certificate has failed, add the name again to retry at once.
+If its certificate has failed, repeat the command with the same flags to retry at once.
 
 Example:
   holdfast hosts add acme.example.net --key acme --template app --public")]
@@ -70,6 +71,10 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
                 .with_namespace(namespace)
                 .with_tag(tag)
                 .with_public(public);
+            let risks = risks::of_adding(client, &request).await;
+            if !risks.is_empty() {
+                warn_first(&risks.join("\n"), "Change it?", out)?;
+            }
             client.add_host(&request).await?;
             if let Some(warning) = sharing::warning(&sharing::drones(client).await) {
                 out.note(&format!("warning: {warning}"));

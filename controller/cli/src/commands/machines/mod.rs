@@ -5,6 +5,7 @@ mod isolate;
 mod new_domain;
 
 use crate::commands::cluster::when_free;
+use crate::common::certificates::STALE_RECORDS;
 use crate::common::{Cell, CliError, Out, confirm, listing};
 use crate::machine;
 use crate::machine::agent;
@@ -200,6 +201,9 @@ async fn remove(
             "\nIts keys expire by themselves. Those with files go on from their last save, or with on_loss: wait, \
              wait for `holdfast drones lost {drone}`."
         );
+    }
+    if machine.roles.contains(&MachineRole::Proxy) {
+        text += &format!("\n{STALE_RECORDS}");
     }
     if stolen {
         text += &format!("\n{AFTER_THEFT}");

@@ -10,9 +10,10 @@ mod retry;
 mod roll;
 
 use crate::commands::files::store::Access;
-use crate::common::format::{count, or_dash};
+use crate::commands::hosts::risks::{hosts_of_template, warn_of_excluded_hosts};
+use crate::common::format::{clean, count, first_few, or_dash};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out};
+use crate::common::{Cell, CliError, Out, warn_first};
 use clap::Subcommand;
 use code::CodeArgs;
 use deploy::{DeployArgs, RollbackArgs};
@@ -112,6 +113,7 @@ pub(crate) async fn run(
             code.upload_into(&mut config, client, access, &name, out)
                 .await
                 .map_err(|error| file.explain(error))?;
+            warn_of_excluded_hosts(client, &name, config.get("namespaces"), out).await?;
             let stored = client.store_template(&name, &config).await.map_err(|error| file.explain(error))?;
             file.warn(&stored.warnings, out);
             let mut text = format!("{name} is stored as version {}", stored.template.version);
@@ -141,7 +143,15 @@ pub(crate) async fn run(
             out.json(&template.spawn_config)
         }
         TemplatesCommand::Delete { name } => {
-            client()?.delete_template(&name).await?;
+            let client = client()?;
+            let hosts =
+                Vec::from_iter(hosts_of_template(&client, &name).await.iter().map(|it| clean(&it.host)));
+            if !hosts.is_empty() {
+                let risk =
+                    format!("Without the template {name}, these sites go offline: {}.", first_few(&hosts));
+                warn_first(&risk, "Delete it?", out)?;
+            }
+            client.delete_template(&name).await?;
             out.result(&json!({ "name": name }), &format!("{name} is deleted"))
         }
         TemplatesCommand::Roll(args) => roll::run(&client()?, args, out).await,

@@ -10,6 +10,7 @@ use super::code::{CODE_FIELD, CodeArgs};
 use super::file::TemplateFile;
 use super::prefetch;
 use crate::commands::files::store::Access;
+use crate::commands::hosts::risks::warn_of_excluded_hosts;
 use crate::common::format::named;
 use crate::common::{CliError, Out};
 use crate::rollout::decisions::TemplateKey;
@@ -76,6 +77,7 @@ pub(crate) async fn run(
     let checked = client.check_template(&name, &written).await.map_err(|error| file.explain(error))?;
     file.warn(&checked.warnings, out);
     let config = checked.spawn_config;
+    warn_of_excluded_hosts(client, &name, config.get("namespaces"), out).await?;
     prefetch::run(client, &name, &config, timeout.timeout_ms, out).await?;
     let report = |version: u64, state: &str, text: &str| {
         let result = json!({ "name": name, "version": version, "state": state });
