@@ -10,7 +10,7 @@ use crate::kernel::{namespace, nftables};
 use crate::layout::{NAME_PREFIX, mac_of, machine_name};
 use crate::rules::machine::delete;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 const TARGET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
@@ -57,6 +57,8 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     links.add_veth(outer, VethEnd { name: INNER_LINK, mac: mac_of(source) }, &inside, MTU)?;
     let link = links.set_up(name)?;
     links.add_neighbour(link, source.into(), mac_of(source))?;
+    // A drone routes its whole subnet in this table, so the reverse path filter would not look further.
+    links.add_route(libc::RT_TABLE_LOCAL, link, IpAddr::from(source).into(), None)?;
     links.find(name)?.iter().try_for_each(forwarding::enable_ipv4)?;
     let chain = format!("type filter hook postrouting priority filter; ip saddr {source} counter drop;");
     nftables::apply(run, &format!("table inet {name} {{ chain probe {{ {chain} }}; }}\n"))?;
