@@ -12,12 +12,15 @@ use holdfast_state::files::{FileReads, FilesAction, TRIAL_SAVE_WAIT_MS, UndoRead
 use holdfast_state::log::Command;
 use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::{
-    KEYS_VERSIONS_MAX, KeyVersionReads, TEMPLATE_VERSIONS_MAX, Template, TemplateReads, VersionReads,
+    KEYS_VERSIONS_MAX, KeyVersionReads, STRIKES_MAX, TEMPLATE_VERSIONS_MAX, Template, TemplateReads,
+    VersionReads,
 };
 use holdfast_tables::codec::decode;
 use holdfast_tables::{HOUR_MS, ReadState, Table};
 use holdfast_types::DroneCondition;
-use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, Verdict};
+use holdfast_types::files::{
+    FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
+};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -112,6 +115,14 @@ impl Customer {
         let save = self.new_save(self.fleet.backend(id).token, kind, self.fleet.replica.index, content);
         let commit = FilesChange::Commit { parent: self.record().head_id(), save };
         self.change(Some(self.fleet.drone_of(id)), commit);
+    }
+
+    /// With this problem the key stays on its drone.
+    fn fail_to_save(&mut self, id: &str) {
+        let generation = self.record().generation;
+        let problem =
+            FilesChange::SaveProblem { generation, kind: SaveProblemKind::TooLarge, message: String::new() };
+        self.change(Some(self.fleet.drone_of(id)), problem);
     }
 
     fn restore(&mut self, token: u64, source: SaveId) {
@@ -298,12 +309,25 @@ fn a_key_keeps_a_withdrawn_version_only_if_it_has_served() {
 }
 
 #[test]
+fn a_lost_start_after_a_rollback_leaves_the_next_version_guarded() {
+    let mut k = Customer::new();
+    k.put();
+    k.roll_back_sparing_keys(k.first);
+    let (id, _) = k.start();
+    k.fleet.lose(&id);
+    k.save(&id, SaveKind::End, k.content());
+    let broken = k.put();
+    assert_eq!([k.fail(), k.fail()], [broken; 2]);
+    assert!(k.serve() < broken);
+}
+
+#[test]
 fn a_pinned_key_has_the_current_egress_and_namespaces() {
     let mut k = Customer::new();
     for &id in BOTH {
         k.fleet.set_condition(id, DroneCondition { isolates_backends: true, ..condition(STORE, None) });
     }
-    let closed = Template { launch: with_egress(&executable("resume"), r#""none""#), ..template() };
+    let closed = Template { launch: with_egress(&executable("resume"), "none"), ..template() };
     k.store(put("t", closed.clone()));
     let _ = [k.fail(), k.fail()];
     k.fleet.advance(BACK_OFF_MS_MAX);
@@ -410,7 +434,10 @@ impl Model {
             self.served
         );
         match step {
-            Step::LoseBeforeReady => self.k.fleet.lose(&id),
+            Step::LoseBeforeReady => {
+                self.k.fleet.lose(&id);
+                self.k.fail_to_save(&id);
+            }
             _ if !works => self.k.finish_failing(&id),
             Step::FailByMachine => {
                 self.k.fleet.exit(&id, 1);
@@ -420,6 +447,7 @@ impl Model {
                 if matches!(step, Step::RunWithoutFinalSave) {
                     self.k.acknowledge_write(&id);
                     self.k.fleet.stop(&id);
+                    self.k.fail_to_save(&id);
                 } else {
                     self.k.finish_serving(&id);
                 }
@@ -473,6 +501,7 @@ proptest! {
         let first = k.first;
         let mut model = Model { k, versions: [(first, (first, true))].into(), served: first, may_go_back: false, acknowledged: 1 };
         steps.into_iter().for_each(|step| model.take(step));
-        prop_assert!((0..8).any(|_| model.run(Step::Run)));
+        // A version on trial and the current one take turns, and their failures may count half.
+        prop_assert!((0..3 * STRIKES_MAX).any(|_| model.run(Step::Run)));
     }
 }

@@ -38,15 +38,26 @@ pub(crate) fn begin_period(
     from: &BackendTemplate,
     record: &FilesRecord,
 ) -> Result<(), StateError> {
+    let view = cx.view();
+    // The copy of the key's own version that a rollback has stored has nothing to prove.
+    let is_copy = match view.key_versions_of(key, &from.name)?.and_then(|versions| versions.served()) {
+        Some(own) if own != from.version => {
+            view.version_order(&from.name, own)? == view.version_order(&from.name, from.version)?
+        }
+        _ => false,
+    };
     let period = VersionPeriod {
         from: record.generation,
         after_ms: record.head.map_or(0, |head| head.as_of_ms),
         version: Some(from.version),
-        has_served: false,
+        has_served: is_copy,
     };
     let begin = |versions: &mut KeyVersions| {
         if versions.template != from.name {
             *versions = KeyVersions { template: from.name.clone(), ..KeyVersions::default() };
+        }
+        if is_copy {
+            (versions.setback, versions.may_go_back_to) = (None, None);
         }
         versions.begin(period);
     };

@@ -7,7 +7,9 @@ use crate::entry::Refusal;
 use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
 use crate::templates::KeyVersionReads;
 use easy_ext::ext;
-use holdfast_tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO};
+use holdfast_tables::codec::{
+    FORMAT_LEVEL_FILES, FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO,
+};
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::files::{
     FilesConfig, FilesRecord, Handover, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope, Usage,
@@ -145,7 +147,12 @@ fn held_back_by_deploy(
         let is_brief = !has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS);
         let save = undo.save;
         if is_brief {
-            let cause = format!("a new version never became ready, so save {save} is being restored");
+            let version = if view.format_level()? < FORMAT_LEVEL_KEY_VERSIONS {
+                "a version on trial"
+            } else {
+                "a new version"
+            };
+            let cause = format!("{version} never became ready, so save {save} is being restored");
             return Ok(Some(Refusal::FilesUnavailable { cause, is_brief }));
         }
         if view.key_versions(key)?.is_some_and(|versions| versions.served().is_some()) {

@@ -7,9 +7,10 @@ use holdfast_state::kept::KeyRules;
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Start, Starter};
 use holdfast_state::templates::{
-    TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, TemplateReads, VersionReads, VersionState,
+    KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, TemplateReads, VersionReads,
+    VersionState,
 };
-use holdfast_tables::codec::{FORMAT_LEVEL_VERSIONS, decode};
+use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS, decode};
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::network::Egress;
 use holdfast_types::run_options::RunOptions;
@@ -159,7 +160,9 @@ fn versions_agree(state: &MemState) {
     let templates = BTreeMap::from_iter(view.templates("", usize::MAX).unwrap());
     for (name, current) in &templates {
         let versions = view.template_versions(name).unwrap();
-        assert!(versions.len() <= TEMPLATE_VERSIONS_MAX, "{versions:?}");
+        let of_keys =
+            if view.format_level().unwrap() < FORMAT_LEVEL_KEY_VERSIONS { 0 } else { KEYS_VERSIONS_MAX };
+        assert!(versions.len() <= TEMPLATE_VERSIONS_MAX + of_keys, "{versions:?}");
         let (_, stored) = versions.iter().find(|(number, _)| *number == current.version).unwrap();
         assert_eq!((&stored.template, &stored.state), (&current.template, &VersionState::Released));
         let trial = view.trial(name).unwrap();
