@@ -5,7 +5,7 @@ use crate::drones::shortage::Shortage;
 use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
-use holdfast_api::template_versions::PinnedKey;
+use holdfast_api::files::PinnedKey;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::AlarmReads;

@@ -12,6 +12,7 @@ pub(crate) mod listing;
 mod output;
 mod programs;
 pub(crate) mod progress;
+pub(crate) mod saves;
 pub(crate) mod sharing;
 pub(crate) mod stores;
 

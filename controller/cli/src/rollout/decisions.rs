@@ -1,8 +1,9 @@
 //! Whether a failure is the fault of a key or of a version. No IO in here.
 
 use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
+use holdfast_api::files::PinnedKey;
 use holdfast_api::http::BackendInfo;
-use holdfast_api::template_versions::{PinnedKey, TemplateHistory, TemplateVersionState};
+use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
 use holdfast_api::time::ClusterTime;
 use holdfast_api::{BackendStatus, KeyConfig};
 use std::collections::BTreeMap;

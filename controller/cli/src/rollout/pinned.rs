@@ -2,10 +2,11 @@
 
 use super::decisions::{TemplateKey, key_id};
 use super::{Restarted, Restarter};
-use crate::commands::files::text::described;
 use crate::common::format::{cause, clean, count, named};
+use crate::common::saves::described;
 use holdfast_api::KeyConfig;
-use holdfast_api::template_versions::{PinnedKey, TemplateHistory, UnpinRequest, watch_ms};
+use holdfast_api::files::PinnedKey;
+use holdfast_api::template_versions::{TemplateHistory, UnpinRequest, watch_ms};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::ClientError;
 

@@ -1,6 +1,7 @@
 //! A key's files: `spawn_config.files`, and the bodies of `/ctrl/files` and `/ctrl/key/files`.
 
 use crate::schemas;
+use holdfast_types::KeyConfig;
 use holdfast_types::builders;
 pub use holdfast_types::files::{FilesConfig, OnLoss, Save, SaveId, SaveKind, SaveMode};
 use holdfast_types::{FieldError, LeaseConfig};
@@ -316,4 +317,39 @@ pub struct TakeOver {
 /// Checks the length and the characters of a store's URL.
 pub fn check_store(field: &'static str, url: &str) -> Result<(), FieldError> {
     holdfast_types::names::check_text(field, url, STORE_URL_BYTES_MAX)
+}
+
+/// A key with files that keeps another version than its template's current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PinnedKey {
+    /// The key, without its tag.
+    pub key: KeyConfig,
+    /// The version that it runs.
+    pub version: u64,
+    /// Whether that version is later than the current one. Only an operator moves such a key.
+    pub ahead: bool,
+    /// The version that it could not move to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_version: Option<u64>,
+    /// Why it could not, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The first backend that failed with that version. Absent if none was started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+}
+
+impl PinnedKey {
+    /// Says which version the key runs, and why. It follows the key's name.
+    pub fn describe(&self) -> String {
+        let version = self.version;
+        match (self.failed_version, &self.cause) {
+            (Some(failed), Some(cause)) if self.backend.is_some() => {
+                format!("stays on version {version}, because version {failed} fails: {cause}")
+            }
+            (Some(_), Some(cause)) => format!("stays on version {version}, because {cause}"),
+            _ => format!("stays on the later version {version}, which has written to its files"),
+        }
+    }
 }

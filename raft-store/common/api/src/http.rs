@@ -299,7 +299,7 @@ pub struct KeyStatus {
     pub crashes: u32,
     /// Set if it keeps another version than its template's current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pinned: Option<crate::template_versions::PinnedKey>,
+    pub pinned: Option<crate::files::PinnedKey>,
     /// Its last ten backends that are on record, newest first. Below format level 3, only its holder or a failed start.
     pub backends: Vec<BackendInfo>,
 }

@@ -1,5 +1,6 @@
 //! Bodies for a template's versions: its history, trials and rollbacks. They need format level 3.
 
+use crate::files::PinnedKey;
 use crate::templates::TemplateInfo;
 use holdfast_types::KeyConfig;
 use holdfast_types::builders;
@@ -63,41 +64,6 @@ pub struct TemplateHistory {
 
 /// Most keys in [`TemplateHistory::pinned_keys`].
 pub const PINNED_KEYS_LISTED_MAX: usize = 1_000;
-
-/// A key with files that keeps another version than its template's current one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub struct PinnedKey {
-    /// The key, without its tag.
-    pub key: KeyConfig,
-    /// The version that it runs.
-    pub version: u64,
-    /// Whether that version is later than the current one. Only an operator moves such a key.
-    pub ahead: bool,
-    /// The version that it could not move to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_version: Option<u64>,
-    /// Why it could not, in human-readable form.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
-    /// The first backend that failed with that version. Absent if none was started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backend: Option<String>,
-}
-
-impl PinnedKey {
-    /// Says which version the key runs, and why. It follows the key's name.
-    pub fn describe(&self) -> String {
-        let version = self.version;
-        match (self.failed_version, &self.cause) {
-            (Some(failed), Some(cause)) if self.backend.is_some() => {
-                format!("stays on version {version}, because version {failed} fails: {cause}")
-            }
-            (Some(_), Some(cause)) => format!("stays on version {version}, because {cause}"),
-            _ => format!("stays on the later version {version}, which has written to its files"),
-        }
-    }
-}
 
 /// POST `/ctrl/templates/{name}/unpin`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,9 +1,9 @@
 //! `holdfast files save --name`, `forget` and `copy`.
 
 use super::args::{ForkArgs, SaveArg};
-use super::text::described;
 use super::{POLL, explained, report};
 use crate::common::format::key;
+use crate::common::saves::described;
 use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_api::files::{CopyFiles, FilesRequest, SaveId};
 use holdfast_client::{Client, ClientError};

@@ -2,8 +2,8 @@
 
 use super::args::ExportArgs;
 use super::store::{self, Access};
-use super::text::described;
 use crate::common::format::{clean, key, time};
+use crate::common::saves::described;
 use crate::common::{CliError, KeyArgs, Out, interrupt};
 use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_record::CLUSTER_STORE;

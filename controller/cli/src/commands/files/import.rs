@@ -3,8 +3,8 @@
 use super::POLL;
 use super::args::ImportArgs;
 use super::store::{self, Access};
-use super::text::described;
 use crate::common::format::key;
+use crate::common::saves::described;
 use crate::common::stores::refuse_copy;
 use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};

@@ -20,6 +20,7 @@ pub(crate) mod text;
 mod verify;
 
 use crate::common::format::{clean, duration, key, word};
+use crate::common::saves;
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, interrupt, listing, progress};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
@@ -228,7 +229,7 @@ async fn restore_from(
         run.await?
     };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
-    report(&info, &format!("restored from the backup's save {}", text::described(&restore.save)), out)
+    report(&info, &format!("restored from the backup's save {}", saves::described(&restore.save)), out)
 }
 
 async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {
@@ -311,6 +312,6 @@ fn explained(error: ClientError) -> CliError {
 
 fn report(info: &FilesInfo, what: &str, out: &Out) -> Result<(), CliError> {
     let head = if info.state == FilesState::Deleted { None } else { info.head };
-    let head = head.map(|head| format!("; the last save is {}", text::described(&head))).unwrap_or_default();
+    let head = head.map(|head| format!("; the last save is {}", saves::described(&head))).unwrap_or_default();
     out.result(info, &format!("the files of {} are {what}{head}", key(&info.namespace, &info.name)))
 }

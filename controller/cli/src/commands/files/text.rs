@@ -1,6 +1,7 @@
 //! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
 
-use crate::common::format::{clean, count, duration, key, or_dash, time, word};
+use crate::common::format::{clean, duration, key, or_dash, time, word};
+use crate::common::saves::{as_of, described};
 use crate::common::{Cell, Clock, fields};
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, Save};
 use holdfast_api::time::WallTime;
@@ -23,11 +24,6 @@ pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
         ),
         Cell::Maybe("PROBLEM", info.problem.clone().unwrap_or_default()),
     ]
-}
-
-/// A key that resumes before it was ever saved gets an empty save with the time 0.
-fn as_of(save: &Save) -> String {
-    if save.as_of_ms == 0 { "before its first start".to_owned() } else { time(save.as_of_ms) }
 }
 
 /// `, 3s ago` for the last save of a running backend, and otherwise nothing.
@@ -58,12 +54,6 @@ pub(super) fn save_row(save: &Save, info: Option<&FilesInfo>) -> Vec<Cell> {
         Cell::Maybe("VERSION", version.unwrap_or_default()),
         Cell::Maybe("NAME", Vec::from_iter(names.map(|(name, _)| name.as_str())).join(", ")),
     ]
-}
-
-/// `ID (as of TIME, 3 files, 1.00 KiB)`.
-pub(crate) fn described(save: &Save) -> String {
-    let files = count(save.files, "file");
-    format!("{} (as of {}, {files}, {})", save.id, as_of(save), HumanBytes(save.bytes))
 }
 
 /// The state of the files, for `files show` and `keys show`. `label` names the first line.

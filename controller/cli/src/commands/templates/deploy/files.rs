@@ -1,8 +1,8 @@
 //! The files of the key that tries a version. From format level 4 on, the cluster restores them if the
 //! version never becomes ready. Otherwise a failed deploy names the save from before the trial.
 
-use crate::commands::files::text::described;
 use crate::common::format::{named, shell_word};
+use crate::common::saves::described;
 use crate::rollout::{POLL, RETRY, Restarter};
 use holdfast_api::files::{FilesInfo, FilesState, Save, SaveId, SaveKind};
 use holdfast_api::http::BackendInfo;
