@@ -70,3 +70,13 @@ for customer in "${CUSTOMERS[@]}"; do
     for key in "db-$customer" "blog-$customer"; do holdfast keys restart "$key" >/dev/null; done
 done
 check_data
+
+say "PHP keeps its sessions"
+mkdir -p "$work/forum/public"
+# shellcheck disable=SC2016 # PHP's variable
+echo '<?php session_start(); echo ++$_SESSION["visits"];' >"$work/forum/public/index.php"
+(cd "$work" && bash -e php.block) >/dev/null
+holdfast hosts add forum.keys.localhost --key forum --template forum --public >/dev/null
+visit_forum() { page forum "" --cookie "$work/cookies" --cookie-jar "$work/cookies"; }
+check "a session outlives a request and a restart" \
+    "$(visit_forum) $(visit_forum) $(holdfast keys restart forum >/dev/null && visit_forum)" "1 2 3"

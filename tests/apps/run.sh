@@ -30,7 +30,11 @@ customers() (
     PATH=$GITEA/bin:$PATH run_sealed customers
 )
 
-databases() { run_sealed databases; }
+databases() {
+    mkdir -p "$OUTPUT/databases"
+    block guides/code PHP >"$OUTPUT/databases/php.block"
+    run_sealed databases
+}
 
 # run_sealed NAME: runs tests/apps/NAME.sh in namespaces like those at the end of this file, but as the real root
 # and with a /run of its own.
