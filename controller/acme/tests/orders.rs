@@ -62,7 +62,7 @@ async fn a_certificate_for_another_key_is_refused() {
 async fn failures_carry_the_reason_and_the_delay_of_the_ca() {
     let (ca, account) = MockCa { fails_validation: true, ..MockCa::default() }.start().await;
     let reason = |kind: &str| format!("the CA reports {kind}: its own words");
-    assert_eq!(obtain(&account).await, Err(AcmeError::Refused(reason("connection"))));
+    assert_eq!(obtain(&account).await, Err(AcmeError::NotConnected(reason("connection"))));
     let limited =
         AcmeError::Deferred { reason: reason("rateLimited"), retry_after: Some(Duration::from_secs(90)) };
     for (status, kind, error) in [

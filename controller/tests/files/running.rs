@@ -101,9 +101,17 @@ async fn a_request_for_a_save_follows_the_home_from_controller_to_controller() {
     save_job(&mut drone, backend.1).await;
     // It lists no backend, which changes nothing in the record of the files.
     let mut moved = FilesDrone::connect(&servers[2], "dr-a", Some(STORE)).await;
-    let job = save_job(&mut moved, backend.1).await;
-    moved.finish(&job, json!({"Ok": []}));
-    assert!(is_saved(&mut proxy).await);
+    // The job is repeated in the new session, and may then be replaced by one that was made for that session.
+    let saves = async {
+        loop {
+            let job = save_job(&mut moved, backend.1).await;
+            moved.finish(&job, json!({"Ok": []}));
+        }
+    };
+    tokio::select! {
+        saved = is_saved(&mut proxy) => assert!(saved),
+        () = saves => {}
+    }
     for server in servers {
         server.stop().await;
     }

@@ -59,7 +59,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         Restarted::Works(new) => {
             let from = started_from(Some(&template), new.template_version);
             let mut text = format!("{named} is restarted from {from}: {} is {}", new.id, new.status);
-            if let Some(pin) = restarter.pin_of(&only).await? {
+            if let Ok(Some(pin)) = restarter.pin_of(&only).await {
                 text +=
                     &format!("\nIt {}; see `holdfast templates history {template}`", clean(&pin.describe()));
             }

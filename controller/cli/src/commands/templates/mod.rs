@@ -18,8 +18,10 @@ use clap::Subcommand;
 use code::CodeArgs;
 use deploy::{DeployArgs, RollbackArgs};
 use file::TemplateFile;
+use holdfast_api::names::check_name;
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_client::Client;
+use holdfast_settings::checked;
 use retry::RetryArgs;
 use roll::RollArgs;
 use serde_json::json;
@@ -91,6 +93,7 @@ pub(crate) enum TemplatesCommand {
     /// Delete a template and its alarms, unless a kept key names it. Its key URLs stop working; its backends keep running
     Delete {
         /// Name of the template
+        #[arg(value_parser = checked("template", check_name))]
         name: String,
     },
     /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
