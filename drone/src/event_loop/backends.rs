@@ -55,6 +55,8 @@ impl EventLoop {
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
         let watched = (address, spawn.options.clone());
+        let files = self.files.clone().filter(|_| spawn.options.files.is_some());
+        let before_ready = files.map(|files| files.save_after_start(spawn.key.clone(), spawn.token).boxed());
         let spec = BackendSpec {
             id: spawn.backend,
             executable: spawn.executable,
@@ -74,7 +76,7 @@ impl EventLoop {
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
         let run = self.runtime.run(spec, desired, sender);
         self.desired.insert(backend.clone(), desired_sender);
-        self.watch_over(backend, watched, run, observations);
+        self.watch_over(backend, watched, run, before_ready, observations);
     }
 
     pub(super) fn adopt(&mut self, backend: String, desired: Desired, watched: (SocketAddr, RunOptions)) {
@@ -94,7 +96,7 @@ impl EventLoop {
         let over = (&mut run).now_or_never().is_some();
         self.desired.insert(backend.clone(), desired_sender);
         let run = if over { Box::pin(async {}) } else { run };
-        self.watch_over(backend, watched, run, observations);
+        self.watch_over(backend, watched, run, None, observations);
     }
 
     /// Spawns the task that supervises a backend and forwards its observations.
@@ -103,11 +105,12 @@ impl EventLoop {
         backend: String,
         (address, options): (SocketAddr, RunOptions),
         run: BoxFuture<'static, ()>,
+        before_ready: Option<BoxFuture<'static, ()>>,
         observations: mpsc::Receiver<Observation>,
     ) {
         let prober = Arc::new(Prober::new(backend.clone(), address, options));
         self.probers.insert(backend, Arc::clone(&prober));
-        let passed_on = pass_on(prober, observations, self.events.clone());
+        let passed_on = pass_on(prober, before_ready, observations, self.events.clone());
         tokio::spawn(async move { tokio::join!(run, passed_on) });
     }
 

@@ -6,8 +6,8 @@ use crate::probes::connections::{Polled, poll, quiet_backends};
 use crate::probes::prober::Prober;
 use crate::probes::readiness::NeverReady;
 use crate::probes::{liveness, readiness};
-use futures::FutureExt;
-use futures::future::Fuse;
+use futures::future::{BoxFuture, Fuse, OptionFuture};
+use futures::{FutureExt, TryFutureExt};
 use holdfast_agent::{Input, Observation, ScanTarget};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -58,9 +58,10 @@ impl EventLoop {
     }
 }
 
-/// Forwards a backend's observations, and probes its readiness once it has started.
+/// Forwards a backend's observations, and probes its readiness once it has started. `before_ready` runs after a successful probe.
 pub(super) async fn pass_on(
     prober: Arc<Prober>,
+    mut before_ready: Option<BoxFuture<'static, ()>>,
     mut observations: mpsc::Receiver<Observation>,
     events: mpsc::Sender<Event>,
 ) {
@@ -81,7 +82,12 @@ pub(super) async fn pass_on(
             },
         };
         match observation {
-            Observation::Started => ready.set(readiness::gets_ready(&prober, target).fuse()),
+            Observation::Started => {
+                let before_ready = OptionFuture::from(before_ready.take());
+                ready.set(
+                    readiness::gets_ready(&prober, target).and_then(|()| before_ready.map(|_| Ok(()))).fuse(),
+                );
+            }
             Observation::ConnectionsAt(at) => target = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
                 // Drop the probe and its connection, which would keep the backend busy.
@@ -111,7 +117,7 @@ mod tests {
         let (observe, observations) = mpsc::channel(1);
         let (events, _learned) = mpsc::channel(2);
         let prober = Prober::new("ba".into(), listener.local_addr().unwrap(), RunOptions::default());
-        tokio::spawn(pass_on(Arc::new(prober), observations, events));
+        tokio::spawn(pass_on(Arc::new(prober), None, observations, events));
         observe.send(Observation::Started).await.unwrap();
         let (mut question, _) = listener.accept().await.unwrap();
         observe.send(Observation::Ready).await.unwrap();

@@ -22,14 +22,28 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// How long a job repeats queries that get no reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a backend's own request waits for its saver, which starts a little after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a save may keep a backend from counting as ready.
+const SAVE_AFTER_START_MAX: Duration = Duration::from_secs(30);
 /// Between the attempts at the save that follows a command.
 const COMMAND_SAVE_PAUSE: Duration = Duration::from_millis(200);
+
+impl FilesKeeper {
+    /// Saves a backend that is about to count as ready, if it was saved while it started. That save may have half a migration, and
+    /// after the loss of this machine the key would go on from it.
+    pub async fn save_after_start(self: Arc<Self>, key: KeyConfig, token: u64) {
+        let slot = self.slot(&key);
+        if slot.tasks.lock().saver.as_ref().is_some_and(|it| it.token == token && it.has_left_complete_save) {
+            // The saver reports a failure, and the key is better up than waiting for its store.
+            let _ = timeout(SAVE_AFTER_START_MAX, save_running(&self, &key, token)).await;
+        }
+    }
+}
 
 impl SavesFiles for FilesKeeper {
     fn save_for_backend(

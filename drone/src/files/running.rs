@@ -80,6 +80,7 @@ pub(super) struct SaverTask {
     unsent: Option<Vec<u8>>,
     files: LiveFiles,
     auditor: Auditor,
+    began_saved: bool,
 }
 
 pub(super) struct SaverStart {
@@ -95,7 +96,8 @@ impl SaverTask {
         let note = slot.note()?;
         let saver = Saver::new(slot.key.clone(), &slot.working_copy.lock(), start.is_saved, Instant::now())?;
         let (sender, queue) = mpsc::unbounded_channel();
-        slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, waiters: sender });
+        let token = note.facts.opened?.token;
+        slot.tasks.lock().saver = Some(SaverQueue { token, waiters: sender, has_left_complete_save: false });
         let stops = Arc::new(Stops {
             stopper: Stopper::new(worker.keeper.backends.path().join(&note.backend)),
             has_stray_writer: start.has_stray_writer,
@@ -114,6 +116,7 @@ impl SaverTask {
             unsent: None,
             files,
             auditor: Auditor::new(Instant::now()),
+            began_saved: start.is_saved,
         })
     }
 
@@ -212,6 +215,9 @@ impl SaverTask {
         let age_max =
             if keeper.settings.store.url().starts_with("file:") { Duration::ZERO } else { OWNER_AGE_MAX };
         keeper.health.check_owner(&tenant, age_max).await?;
+        if let Some(queue) = &mut slot.tasks.lock().saver {
+            queue.has_left_complete_save = self.began_saved;
+        }
         let new = NewSave { reuses, format, ..keeper.new_save(slot, generation, SaveKind::Running, parent) };
         let save =
             save_live(Arc::clone(keeper), Arc::clone(slot), self.files.clone(), new, Arc::clone(&self.stops));

@@ -43,6 +43,8 @@ pub(super) struct CapturedSave {
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
+    /// The backend began from a complete save, and another has been captured since.
+    pub(super) has_left_complete_save: bool,
 }
 
 #[derive(Default)]

@@ -4,7 +4,7 @@
 use super::database::Engine;
 use super::key::{Key, saved_at_the_end};
 use super::service::{Service, Setup, plan};
-use super::site::Site;
+use super::site::{Site, export, untar};
 use super::store::Store;
 use holdfast_api::files::SaveKind;
 use holdfast_api::template_versions::{TemplateVersionState, TrialRequest};
