@@ -322,6 +322,21 @@ fn a_lost_start_after_a_rollback_leaves_the_next_version_guarded() {
 }
 
 #[test]
+fn a_save_keeps_its_version_after_many_failed_attempts() {
+    let mut k = Customer::new();
+    let good = k.record().head_id().unwrap();
+    k.put();
+    for _ in 0..10 {
+        k.unpin();
+        let _ = [k.fail(), k.fail()];
+    }
+    assert_eq!(k.serve(), k.first);
+    let versions = k.fleet.replica.view().key_versions(&key("k", "")).unwrap().unwrap();
+    let period = versions.periods.iter().rfind(|period| period.from <= good.generation);
+    assert_eq!(period.and_then(|period| period.version), Some(k.first));
+}
+
+#[test]
 fn a_pinned_key_has_the_current_egress_and_namespaces() {
     let mut k = Customer::new();
     for &id in BOTH {

@@ -1,6 +1,6 @@
 //! Which versions of its template have had a key's files. [`crate::starts`] chooses the next one from this.
 
-use super::limits::{STRIKES_MAX, VERSION_PERIODS_MAX};
+use super::limits::{STRIKES_MAX, VERSION_PERIOD_RECENT_MS, VERSION_PERIODS_MAX, VERSION_PERIODS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::files::Generation;
@@ -76,6 +76,11 @@ impl KeyVersions {
         }
         let after_ms = period.after_ms.max(last.map_or(0, |last| last.after_ms));
         self.periods.push(VersionPeriod { after_ms, ..period });
-        self.periods.drain(..self.periods.len().saturating_sub(VERSION_PERIODS_MAX));
+        let is_recent =
+            |next: &&VersionPeriod| next.after_ms.saturating_add(VERSION_PERIOD_RECENT_MS) > after_ms;
+        // A period ends where the next one begins.
+        let kept = 1 + self.periods.iter().skip(1).filter(is_recent).count();
+        self.periods
+            .drain(..self.periods.len().saturating_sub(kept.clamp(VERSION_PERIODS_MIN, VERSION_PERIODS_MAX)));
     }
 }
