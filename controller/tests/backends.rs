@@ -1,6 +1,6 @@
 //! What users learn of their backends: why they failed, what they write, what they use.
 
-use crate::common::{Drone, Server, process, wait_until};
+use crate::common::{CLUSTER, Drone, Server, process, wait_until};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
@@ -181,5 +181,21 @@ async fn a_drone_is_told_which_archived_output_the_caller_may_read() {
     assert_eq!(source["ArchiveIndex"]["templates"], json!(["app"]));
     let (_, read) = ask("/ctrl/key/output?name=k&archive=1&fencing_token=9").await;
     assert_eq!(read["Archived"], json!({"scope": source["ArchiveIndex"], "token": 9}));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_output_on_a_lost_drone_is_refused_at_once_and_for_good() {
+    let server = Server::start().await;
+    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    server.wait_for_drone("dr-a").await;
+    let (backend, token) = start(&server, &mut drone, "k").await;
+    drone.report(1, &backend, json!({"status": "ready", "address": "127.0.0.1:4000"}), token).await;
+    drop(drone);
+    let lost = server.answer("POST", &format!("/ctrl/c/{CLUSTER}/d/dr-a/lost"), &[], Some(&json!({}))).await;
+    assert!(lost.status().is_success(), "{lost:?}");
+    let (status, refusal) = server.get(&format!("/ctrl/b/{backend}/logs")).await;
+    assert_eq!(status, 404, "{refusal}");
+    assert!(refusal["message"].as_str().unwrap().starts_with("the output is on dr-a"), "{refusal}");
     server.stop().await;
 }

@@ -108,6 +108,9 @@ async fn logs(
         .view
         .drone(backend.drone.id)?
         .ok_or_else(|| Failure::not_found(format!("{id} ran on {}, which is gone", backend.drone.name)))?;
+    if backend.lost_at_ms().is_some_and(|at_ms| drone.heard_at_ms() < at_ms) {
+        return Err(Failure::not_found(format!("the output is on {}, which was lost with it", drone.name)));
+    }
     reader.stream(&drone, WantedText::Output { backend: id.to_owned(), follow }, tail).await
 }
 

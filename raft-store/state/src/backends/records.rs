@@ -233,6 +233,14 @@ impl BackendRecord {
         format!("{}; see `holdfast backends logs {id}`", self.cause_of_end())
     }
 
+    /// When it was given up, if its end was never observed.
+    pub fn lost_at_ms(&self) -> Option<u64> {
+        match self.history.last()? {
+            (at_ms, BackendState::Terminated { reason: Some(TerminationReason::Lost), .. }) => Some(*at_ms),
+            _ => None,
+        }
+    }
+
     /// Why it has ended, for people.
     pub fn cause_of_end(&self) -> String {
         match self.state() {
