@@ -183,7 +183,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
             let count = files.set_aside;
             let copies = if count == 1 { "copy" } else { "copies" };
             let message = format!(
-                "drone {name} has set aside {count} unsaved {copies} of keys' files in DATA_DIR/files/unsaved"
+                "drone {name} has set aside {count} unsaved {copies} of keys' files in files/unsaved of its data directory"
             );
             notes.push(
                 Finding::of(Kind::FilesSetAside, message)

@@ -175,10 +175,24 @@ async fn a_deploy_that_goes_back_leaves_the_customers_that_it_has_migrated_on_th
     // The earlier version refuses its files, so even an operator's attempt leaves it running.
     let said = site.holdfast(&["templates", "retry", TEMPLATE, "--key", "a"], 1).await;
     assert!(
-        said.contains(&format!("The files of a belong to version {new}. The last save of version")),
+        said.contains(&format!("The files of a belong to version {new}. The newest save of version")),
         "{said}"
     );
     assert_eq!(versions(&site, ["a"]).await, [new]);
+}
+
+#[tokio::test]
+async fn a_backend_that_was_saved_during_its_migration_is_saved_again_before_it_is_ready() {
+    let (store, site) = Store::with_site().await;
+    let mut key = Key::plain(&site.cluster, "k");
+    site.visit(0, &mut key).await;
+    key.config["files"] = json!({"save": "interval", "every_seconds": 4});
+    key.script = "touch half; sleep 5; rm half".to_owned();
+    site.read(&key).await;
+
+    let archive = site.cluster.dir().join("save.tar");
+    export(&key, &store.s3.url(), &store.s3.variables(), &archive).await;
+    assert!(!untar(&archive).await.path().join("half").exists());
 }
 
 #[tokio::test]

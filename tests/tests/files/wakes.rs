@@ -190,6 +190,8 @@ async fn a_deploy_keeps_the_writes_of_a_version_that_counts_as_ready_and_names_t
     key.config["ready"] = json!("none");
     key.script = "rm -f row-1; exit 1".to_owned();
     let said = site.templates("deploy", TEMPLATE, &key, 1).await;
+    assert!(said.contains("k stays on the later version") && said.contains("templates retry"), "{said}");
+    site.holdfast(&["templates", "retry", TEMPLATE], 0).await;
     let (backend, found) = site.read(&key).await;
     assert_eq!(found.rows, key.rows[1..], "{said}");
     let save = said.split_whitespace().skip_while(|word| *word != "--save").nth(1);

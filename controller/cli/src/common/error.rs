@@ -122,6 +122,9 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::KeyHeld if error.message.ends_with("not started from this template") => {
             "Use another key, or end that backend with `holdfast keys stop`."
         }
+        ApiErrorKind::KeyHeld if error.message.starts_with("the host name ") => {
+            "`holdfast hosts list` shows that key, and `holdfast hosts remove` frees the name."
+        }
         ApiErrorKind::KeyHeld => {
             "`holdfast keys show` shows its holder. `--wait` without a duration waits for a lock until it is free."
         }

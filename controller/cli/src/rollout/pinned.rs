@@ -41,11 +41,11 @@ impl Restarter<'_> {
         text
     }
 
-    /// Before keys go back to an earlier version, says which of their saves the later one has written.
-    pub(crate) async fn explain_saves(&self, keys: &[&KeyConfig]) {
+    /// Before keys go back to the current version, says which of their saves it can read.
+    pub(crate) async fn explain_saves(&self, history: &TemplateHistory, keys: &[&KeyConfig]) {
         let mut has_files = false;
         for key in keys.iter().take(DETAILED_MAX) {
-            if let Some(text) = self.saves_by_version(key).await {
+            if let Some(text) = self.saves_by_version(history, key).await {
                 has_files = true;
                 self.out.note(&text);
             }
@@ -53,22 +53,26 @@ impl Restarter<'_> {
         if has_files {
             self.out.note(
                 "Going back changes no files. `holdfast files history KEY` shows the version of each save, and \
-                 `holdfast files restore KEY --save SAVE --restart` goes back to one, which discards all later writes.",
+                 `holdfast files restore KEY --save SAVE --restart` goes back to one, which discards all writes after its time.",
             );
         }
     }
 
-    async fn saves_by_version(&self, key: &KeyConfig) -> Option<String> {
+    async fn saves_by_version(&self, history: &TemplateHistory, key: &KeyConfig) -> Option<String> {
+        let is_target =
+            |version: &u64| history.spawn_config(*version) == history.spawn_config(history.current);
         let info = self.client.files(&key.name, &key.namespace).await.ok()?;
-        let last = info.versions.iter().rfind(|it| it.served)?.version?;
+        let last = info.versions.iter().rfind(|it| it.served)?.version.filter(|it| !is_target(it))?;
         let saves = self.client.files_history(&key.name, &key.namespace).await.unwrap_or_default();
         let earlier = saves.iter().find_map(|save| {
             let period = info.version_of(save.id).filter(|it| it.served)?;
-            period.version.filter(|version| *version != last).map(|version| (version, save))
+            period.version.filter(is_target).map(|version| (version, save))
         });
         let before = match earlier {
-            Some((version, save)) => format!("The last save of version {version} is {}.", described(save)),
-            None => "No save of another version is kept.".to_owned(),
+            Some((version, save)) => {
+                format!("The newest save of version {version} that is still kept is {}.", described(save))
+            }
+            None => "No kept save is known to be of the version that it goes back to.".to_owned(),
         };
         Some(format!("The files of {} belong to version {last}. {before}", named(key)))
     }
@@ -80,7 +84,7 @@ impl Restarter<'_> {
         keys: &[PinnedKey],
     ) -> Result<Vec<String>, ClientError> {
         let ahead = keys.iter().filter(|it| it.ahead).map(|it| &it.key);
-        self.explain_saves(&Vec::from_iter(ahead)).await;
+        self.explain_saves(history, &Vec::from_iter(ahead)).await;
         let version = history.current;
         let live = TemplateConfig::of_shown(history.spawn_config(version)).spawn.live;
         let mut failures = Vec::new();

@@ -128,6 +128,12 @@ async fn start(
     }
 }
 
+/// Whether the key's files are with a version that has not served from them, and follows one that has.
+async fn may_be_undone(client: &Client, key: &KeyConfig) -> bool {
+    let Ok(files) = client.files(&key.name, &key.namespace).await else { return false };
+    matches!(files.versions.as_slice(), [_, .., last] if !last.served)
+}
+
 /// Blocks until standard input ends.
 fn read_input(mut to: DuplexStream) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
@@ -227,6 +233,9 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
         SignalKind::hangup(),
     ])?;
     let config = KeyConfig { name, namespace, tag };
+    if template.is_none() && may_be_undone(client, &config).await {
+        out.note("warning: the key is starting a new version. If that never becomes ready, what this command writes is undone too.");
+    }
     let execution = match start(client, config, template.as_deref(), &request, &mut ends).await? {
         ControlFlow::Continue(execution) => execution,
         ControlFlow::Break(signal) => return Ok(ExitCode::from(128 + signal as u8)),

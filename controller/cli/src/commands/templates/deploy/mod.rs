@@ -40,7 +40,7 @@ pub(crate) struct DeployArgs {
     /// Terminate no backend but that of --try-key: each keeps its version until it ends, as by its idle limit
     #[arg(long)]
     when_idle: bool,
-    /// Start this key for the trial if no other is running, or if it is the first version; by default the next start tries it
+    /// Try the version on this key if it is healthy or no other is; by default on a running key, or at the next start
     #[arg(long, value_name = "KEY")]
     try_key: Option<String>,
     /// Namespace of --try-key
@@ -213,7 +213,13 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
     request.to = args.to;
     client.roll_back_template(&args.name, &request).await?;
-    spread(&restarter, Change::RolledBack).await
+    spread(&restarter, Change::RolledBack).await.map_err(|error| match error {
+        CliError::Failed(text) => CliError::Failed(format!(
+            "{text}\nNew keys get the restored version. `holdfast templates rollback {} --to {} --force` undoes this rollback.",
+            args.name, history.current
+        )),
+        other => other,
+    })
 }
 
 /// How the current version came to be so.
@@ -250,7 +256,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let is_rollback = change == Change::RolledBack;
     if is_rollback {
         let keys = outdated.iter().chain(&others).map(|it| &it.key);
-        restarter.explain_saves(&Vec::from_iter(keys)).await;
+        restarter.explain_saves(&history, &Vec::from_iter(keys)).await;
     }
     let config = TemplateConfig::of_shown(config);
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };

@@ -55,6 +55,7 @@ pub(super) async fn run(
             None => client.start_trial(name, &request).await?.version,
         }));
     }
+    let has_others = keys.len() > 1 && tried.has_own_data();
     for key in keys {
         let trial = match pending.take() {
             Some(trial) if is_attached => trial,
@@ -114,7 +115,12 @@ pub(super) async fn run(
         let live = TemplateConfig::of_shown(history.spawn_config(old)).spawn.live;
         let end = match restarter.restart(&key, watch_ms(live.as_ref())).await? {
             Restarted::Works(_) => {
-                format!("{named} is back on version {old}, and no other key got the new one")
+                let hint = if has_others {
+                    "\nIf only its data is at fault, name another key with --try-key."
+                } else {
+                    ""
+                };
+                format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
             // The cluster holds no failure against a version if the key was failing before.
@@ -200,7 +206,7 @@ async fn harm(
 }
 
 /// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing and are not pinned, `try_key`,
-/// other ready ones, those that are kept or still starting. Kept keys go first, because a backend that exits with 0 fails only for them.
+/// other ready ones, those that are kept or still starting. `try_key` leads its group, and kept keys follow, because a backend that exits with 0 fails only for them.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -212,7 +218,8 @@ fn candidates(
     };
     let mut useful: Vec<_> =
         known.iter().filter(|key| key.running.is_some() || key.is_kept).cloned().collect();
-    useful.sort_by_key(|key| (!key.is_ready(), !key.is_kept));
+    let is_named = |key: &TemplateKey| try_key.as_ref().is_some_and(|it| key_id(it) == key_id(&key.key));
+    useful.sort_by_key(|key| (!key.is_ready(), !is_named(key), !key.is_kept));
     let (healthy, others): (Vec<_>, Vec<_>) =
         useful.into_iter().partition(|key| key.is_ready() && !key.was_failing && key.pin.is_none());
     let mut keys = Vec::<TemplateKey>::new();
