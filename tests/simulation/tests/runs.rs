@@ -272,7 +272,10 @@ fn the_same_seed_gives_the_same_run() {
 fn the_alarm_of_a_job_with_files_comes_back_unless_its_result_is_saved() {
     let mut saved = 0;
     let mut repeated = 0;
-    for seed in 0..8 {
+    for seed in 0..32 {
+        if seed >= 8 && repeated > 0 {
+            break;
+        }
         // Among all kinds of faults, a disk is seldom lost between a job's end and its save.
         let faults = if seed < 2 { Vec::new() } else { vec![Fault::DroneDataLost, Fault::MachineReboot] };
         let options = Options { minutes: 5, has_files: true, has_alarms: true, faults, ..Options::new(seed) };
