@@ -153,6 +153,7 @@ async fn no_system_call_creates_a_vsock() {
     if lacks_root() {
         return;
     }
+    own_machine();
     let ann = Backend::start("ann", |_| {});
     let errno = |call: String| ann.sh(&format!("perl -e 'syscall({call}); print $! + 0'"));
     let directly = errno(format!("{}, {}, 1, 0", libc::SYS_socket, libc::AF_VSOCK));
