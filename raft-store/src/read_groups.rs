@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 type Reader = oneshot::Sender<Option<ReadIndexReply>>;
 
-/// The readers' end of the queue. It has one place for each open request, and is emptied within [`GROUP_WAIT_MAX`].
+/// The readers' end of the queue. It has one place for each open request, and is emptied within `GROUP_WAIT_MAX`.
 #[derive(Clone)]
 pub struct ReadQueue(mpsc::UnboundedSender<Reader>);
 
