@@ -4,7 +4,7 @@
 # To be sourced after installed.sh.
 # shellcheck disable=SC2034,SC2154 # the caller uses the constants, and nspawn.sh sets $root and $work
 
-readonly INTERNET_PACKAGES=ca-certificates,systemd-resolved,knot,knot-dnsutils,unbound,pebble
+readonly INTERNET_PACKAGES=systemd-resolved,knot,knot-dnsutils,unbound,pebble
 readonly INTERNET=6 RESOLVER=10.0.0.53 ACME_DIRECTORY=https://ca.example:14000/dir
 
 # publish ZONE < RECORDS: replaces the zone's records.

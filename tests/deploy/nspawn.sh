@@ -14,8 +14,8 @@ declare -a init_of nspawn_of
 isolate() {
     root=$PWD/target/$1
     if [ $$ -ne 1 ]; then
-        # The machines cannot download anything, such as the nftables that the package depends on.
-        local packages=systemd,dbus,procps,curl,openssl,iproute2,nftables${2:+,$2}
+        # The machines cannot download anything, such as what the package depends on.
+        local packages=systemd,dbus,procps,curl,openssl,iproute2,nftables,ca-certificates${2:+,$2}
         if ! grep -qsxF "$packages" "$root/.packages"; then
             rm -rf --one-file-system "$root" "$root.part"
             # shellcheck source=/dev/null
