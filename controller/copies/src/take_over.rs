@@ -16,7 +16,7 @@ use holdfast_state::files::{CopyReads, FileReads, FilesAction, FilesCommand, Rep
 use holdfast_state::log::Command;
 use holdfast_tables::row_keys;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CLUSTER_STORE, ReplicaId, Save, SaveId, have_all_saves};
+use holdfast_types::files::{CLUSTER_STORE, ReplicaId, Save, SaveId, have_all_saves, is_temporary};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -260,7 +260,9 @@ impl TakeOver<'_> {
                 // While a member is down, even a save that was forgotten long ago is not known to be missing.
                 Err(error) => error.to_string(),
             };
-            problems.push(format!("checkpoint {name} of {}: {why}", key_text(&key)));
+            if !is_temporary(&key.namespace, name, named) {
+                problems.push(format!("checkpoint {name} of {}: {why}", key_text(&key)));
+            }
         }
         let known = newest.max(record.head_id());
         let mut next = newest;

@@ -5,8 +5,8 @@ use holdfast_state::alarms::AlarmRecord;
 use holdfast_state::kept::KeyRules;
 use holdfast_state::templates::TemplateRecord;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{StateError, Table};
-use holdfast_types::files::FilesRecord;
+use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_types::files::{FilesRecord, is_temporary};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -55,7 +55,9 @@ fn setting(row: &Row) -> Result<Option<(&'static str, Vec<u8>)>, StateError> {
             rules.is_by_operator().then_some(("kept or suspended keys", value.into_bytes()))
         }
         Table::Files => {
-            let saves = decode::<FilesRecord>(&row.value)?.checkpoints.saves;
+            let mut saves = decode::<FilesRecord>(&row.value)?.checkpoints.saves;
+            let namespace = row_keys::split_pair(&row.key).map_or("", |(namespace, _)| namespace);
+            saves.retain(|name, save| !is_temporary(namespace, name, save));
             (!saves.is_empty()).then(|| ("checkpoints or code", format!("{saves:?}").into_bytes()))
         }
         _ => None,

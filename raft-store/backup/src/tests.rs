@@ -190,6 +190,7 @@ fn a_backup_of_a_newer_program_is_refused_by_name() {
 fn settings_differ_by_what_users_have_set_and_not_by_leases_or_rung_alarms() {
     use holdfast_state::kept::{Keep, KeyRules};
     use holdfast_tables::codec::encode_at;
+    use holdfast_types::files::{FilesRecord, Save, SaveKind};
 
     let differing = |table: Table, value: Vec<u8>| {
         let (mut writer, mut bytes) = Writer::new(&header(0));
@@ -206,4 +207,14 @@ fn settings_differ_by_what_users_have_set_and_not_by_leases_or_rung_alarms() {
     assert!(differing(Table::KeyRules, kept(true)).is_empty());
     assert_eq!(differing(Table::KeyRules, kept(false)), ["kept or suspended keys"]);
     assert_eq!(differing(Table::Hosts, vec![1]), ["host names"]);
+
+    let id = "1-2-3".parse().unwrap();
+    let with_checkpoint = |name: &str| {
+        let mut record = FilesRecord::default();
+        let save = Save { id, kind: SaveKind::End, as_of_ms: 3, bytes: 0, files: 0 };
+        record.checkpoints.saves.insert(name.to_owned(), save);
+        encode_at(&record, 5)
+    };
+    assert_eq!(differing(Table::Files, with_checkpoint("monday")), ["checkpoints or code"]);
+    assert!(differing(Table::Files, with_checkpoint("1-2-3")).is_empty());
 }

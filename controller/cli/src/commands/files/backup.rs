@@ -9,13 +9,12 @@ use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
 use super::status;
 use super::store::{self, Access};
-use super::text::named_saves;
 use crate::commands::snapshot;
 use crate::common::format::{clean, count, duration};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
-use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save};
+use holdfast_api::files_record::is_temporary;
 use holdfast_api::time::WallTime;
 use holdfast_client::Client;
 use holdfast_files::{BackupReport, BackupRun, BackupSettings, Store};
@@ -194,11 +193,9 @@ async fn copy_keys(
 }
 
 fn checkpoints_to_copy(record: &FilesInfo) -> BTreeMap<String, Save> {
-    // The code of a template's earlier versions is pinned without names, and a rollback needs it.
-    if is_code_key(&record.namespace, &record.name) {
-        return record.checkpoints.clone();
-    }
-    named_saves(&record.checkpoints).map(|(name, save)| (name.clone(), *save)).collect()
+    let mut saves = record.checkpoints.clone();
+    saves.retain(|name, save| !is_temporary(&record.namespace, name, save));
+    saves
 }
 
 fn check_report(report: &BackupReport, target: &Store) -> Result<(), CliError> {

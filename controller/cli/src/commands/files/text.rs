@@ -35,7 +35,7 @@ fn age(info: &FilesInfo) -> String {
 }
 
 /// The checkpoints that were given a name. The others stand under their ids.
-pub(super) fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator<Item = (&String, &Save)> {
+fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator<Item = (&String, &Save)> {
     checkpoints.iter().filter(|(name, save)| **name != save.id.to_string())
 }
 

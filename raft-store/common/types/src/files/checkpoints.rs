@@ -1,6 +1,6 @@
 //! A key's checkpoints, which are named saves. `apply` changes them; no [`super::FilesChange`] reads them.
 
-use super::{Save, SaveId};
+use super::{CODE_NAMESPACE, Save, SaveId};
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,17 @@ impl Checkpoints {
     pub fn paused_by(&self, now_ms: u64) -> Option<u64> {
         self.pause.filter(|pause| now_ms < pause.until_ms).map(|pause| pause.token)
     }
+}
+
+/// Whether a checkpoint is listed under its save's id instead of a name.
+pub fn is_unnamed(name: &str, save: &Save) -> bool {
+    name == save.id.to_string()
+}
+
+/// Whether a checkpoint of a key in this namespace expires by itself. Backups leave those out, so to lack one is no loss. The code of a
+/// template's versions has no names either, but stays.
+pub fn is_temporary(namespace: &str, name: &str, save: &Save) -> bool {
+    namespace != CODE_NAMESPACE && is_unnamed(name, save)
 }
 
 /// Checks a checkpoint's name. It must not look like a save id, since the command line accepts either.

@@ -20,7 +20,8 @@ mod writes;
 pub use authority::Sender;
 pub use change::{COLLECTION_DELAY_MS, ChangeContext, FilesChange, Handover, Holding, Verdict};
 pub use checkpoints::{
-    CHECKPOINT_NAME_BYTES_MAX, CHECKPOINTS_MAX, Checkpoints, Pause, check_checkpoint_name,
+    CHECKPOINT_NAME_BYTES_MAX, CHECKPOINTS_MAX, Checkpoints, Pause, check_checkpoint_name, is_temporary,
+    is_unnamed,
 };
 pub use code::{CODE_NAMESPACE, Code, code_key, is_code_key};
 pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};

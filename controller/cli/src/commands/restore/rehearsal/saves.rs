@@ -11,7 +11,7 @@ use crate::machine::settings_files::variables;
 use futures::{StreamExt, stream};
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{Save, SaveKind};
-use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::files_record::{CLUSTER_STORE, is_temporary};
 use holdfast_files::{Backup, FilesError, KeyStore, Store};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -42,7 +42,9 @@ fn recorded(state: &Path) -> Result<BTreeMap<String, RecordedKeys>, CliError> {
     let mut stores = BTreeMap::<String, RecordedKeys>::new();
     holdfast_backup::each_files_record(BufReader::new(file), |namespace, name, record| {
         if record.head.is_some() {
-            let checkpoints = record.checkpoints.saves.into_values().collect();
+            let mut checkpoints = record.checkpoints.saves;
+            checkpoints.retain(|checkpoint, save| !is_temporary(namespace, checkpoint, save));
+            let checkpoints = checkpoints.into_values().collect();
             let saves = RecordedSaves { head: record.head, checkpoints };
             stores.entry(record.store).or_default().insert((namespace.to_owned(), name.to_owned()), saves);
         }
