@@ -905,17 +905,26 @@ fn successors(out: &mut String) {
 }
 
 fn key_versions(out: &mut String) {
-    use holdfast_state::templates::{KeyVersions, Setback, VersionPeriod};
+    use holdfast_state::templates::{KeyVersions, LastSave, Setback, Unproven, VersionPeriod};
     let text = str::to_owned;
     let roll_back =
         Command::RollBackSparingKeys { name: text("t"), from: 80, to: 70, cause: Some(text("slow")) };
     line_at(out, "proposal", "roll_back_sparing_keys", &plain(roll_back), 6);
     line_at(out, "proposal", "unpin_key", &plain(Command::UnpinKey { template: text("t"), key: key() }), 6);
     let state = VersionState::Released;
-    let copy =
-        TemplateVersion { template: template(), stored_at_ms: Some(1000), state, stands_for: Some(70) };
+    let copy = TemplateVersion {
+        template: template(),
+        stored_at_ms: Some(1000),
+        state,
+        stands_for: Some(70),
+        unproven: None,
+    };
     line(out, "record", "version-that-stands-for-another", &copy);
+    let unproven = Some(Unproven::Failing { backend_id: text("b1"), cause: text("exit code 1") });
+    line(out, "record", "version-that-has-not-worked", &TemplateVersion { unproven, ..copy });
     let from = Generation { epoch: 1, token: 75 };
+    let id = SaveId { generation: Generation { epoch: 1, token: 60 }, sequence: 9 };
+    let save = Save { id, kind: SaveKind::End, as_of_ms: 9, bytes: 2, files: 1 };
     let record = KeyVersions {
         template: text("t"),
         periods: vec![VersionPeriod { from, after_ms: 1 << 40, version: Some(70), has_served: true }],
@@ -927,6 +936,7 @@ fn key_versions(out: &mut String) {
             is_confirmed: true,
         }),
         may_go_back_to: Some(80),
+        last_saves: vec![LastSave { version: 50, save, kept_until_ms: 5000 }],
     };
     line(out, "record", "key_versions", &record);
 }
@@ -1330,7 +1340,13 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
             out,
             "record",
             name,
-            &TemplateVersion { template: template(), stored_at_ms: Some(1000), stands_for: None, state },
+            &TemplateVersion {
+                template: template(),
+                stored_at_ms: Some(1000),
+                stands_for: None,
+                unproven: None,
+                state,
+            },
         );
     }
     let trial =

@@ -1,6 +1,6 @@
 //! A key's version and its files move together: the rules one by one, and in random histories.
 
-use crate::common::files::{STORE, command, condition, executable};
+use crate::common::files::{STORE, command, executable, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{
@@ -8,12 +8,15 @@ use crate::common::templates::{
 };
 use holdfast_state::backends::{ActionRecord, BACK_OFF_MS_MAX, PendingAction};
 use holdfast_state::entry::{Outcome, Refusal};
-use holdfast_state::files::{FileReads, FilesAction, TRIAL_SAVE_WAIT_MS, UndoReads};
+use holdfast_state::files::{
+    ASKED_SAVES_MAX, CheckpointAction, FileReads, FilesAction, LAST_SAVE_KEPT_MS, LAST_SAVES_MAX,
+    TRIAL_SAVE_WAIT_MS, UndoReads,
+};
 use holdfast_state::log::Command;
 use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::{
     KEYS_VERSIONS_MAX, KeyVersionReads, STRIKES_MAX, TEMPLATE_VERSIONS_MAX, Template, TemplateReads,
-    VersionReads,
+    VersionReads, VersionState,
 };
 use holdfast_tables::codec::decode;
 use holdfast_tables::{HOUR_MS, ReadState, Table};
@@ -47,7 +50,7 @@ impl Customer {
     fn new() -> Self {
         let mut fleet = Fleet::at_level(6);
         for &id in BOTH {
-            fleet.set_condition(id, condition(STORE, None));
+            fleet.set_condition(id, newer_condition(STORE));
         }
         fleet.apply(command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
         let mut customer = Self { fleet, name: "k".to_owned(), first: 0, saves: BTreeMap::new() };
@@ -241,7 +244,7 @@ fn no_fault_of_a_machine_pins_a_key() {
 
     let new = k.put();
     for &id in BOTH {
-        k.fleet.set_condition(id, DroneCondition { problem: Some("full".into()), ..condition(STORE, None) });
+        k.fleet.set_condition(id, DroneCondition { problem: Some("full".into()), ..newer_condition(STORE) });
     }
     assert_eq!([k.fail(), k.fail(), k.fail(), k.serve()], [new; 4], "the drones report a problem");
     assert_eq!(k.pin(), None);
@@ -337,10 +340,71 @@ fn a_save_keeps_its_version_after_many_failed_attempts() {
 }
 
 #[test]
+fn the_last_save_of_a_version_is_kept_for_a_day_whatever_follows_it() {
+    let mut k = Customer::new();
+    k.put();
+    k.fail();
+    let (id, _) = k.start();
+    let last = k.record().head_id().unwrap();
+    k.finish_serving(&id);
+    assert_eq!(k.record().checkpoints.ids(), [last], "the save before the failed start is no longer needed");
+
+    for _ in 0..=ASKED_SAVES_MAX {
+        k.serve();
+        let action = FilesAction::Checkpoint { key: key("k", ""), action: CheckpointAction::KeepHead };
+        k.fleet.apply(command(STORE, 1, action));
+    }
+    k.fleet.advance(LAST_SAVE_KEPT_MS / 2);
+    k.serve();
+    assert!(k.record().checkpoints.ids().contains(&last));
+    k.fleet.advance(LAST_SAVE_KEPT_MS / 2);
+    k.serve();
+    assert_eq!(k.record().checkpoints.ids(), []);
+}
+
+#[test]
+fn the_last_saves_of_only_a_few_versions_are_kept() {
+    let mut k = Customer::new();
+    let mut last = Vec::new();
+    for _ in 0..LAST_SAVES_MAX + 2 {
+        last.extend(k.record().head_id());
+        k.put();
+        k.serve();
+    }
+    let mut kept = k.record().checkpoints.ids();
+    kept.sort();
+    assert_eq!(kept, last[2..]);
+}
+
+#[test]
+fn a_version_that_is_replaced_after_only_failures_has_failed() {
+    let mut k = Customer::new();
+    let broken = k.put();
+    assert_eq!(k.fail(), broken);
+    let flaky = k.put();
+    assert_eq!([k.fail(), k.serve(), k.fail_untouched()], [flaky; 3]);
+    let _never_started = k.put();
+    let before_trial = k.put();
+    k.fail();
+    let tried = k.store(try_template("t", with_files(), Some(key("k", "")), 0));
+    let (id, _) = k.start();
+    k.fleet.ready(&id);
+    k.fleet.advance(1);
+    assert_eq!(k.fleet.apply(end_trial("t", tried, true)), Outcome::Updated(true));
+
+    let mut versions = k.fleet.replica.view().template_versions("t").unwrap();
+    versions.retain(|(_, stored)| stored.state != VersionState::Released);
+    assert_eq!(Vec::from_iter(versions.iter().map(|(number, _)| *number)), [before_trial, broken]);
+    assert!(
+        matches!(&versions[1].1.state, VersionState::Failed { cause, .. } if cause.contains("exit code 1"))
+    );
+}
+
+#[test]
 fn a_pinned_key_has_the_current_egress_and_namespaces() {
     let mut k = Customer::new();
     for &id in BOTH {
-        k.fleet.set_condition(id, DroneCondition { isolates_backends: true, ..condition(STORE, None) });
+        k.fleet.set_condition(id, DroneCondition { isolates_backends: true, ..newer_condition(STORE) });
     }
     let closed = Template { launch: with_egress(&executable("resume"), "none"), ..template() };
     k.store(put("t", closed.clone()));

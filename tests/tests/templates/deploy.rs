@@ -129,6 +129,12 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     site.holdfast(&["connect", "--key", "new", "--template", "first"], 0).await;
     let said = deploy(json!(site.version("fix").spawn_config("").executable), &[], 0).await;
     assert!(said.contains("on new,") && said.contains("is released"), "{said}");
+    let history = site.cluster.client().template_versions("first").await.unwrap();
+    let first = history.versions.last().unwrap();
+    assert!(first.cause.as_ref().is_some_and(|cause| cause.contains("exit code 2")), "{first:?}");
+    let said =
+        site.holdfast(&["templates", "rollback", "first", "--to", &first.version.to_string()], 1).await;
+    assert!(said.contains("has failed"), "{said}");
 }
 
 #[tokio::test]

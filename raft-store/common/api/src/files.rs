@@ -89,7 +89,7 @@ pub struct FilesInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// The saves that are kept until they are forgotten, by their names. Those that were asked for without a
-    /// name, and are kept for an hour, stand under their ids.
+    /// name, and the last ones of versions, are kept for a while, and stand under their ids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
     /// The template of the last backend that had them.

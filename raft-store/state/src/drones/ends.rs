@@ -5,7 +5,7 @@ use crate::backends::{
     BackendReads, BackendRecord, DroneReads, Presence, SUPPLIED_ID_KEEP_MS, backend_changed, delete_action,
     index_terminated, put_backend, put_drone, queue_terminate,
 };
-use crate::deploys::{judge_first_start, judge_trial};
+use crate::deploys::{judge_first_start, judge_trial, judge_unproven};
 use crate::entry::{Context, PlatformState, SPAWN_SUB};
 use crate::files::count_code_backend;
 use crate::kept::{KeptReads, schedule_restart};
@@ -97,6 +97,7 @@ pub(super) fn record_state(
     }
     if has_become_ready || status == BackendStatus::Terminated {
         judge_first_start(cx, id, backend)?;
+        judge_unproven(cx, id, backend)?;
     }
     // An end that has begun is not taken back.
     backend.ends_as_idle &= status < BackendStatus::Terminating;

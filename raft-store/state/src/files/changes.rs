@@ -73,8 +73,8 @@ pub(super) fn change_files(
     if store != unchanged {
         put_store(cx, url, &store);
     }
+    update_versions(cx, key, change, &before, &mut record)?;
     put_files(cx, key, stored.as_ref(), &record);
-    update_versions(cx, key, change, &before, &record)?;
     on_change(cx, key)?;
     if !now.is_held {
         // For starts that wait for the files.

@@ -10,7 +10,8 @@ use super::changes::{OnChange, change_files};
 use super::commands::CheckpointAction;
 use super::copies::{is_built_in, require_save};
 use super::copy_reads::CopyReads;
-use super::history::{is_reserved, is_unnamed, time_of_day_ms};
+use super::history::{is_reserved, time_of_day_ms};
+use super::last_saves::{head_to_keep, last_saves};
 use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
@@ -21,7 +22,7 @@ use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, FilesChange, FilesRecord, Pause, ReplicaId, Save,
-    SaveFormat, SaveKind, Verdict,
+    SaveFormat, SaveId, SaveKind, Verdict, is_unnamed,
 };
 
 fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
@@ -33,13 +34,13 @@ fn being_replaced() -> Result<Outcome, StateError> {
 }
 
 /// Keeps the head for [`crate::files::ASKED_SAVE_KEPT_MS`], and evicts the oldest such save if there are too many. The save
-/// is dated `now_ms`, since the files have not changed since.
-fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64) {
-    let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
-    let Some(head) = record.head.filter(|head| can_keep && head.kind != SaveKind::Delete) else { return };
+/// is dated `now_ms`, since the files have not changed since. The `spared` saves do not count.
+fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
+    let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
     saves.insert(head.id.to_string(), Save { as_of_ms: head.as_of_ms.max(now_ms), ..head });
     let unnamed = saves.iter().filter(|(name, save)| is_unnamed(name, save)).map(|(_, save)| save.id);
+    let unnamed = unnamed.filter(|id| !spared.contains(id));
     if unnamed.clone().count() > ASKED_SAVES_MAX
         && let Some(oldest) = unnamed.min()
     {
@@ -117,7 +118,9 @@ pub(super) fn apply_checkpoint(
         {
             return being_replaced();
         }
-        CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, time_of_day_ms(cx)?),
+        CheckpointAction::KeepHead => {
+            keep_head(&mut record, store.epoch, time_of_day_ms(cx)?, &last_saves(cx, key)?)
+        }
         CheckpointAction::Forget(name) => {
             if record.checkpoints.saves.remove(name).is_some() {
                 schedule_collection(cx, &mut record);

@@ -1,5 +1,6 @@
 //! How a change of a key's files affects the saves that are kept.
 
+use super::last_saves::last_saves;
 use super::limits::ASKED_SAVE_KEPT_MS;
 use super::records::RESERVED_BY;
 use crate::backends::BackendReads;
@@ -8,13 +9,8 @@ use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_tables::StateError;
 use holdfast_tables::codec::FORMAT_LEVEL_CHECKPOINTS;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind};
+use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind, is_unnamed};
 use holdfast_types::time::{ClusterTime, WallTime};
-
-/// Whether the save is kept only because it was requested. It is then listed under its id, not a name.
-pub(super) fn is_unnamed(name: &str, save: &Save) -> bool {
-    name == save.id.to_string()
-}
 
 /// Cluster time is behind the time of day, by which saves are dated.
 pub(super) fn time_of_day_ms(cx: &Context) -> Result<u64, StateError> {
@@ -44,8 +40,9 @@ pub(super) fn update_checkpoints(
     let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
     if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
         let oldest_ms = time_of_day_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
-        let head = record.head_id();
-        let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || Some(save.id) == head;
+        let mut needed = last_saves(cx, key)?;
+        needed.extend(record.head_id());
+        let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || needed.contains(&save.id);
         record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));
     }
     match change {

@@ -20,6 +20,10 @@ pub const CODE_SAVES_MAX: usize = 1_024;
 pub const ASKED_SAVE_KEPT_MS: u64 = 3_600_000;
 /// Most such saves of one key.
 pub const ASKED_SAVES_MAX: usize = 8;
+/// How long a version's last save is kept after the key has started with another version.
+pub const LAST_SAVE_KEPT_MS: u64 = holdfast_tables::DAY_MS;
+/// Most such saves of one key.
+pub const LAST_SAVES_MAX: usize = 4;
 /// Most targets of backups that are on record.
 pub const BACKUP_TARGETS_MAX: usize = 16;
 /// Most stores for files that a cluster has ever owned.

@@ -12,6 +12,7 @@ mod commands;
 mod copies;
 mod copy_reads;
 mod history;
+mod last_saves;
 mod limits;
 mod moves;
 mod reads;

@@ -1,5 +1,6 @@
 //! Records which version of its template a key's files belong to, whenever they are opened or replaced.
 
+use super::last_saves::keep_last_save;
 use super::records::Undo;
 use super::undo::{UndoReads, delete_undo};
 use crate::backends::{BackendReads, BackendTemplate};
@@ -16,14 +17,17 @@ pub(super) fn update_versions(
     key: &KeyConfig,
     change: &FilesChange,
     before: &FilesRecord,
-    record: &FilesRecord,
+    record: &mut FilesRecord,
 ) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS || record.generation == before.generation {
         return Ok(());
     }
     match change {
         FilesChange::Open { .. } => match cx.view().last_backend(key)?.and_then(|(_, it)| it.template) {
-            Some(from) => begin_period(cx, key, &from, record),
+            Some(from) => {
+                keep_last_save(cx, key, &from, record)?;
+                begin_period(cx, key, &from, record)
+            }
             None => Ok(()),
         },
         FilesChange::Replace { save, .. } => replaced(cx, key, before, save),

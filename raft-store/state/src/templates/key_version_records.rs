@@ -3,7 +3,7 @@
 use super::limits::{STRIKES_MAX, VERSION_PERIOD_RECENT_MS, VERSION_PERIODS_MAX, VERSION_PERIODS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
-use holdfast_types::files::Generation;
+use holdfast_types::files::{Generation, Save};
 
 impl OneVersion for KeyVersions {}
 
@@ -17,6 +17,17 @@ pub struct KeyVersions {
     pub setback: Option<Setback>,
     /// An operator lets the key go back to this version, although it has served with a later one.
     pub may_go_back_to: Option<u64>,
+    /// Of the versions that the key has left lately, oldest first.
+    pub last_saves: Vec<LastSave>,
+}
+
+/// The save from which a key has gone on to another version. It is among the key's checkpoints, under its id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct LastSave {
+    pub version: u64,
+    pub save: Save,
+    /// In cluster time.
+    pub kept_until_ms: u64,
 }
 
 /// Consecutive saves of a key that belong to one version.

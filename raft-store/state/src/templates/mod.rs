@@ -9,13 +9,13 @@ mod version_reads;
 mod version_records;
 mod versions;
 
-pub use key_version_records::{KeyVersions, Setback, VersionPeriod};
+pub use key_version_records::{KeyVersions, LastSave, Setback, VersionPeriod};
 pub use key_versions::{KeyVersionReads, PinnedKey};
 pub use limits::*;
 pub use reads::TemplateReads;
 pub use records::{Template, TemplateCounts, TemplateRecord};
 pub use version_reads::VersionReads;
-pub use version_records::{TemplateVersion, Trial, VersionState};
+pub use version_records::{TemplateVersion, Trial, Unproven, VersionState};
 
 pub(crate) use key_versions::change_key_versions;
 pub(crate) use version_reads::was_failing;

@@ -31,11 +31,14 @@ pub impl<R: ReadState> View<R> {
         if versions.is_empty()
             && let Some(current) = self.template(name)?
         {
-            let state = VersionState::Released;
-            versions.push((
-                current.version,
-                TemplateVersion { template: current.template, stored_at_ms: None, state, stands_for: None },
-            ));
+            let only = TemplateVersion {
+                template: current.template,
+                stored_at_ms: None,
+                state: VersionState::Released,
+                stands_for: None,
+                unproven: None,
+            };
+            versions.push((current.version, only));
         }
         versions.reverse();
         Ok(versions)
@@ -47,6 +50,20 @@ pub impl<R: ReadState> View<R> {
 
     fn trial(&self, name: &str) -> Result<Option<Trial>, StateError> {
         self.read(Table::Trials, name.as_bytes())
+    }
+
+    /// The template's newest version with the backend and the cause of its failure, if it has failed its trial.
+    fn failed_trial(&self, name: &str, current: u64) -> Result<Option<(u64, String, String)>, StateError> {
+        let start = row_keys::template_version(name, current.saturating_add(1));
+        let end = row_keys::template_version(name, u64::MAX);
+        // Most templates have no version after the current one, and theirs need not be decoded.
+        if self.0.scan(Table::TemplateVersions, &start, Some(&end), 1)?.is_empty() {
+            return Ok(None);
+        }
+        Ok(self.template_versions(name)?.into_iter().next().and_then(|(number, newest)| match newest.state {
+            VersionState::Failed { backend_id, cause } => Some((number, backend_id?, cause)),
+            _ => None,
+        }))
     }
 
     /// All trials, with the names of their templates.

@@ -6,7 +6,7 @@ use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::KeyConfig;
 
-appended_field!(TemplateVersion, stands_for: Option<u64>);
+appended_field!(TemplateVersion, stands_for: Option<u64>, unproven: Option<Unproven>);
 
 impl OneVersion for Trial {}
 
@@ -19,6 +19,18 @@ pub struct TemplateVersion {
     pub state: VersionState,
     /// Set if an automatic rollback has stored it: the version whose place it takes. Keys that have served with a later one keep that.
     pub stands_for: Option<u64>,
+    /// Set from format level 6 on if it became current without a trial, until one of its backends has worked.
+    pub unproven: Option<Unproven>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Unproven {
+    Untried,
+    /// Its first failure. If no backend works before another version is released, it has [failed](VersionState::Failed).
+    Failing {
+        backend_id: String,
+        cause: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -28,7 +40,7 @@ pub enum VersionState {
     OnTrial,
     /// Its trial was cancelled, or another version was stored meanwhile.
     Withdrawn,
-    /// The version failed its trial, or was rolled back as broken.
+    /// The version failed its trial, was rolled back as broken, or was replaced after all of its starts had failed.
     Failed {
         /// The last backend that showed it.
         backend_id: Option<String>,

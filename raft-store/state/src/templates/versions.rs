@@ -5,9 +5,9 @@ use super::limits::{KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX};
 use super::reads::TemplateReads;
 use super::records::{Template, TemplateCounts};
 use super::version_reads::VersionReads;
-use super::version_records::{TemplateVersion, Trial, VersionState};
+use super::version_records::{TemplateVersion, Trial, Unproven, VersionState};
 use crate::entry::Context;
-use holdfast_tables::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 use holdfast_tables::{StateError, Table, damaged, row_keys};
 
 pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
@@ -27,6 +27,10 @@ pub(crate) fn add_version(
     }
     close_trial(cx, name, VersionState::Withdrawn)?;
     let current = cx.view().template(name)?.map(|record| record.version);
+    let is_released = state == VersionState::Released;
+    if let Some(current) = current.filter(|_| is_released) {
+        judge_replaced(cx, name, current)?;
+    }
     let versions = cx.view().template_versions(name)?;
     if let [(number, only)] = versions.as_slice() {
         put_version(cx, name, *number, only);
@@ -43,8 +47,21 @@ pub(crate) fn add_version(
         delete_old_versions(cx, name, current.unwrap_or(0), others.take(surplus))?;
     }
     let stored_at_ms = Some(cx.now_ms);
-    let version = TemplateVersion { template: template.clone(), stored_at_ms, state, stands_for };
+    let unproven = (is_released && cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS).then_some(Unproven::Untried);
+    let version = TemplateVersion { template: template.clone(), stored_at_ms, state, stands_for, unproven };
     put_version(cx, name, cx.at.index, &version);
+    Ok(())
+}
+
+/// A version whose starts have all failed is nothing to roll back to, once another takes its place.
+fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), StateError> {
+    if let Some(mut stored) = cx.view().template_version(name, number)?
+        && let Some(Unproven::Failing { backend_id, cause }) = stored.unproven.take()
+        && stored.state == VersionState::Released
+    {
+        stored.state = VersionState::Failed { backend_id: Some(backend_id), cause };
+        put_version(cx, name, number, &stored);
+    }
     Ok(())
 }
 
@@ -102,6 +119,7 @@ pub(crate) fn close_trial(cx: &mut Context, name: &str, state: VersionState) -> 
     let (stored, mut record) = found.ok_or_else(|| damaged("a trial has no version"))?;
     cx.txn.delete(Table::Trials, name.into());
     if state == VersionState::Released {
+        judge_replaced(cx, name, record.version)?;
         (record.template, record.version) = (stored.template.clone(), trial.version);
         cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
     }

@@ -1,0 +1,49 @@
+//! Keeps the last save of a version that a key leaves, which the history would soon thin out.
+
+use super::limits::{LAST_SAVE_KEPT_MS, LAST_SAVES_MAX};
+use crate::backends::BackendTemplate;
+use crate::entry::Context;
+use crate::templates::{KeyVersionReads, KeyVersions, LastSave, change_key_versions};
+use holdfast_tables::StateError;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{FilesRecord, Save, SaveFormat, SaveId, SaveKind, is_unnamed};
+
+/// The head, if it can become a checkpoint without a name. `epoch` is that of the store.
+pub(super) fn head_to_keep(record: &FilesRecord, epoch: u64) -> Option<Save> {
+    let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
+    record.head.filter(|head| can_keep && head.kind != SaveKind::Delete)
+}
+
+/// Keeps the head if a backend of another version is about to change it, since an operator's rollback may need it.
+pub(super) fn keep_last_save(
+    cx: &mut Context,
+    key: &KeyConfig,
+    from: &BackendTemplate,
+    record: &mut FilesRecord,
+) -> Result<(), StateError> {
+    let known = cx.view().key_versions_of(key, &from.name)?.filter(|it| !it.has_unproven_changes());
+    let left = known.and_then(|it| it.served()).filter(|own| *own != from.version);
+    let Some((version, save)) = left.zip(head_to_keep(record, record.generation.epoch)) else {
+        return Ok(());
+    };
+    let last = LastSave { version, save, kept_until_ms: cx.now_ms.saturating_add(LAST_SAVE_KEPT_MS) };
+    let saves = &mut record.checkpoints.saves;
+    let keep = |versions: &mut KeyVersions| {
+        let kept = &mut versions.last_saves;
+        let surplus = (kept.len() >= LAST_SAVES_MAX).then_some(0);
+        if let Some(at) = kept.iter().position(|it| it.version == version).or(surplus) {
+            // If someone has asked for it since, it has a later date.
+            let dropped = kept.remove(at).save;
+            saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));
+        }
+        kept.push(last);
+        saves.entry(save.id.to_string()).or_insert(save);
+    };
+    change_key_versions(cx, key, keep).map(drop)
+}
+
+/// The saves that are kept now as the last ones of their versions.
+pub(super) fn last_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+    let all = cx.view().key_versions(key)?.map(|it| it.last_saves).unwrap_or_default();
+    Ok(all.iter().filter(|it| it.kept_until_ms > cx.now_ms).map(|it| it.save.id).collect())
+}
