@@ -29,6 +29,8 @@ const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 const CHANGING_MS_MAX: u64 = 60_000;
 /// A drone has this long after it connects to claim a new store, in milliseconds.
 const CLAIM_MS_MAX: u64 = 15_000;
+/// How long a failed trial is noted, unless another version is stored.
+const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Most kept keys that are checked. Only alarms that are due can make them more.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
@@ -49,6 +51,7 @@ pub struct Fleet {
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
     pub trials: Vec<(String, u64)>,
+    pub failed_trials: Vec<FailedTrial>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
     /// The URLs of stores in which the last save of some key is not empty.
@@ -64,6 +67,15 @@ pub struct Fleet {
     pub overdue_alarms: KeySample,
     /// By template: the keys that keep another version than the current one.
     pub pinned: BTreeMap<String, KeySample>,
+}
+
+/// A template's newest version has failed its trial, perhaps long after its deploy has returned.
+#[derive(Debug)]
+pub struct FailedTrial {
+    pub template: String,
+    pub version: u64,
+    pub backend_id: String,
+    pub cause: String,
 }
 
 #[derive(Debug, Default)]
@@ -128,6 +140,18 @@ impl Fleet {
                         .entry(name.clone())
                         .or_default()
                         .add(&pinned.key, || Ok(pinned.describe()))?;
+                }
+                if let Some((version, backend_id, cause)) = view.failed_trial(&name, record.version)?
+                    && let Some((ended_ms, _)) =
+                        view.backend(&backend_id)?.and_then(|mut it| it.history.pop())
+                    && now_ms.saturating_sub(ended_ms) < FAILED_TRIAL_NOTED_MS
+                {
+                    fleet.failed_trials.push(FailedTrial {
+                        template: name.clone(),
+                        version,
+                        backend_id,
+                        cause,
+                    });
                 }
                 let has_mount = record.template.launch.has_mount();
                 let needs_isolation = record.template.launch.needs_isolation();

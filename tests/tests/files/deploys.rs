@@ -84,6 +84,12 @@ async fn the_cluster_restores_the_files_without_the_command_that_began_the_trial
     })
     .await;
     service.visitor.read_all().await;
+    let note = format!("version {version} of template {TEMPLATE} has failed its trial: exit code 1");
+    wait_slowly("the status names the failure", LONG, async || {
+        let status = service.site.holdfast(&["cluster", "status"], 0).await;
+        if status.contains(&note) { Ok(()) } else { Err(status) }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -179,6 +185,28 @@ async fn a_deploy_that_goes_back_leaves_the_customers_that_it_has_migrated_on_th
         "{said}"
     );
     assert_eq!(versions(&site, ["a"]).await, [new]);
+}
+
+#[tokio::test]
+async fn the_last_save_before_a_migration_can_be_restored_after_many_more_starts() {
+    let (_store, site) = Store::with_site().await;
+    let mut key = old_version(&site);
+    site.templates("put", TEMPLATE, &key, 0).await;
+    key.template = Some(TEMPLATE);
+    let last = site.visit(0, &mut key).await.id;
+    let rows = key.rows.clone();
+
+    key.script = "date +%N > migrated".to_owned();
+    site.templates("put", TEMPLATE, &key, 0).await;
+    for _ in 0..12 {
+        site.visit(0, &mut key).await;
+    }
+    site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    site.holdfast(&["files", "restore", "a", "--save", &last.to_string()], 0).await;
+    key.rows = rows;
+    site.wake(&mut key).await;
+    let current = site.cluster.client().template(TEMPLATE).await.unwrap().version;
+    assert_eq!(versions(&site, ["a"]).await, [current]);
 }
 
 #[tokio::test]

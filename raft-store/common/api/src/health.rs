@@ -97,6 +97,7 @@ pub enum FindingKind {
     // Notes.
     KeysPinned,
     WrongDns,
+    TrialFailed,
 }
 
 impl fmt::Display for FindingKind {
