@@ -35,9 +35,14 @@ async fn state(cluster: &Cluster) -> State {
     let keys = cluster.keys().await.into_iter();
     let drones = client.drones_page(&Default::default(), None).await.unwrap().drones;
     let url = format!("{}/ctrl/backends?limit=1000", cluster.url(0));
+    let mut backends: Value = cluster.http.get(&url).await.ok();
+    // Drones report the usage by themselves.
+    for backend in backends["backends"].as_array_mut().unwrap() {
+        backend.as_object_mut().unwrap().remove("metrics");
+    }
     State {
         keys: keys.map(|key| KeyInfoExceptAge(KeyInfo { expires_in_ms: 0, ..key })).collect(),
-        backends: cluster.http.get(&url).await.ok(),
+        backends,
         drones: drones.into_iter().map(|drone| (drone.id, drone.name, drone.draining)).collect(),
     }
 }
