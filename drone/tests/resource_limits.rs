@@ -122,9 +122,9 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
         end(&mut conn).await;
         let quota = ["cpu.max", "cpu.cfs_quota_us"].map(read).concat();
         keeper.kill().await.unwrap();
+        // Now that they are empty, a drone may remove them first.
         for group in groups.iter().filter(|_| is_kept) {
-            std::fs::remove_dir(group.join("keep")).unwrap();
-            std::fs::remove_dir(group).unwrap();
+            let _ = (std::fs::remove_dir(group.join("keep")), std::fs::remove_dir(group));
         }
         assert!(!is_kept || matches!(quota.trim(), "-1" | "max 100000"), "{quota}");
         assert!(!groups.iter().any(|group| group.exists()), "{groups:?}");
