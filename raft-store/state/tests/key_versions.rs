@@ -134,6 +134,13 @@ impl Customer {
         self.change(None, FilesChange::Replace { parent: self.record().head_id(), save });
     }
 
+    fn restore_by_hand(&mut self, source: SaveId) {
+        let reserve = command(STORE, 1, FilesAction::Reserve { key: key(&self.name, "") });
+        let Outcome::Locked { token, .. } = self.fleet.apply(reserve) else { panic!("it is not locked") };
+        self.restore(token, source);
+        self.fleet.advance(HOUR_MS);
+    }
+
     /// Waits for the back-off and for any undo, and starts the key. Returns its backend, which has the files, and the version.
     fn start(&mut self) -> (String, u64) {
         self.fleet.advance(BACK_OFF_MS_MAX.max(TRIAL_SAVE_WAIT_MS));
@@ -284,14 +291,7 @@ fn only_an_operator_moves_a_key_to_an_earlier_version() {
         match way_back {
             "unpin" => k.unpin(),
             "rollback" => _ = k.store(roll_back("t", copy, k.first, None)),
-            _ => {
-                let reserve = command(STORE, 1, FilesAction::Reserve { key: key("k", "") });
-                let Outcome::Locked { token, .. } = k.fleet.apply(reserve) else {
-                    panic!("it is not locked")
-                };
-                k.restore(token, before);
-                k.fleet.advance(HOUR_MS);
-            }
+            _ => k.restore_by_hand(before),
         }
         assert_eq!((k.serve(), k.pin()), (k.current(), None), "{way_back}");
     }
@@ -374,6 +374,36 @@ fn the_last_saves_of_only_a_few_versions_are_kept() {
     let mut kept = k.record().checkpoints.ids();
     kept.sort();
     assert_eq!(kept, last[2..]);
+}
+
+#[test]
+fn the_last_save_of_a_version_outlasts_the_restore_of_an_older_one() {
+    let mut k = Customer::new();
+    let older = k.record().head_id().unwrap();
+    k.serve();
+    let last = k.record().head_id().unwrap();
+    k.put();
+    k.serve();
+    k.restore_by_hand(older);
+    k.serve();
+    assert!(k.record().checkpoints.ids().contains(&last));
+}
+
+#[test]
+fn a_save_that_is_the_last_of_two_versions_is_kept_for_the_later_one() {
+    let mut k = Customer::new();
+    let shared = k.record().head.unwrap();
+    k.put();
+    let (id, _) = k.start();
+    k.fleet.ready(&id);
+    k.fleet.stop(&id);
+    let close = FilesChange::Unchanged { generation: k.record().generation, head: shared.id };
+    k.change(Some(k.fleet.drone_of(&id)), close);
+    for _ in 0..LAST_SAVES_MAX {
+        k.put();
+        k.serve();
+    }
+    assert!(k.record().checkpoints.ids().contains(&shared.id));
 }
 
 #[test]

@@ -29,9 +29,10 @@ pub(super) fn keep_last_save(
     let last = LastSave { version, save, kept_until_ms: cx.now_ms.saturating_add(LAST_SAVE_KEPT_MS) };
     let saves = &mut record.checkpoints.saves;
     let keep = |versions: &mut KeyVersions| {
+        let is_obsolete = |it: &LastSave| it.save.id == save.id || !versions.has_moved_on(it);
+        let obsolete = versions.last_saves.iter().position(is_obsolete);
         let kept = &mut versions.last_saves;
-        let surplus = (kept.len() >= LAST_SAVES_MAX).then_some(0);
-        if let Some(at) = kept.iter().position(|it| it.version == version).or(surplus) {
+        if let Some(at) = obsolete.or((kept.len() >= LAST_SAVES_MAX).then_some(0)) {
             // If someone has asked for it since, it has a later date.
             let dropped = kept.remove(at).save;
             saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));

@@ -17,7 +17,7 @@ pub struct KeyVersions {
     pub setback: Option<Setback>,
     /// An operator lets the key go back to this version, although it has served with a later one.
     pub may_go_back_to: Option<u64>,
-    /// Of the versions that the key has left lately, oldest first.
+    /// Of the key's last changes of version, oldest first.
     pub last_saves: Vec<LastSave>,
 }
 
@@ -66,6 +66,12 @@ impl KeyVersions {
     /// Whether a version has changed the files without serving, and that was not undone.
     pub fn has_unproven_changes(&self) -> bool {
         self.periods.last().is_some_and(|period| !period.has_served)
+    }
+
+    /// Whether another version has served since that save. Otherwise the key still has its version, and newer saves of it.
+    pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
+        let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);
+        later.any(|period| period.has_served && period.version != Some(last.version))
     }
 
     /// Whether the key has failed with this version so often that it does not get it again.
