@@ -407,6 +407,16 @@ fn a_save_that_is_the_last_of_two_versions_is_kept_for_the_later_one() {
 }
 
 #[test]
+fn a_key_is_not_listed_as_pinned_once_its_own_version_is_current_again() {
+    let mut k = Customer::new();
+    let new = k.store(put("t", Template { source_json: "{}".into(), ..with_files() }));
+    let _ = [k.fail(), k.fail(), k.serve()];
+    assert_eq!(k.pin(), Some((k.first, false)));
+    k.store(roll_back("t", new, k.first, None));
+    assert_eq!(k.pin(), None);
+}
+
+#[test]
 fn a_version_that_is_replaced_after_only_failures_has_failed() {
     let mut k = Customer::new();
     let broken = k.put();

@@ -4,7 +4,7 @@ use super::key_version_records::{KeyVersions, Setback};
 use super::reads::TemplateReads;
 use super::records::TemplateRecord;
 use super::version_reads::VersionReads;
-use super::version_records::VersionState;
+use super::version_records::{TemplateVersion, VersionState};
 use crate::entry::Context;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
@@ -78,7 +78,8 @@ pub impl<R: ReadState> View<R> {
         let is_ahead = order > current_order;
         let is_pinned = order != current_order
             && (is_ahead || versions.setback.is_some())
-            && stored.state != VersionState::OnTrial;
+            && stored.state != VersionState::OnTrial
+            && !is_overtaken(versions.setback.as_ref(), &stored, &current);
         let pinned = PinnedKey { key: key.clone(), version, is_ahead, setback: versions.setback };
         Ok(is_pinned.then_some((versions.template, pinned)))
     }
@@ -112,11 +113,18 @@ pub impl<R: ReadState> View<R> {
             }
             for key in keys {
                 let setback = self.key_versions(&key)?.and_then(|versions| versions.setback);
-                pinned.push(PinnedKey { key, version, is_ahead, setback });
+                if !is_overtaken(setback.as_ref(), &stored, current) {
+                    pinned.push(PinnedKey { key, version, is_ahead, setback });
+                }
             }
         }
         Ok(pinned)
     }
+}
+
+/// Whether a later version has put an end to a key's setback, by being a copy of the key's `own`.
+fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &TemplateRecord) -> bool {
+    setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }
 
 /// Changes a key's record and its index. Returns whether it differs now.
