@@ -26,8 +26,9 @@ use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -60,6 +61,13 @@ pub const KINDS: [Kind; 6] =
 pub const LIBRARIES: [Kind; 4] = [Kind::Rust, Kind::Python, Kind::Asyncio, Kind::JavaScript];
 /// The kinds that renew their keys. They begin with [`LIBRARIES`], so the two lists can be zipped.
 pub const HOLDERS: [Kind; 5] = [Kind::Rust, Kind::Python, Kind::Asyncio, Kind::JavaScript, Kind::Run];
+
+/// The interpreter itself. The `python3` of a version manager is a shell script, which takes seconds of a client's time on a busy machine.
+static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
+    let found =
+        std::process::Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output();
+    String::from_utf8(found.unwrap().stdout).unwrap().trim_end().into()
+});
 
 #[derive(Debug, Clone, Copy)]
 pub enum Wait {
@@ -172,7 +180,7 @@ impl Route {
         let javascript = format!("{CLIENTS}/js/examples/election.js");
         let (program, arguments) = match kind {
             Kind::Rust => (binary("examples/election"), vec![address]),
-            Kind::Python => ("python3".into(), vec!["-B", &python, address]),
+            Kind::Python => (PYTHON.clone(), vec!["-B", &python, address]),
             Kind::JavaScript => ("node".into(), vec![javascript.as_str(), address]),
             Kind::Run | Kind::Lock | Kind::Asyncio => panic!("{kind:?} has no election example"),
         };
@@ -188,8 +196,8 @@ impl Route {
         let (program, first) = match kind {
             Kind::Rust => (binary("test-locker"), vec![]),
             Kind::Run | Kind::Lock => (binary("holdfast"), vec![]),
-            Kind::Python => ("python3".into(), vec!["-Bu", &python, "threads"]),
-            Kind::Asyncio => ("python3".into(), vec!["-Bu", &python, "asyncio"]),
+            Kind::Python => (PYTHON.clone(), vec!["-Bu", &python, "threads"]),
+            Kind::Asyncio => (PYTHON.clone(), vec!["-Bu", &python, "asyncio"]),
             Kind::JavaScript => ("node".into(), vec![javascript.as_str()]),
         };
         self.launch(kind, key, &program, &[first.as_slice(), arguments].concat(), retry_s)
