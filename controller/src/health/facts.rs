@@ -13,7 +13,7 @@ use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
 use holdfast_state::files::{CodeReads, FileReads};
 use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
-use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, VersionReads};
+use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unproven, VersionReads};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,10 @@ pub struct Fleet {
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
     pub trials: Vec<(String, u64)>,
-    pub failed_trials: Vec<FailedTrial>,
+    /// Newest versions that have failed their trials, perhaps long after their deploys have returned.
+    pub failed_trials: Vec<FailedVersion>,
+    /// Current versions that have had no trial, and whose starts have all failed.
+    pub failing_versions: Vec<FailedVersion>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
     /// The URLs of stores in which the last save of some key is not empty.
@@ -69,9 +72,8 @@ pub struct Fleet {
     pub pinned: BTreeMap<String, KeySample>,
 }
 
-/// A template's newest version has failed its trial, perhaps long after its deploy has returned.
 #[derive(Debug)]
-pub struct FailedTrial {
+pub struct FailedVersion {
     pub template: String,
     pub version: u64,
     pub backend_id: String,
@@ -141,18 +143,7 @@ impl Fleet {
                         .or_default()
                         .add(&pinned.key, || Ok(pinned.describe()))?;
                 }
-                if let Some((version, backend_id, cause)) = view.failed_trial(&name, record.version)?
-                    && let Some((ended_ms, _)) =
-                        view.backend(&backend_id)?.and_then(|mut it| it.history.pop())
-                    && now_ms.saturating_sub(ended_ms) < FAILED_TRIAL_NOTED_MS
-                {
-                    fleet.failed_trials.push(FailedTrial {
-                        template: name.clone(),
-                        version,
-                        backend_id,
-                        cause,
-                    });
-                }
+                fleet.read_failed_versions(view, &name, record.version)?;
                 let has_mount = record.template.launch.has_mount();
                 let needs_isolation = record.template.launch.needs_isolation();
                 let code_store = view.code_store(&record.template.launch)?;
@@ -203,6 +194,32 @@ impl Fleet {
             page = view.ruled_keys(&after, SCAN_ROWS)?;
         }
         Ok(fleet)
+    }
+
+    fn read_failed_versions<R: ReadState>(
+        &mut self,
+        view: &View<R>,
+        name: &str,
+        current: u64,
+    ) -> Result<(), StateError> {
+        let failed = |version, backend_id, cause| FailedVersion {
+            template: name.to_owned(),
+            version,
+            backend_id,
+            cause,
+        };
+        if let Some((version, backend_id, cause)) = view.failed_trial(name, current)?
+            && let Some((ended_ms, _)) = view.backend(&backend_id)?.and_then(|mut it| it.history.pop())
+            && self.now_ms.saturating_sub(ended_ms) < FAILED_TRIAL_NOTED_MS
+        {
+            self.failed_trials.push(failed(version, backend_id, cause));
+        }
+        if let Some(Unproven::Failing { backend_id, cause }) =
+            view.template_version(name, current)?.and_then(|stored| stored.unproven)
+        {
+            self.failing_versions.push(failed(current, backend_id, cause));
+        }
+        Ok(())
     }
 
     fn read_files<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {

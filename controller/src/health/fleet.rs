@@ -1,7 +1,7 @@
 //! Judges the drones, the templates, the kept keys and keys' files.
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
-use super::facts::{CHECKED_KEYS_MAX, FailedTrial, Fleet, KeySample, TemplateNeeds};
+use super::facts::{CHECKED_KEYS_MAX, FailedVersion, Fleet, KeySample, TemplateNeeds};
 use super::{first_of_each_kind, some_of};
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
@@ -111,11 +111,12 @@ pub fn judge(fleet: &Fleet) -> Health {
         Finding::of(Kind::VersionOnTrial, format!("version {version} of template {name} is on trial"))
     };
     notes.extend(fleet.trials.iter().map(trial));
-    for FailedTrial { template, version, backend_id, cause } in &fleet.failed_trials {
-        let message = format!("version {version} of template {template} has failed its trial: {cause}");
-        let advice = format!("see `holdfast backends logs {backend_id}`, and deploy a fix");
-        notes.push(Finding::of(Kind::TrialFailed, message).with_advice(advice));
-    }
+    notes.extend(failed_versions(Kind::TrialFailed, "has failed its trial", &fleet.failed_trials));
+    notes.extend(failed_versions(
+        Kind::VersionFailing,
+        "has failed to start, and never worked",
+        &fleet.failing_versions,
+    ));
     for (name, keys) in &fleet.pinned {
         let message = format!("keys of template {name} are pinned to another version: {}", keys.listed());
         let advice = format!(
@@ -124,6 +125,13 @@ pub fn judge(fleet: &Fleet) -> Health {
         notes.push(Finding::of(Kind::KeysPinned, message).with_advice(advice));
     }
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
+}
+
+fn failed_versions(kind: Kind, what: &str, versions: &[FailedVersion]) -> impl Iterator<Item = Finding> {
+    versions.iter().map(move |FailedVersion { template, version, backend_id, cause }| {
+        Finding::of(kind, format!("version {version} of template {template} {what}: {cause}"))
+            .with_advice(format!("see `holdfast backends logs {backend_id}`, and deploy a fix"))
+    })
 }
 
 fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Finding>) {

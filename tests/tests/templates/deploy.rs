@@ -4,7 +4,7 @@ use super::admin::{Admin, TEMPLATE};
 use crate::cli::assert_exits;
 use futures::future::join_all;
 use holdfast_tests::harness::{
-    Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, libfaketime, skip, wait_until,
+    Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, libfaketime, skip, wait_slowly, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -123,6 +123,17 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     site.holdfast(&["keys", "env", "new", "A=b"], 0).await;
     let listed = site.holdfast(&["keys", "list", "--all", "--prefix", "new"], 0).await;
     assert!(listed.contains("failing") && listed.contains("exit code 2"), "{listed}");
+    let history = site.holdfast(&["templates", "history", "first"], 0).await;
+    assert!(history.contains("not yet") && history.contains("exit code 2"), "{history}");
+    let status_notes_failure = async |expected| {
+        wait_slowly("the status follows the version", LONG, async || {
+            let status = site.holdfast(&["cluster", "status"], 0).await;
+            let is_noted = status.contains("first has failed to start, and never worked: exit code 2");
+            if is_noted == expected { Ok(()) } else { Err(status) }
+        })
+        .await;
+    };
+    status_notes_failure(true).await;
 
     std::fs::write(&file, json!({"executable": {"command": ["sleep", "600"]}}).to_string()).unwrap();
     site.holdfast(&["templates", "put", "first", file.to_str().unwrap()], 0).await;
@@ -135,6 +146,22 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     let said =
         site.holdfast(&["templates", "rollback", "first", "--to", &first.version.to_string()], 1).await;
     assert!(said.contains("has failed"), "{said}");
+    status_notes_failure(false).await;
+}
+
+#[tokio::test]
+async fn a_rollback_warns_only_of_a_version_that_has_never_worked() {
+    let site = Site::start().await;
+    site.tokens("old").await;
+    let old = site.cluster.client().template(TEMPLATE).await.unwrap().version;
+    for version in ["never started", "new"] {
+        site.admin.put(&site.version(version), json!({})).await;
+    }
+    let said = site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    assert!(said.contains("no backend has ever worked") && said.contains(&format!("`--to {old}`")), "{said}");
+    let said = site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    assert!(!said.contains("no backend has ever worked"), "{said}");
+    site.tokens("old").await;
 }
 
 #[tokio::test]

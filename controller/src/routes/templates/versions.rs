@@ -124,18 +124,18 @@ async fn history(
     // Keys, backends and causes may be those of another tenant.
     let sees_keys = caller.namespace().is_none();
     let info = |(version, stored): (u64, TemplateVersion)| {
-        let (state, cause, backend) = match stored.state {
-            VersionState::Released => (TemplateVersionState::Released, None, None),
-            VersionState::OnTrial => (TemplateVersionState::OnTrial, None, None),
-            VersionState::Withdrawn => (TemplateVersionState::Withdrawn, None, None),
-            VersionState::Failed { .. } if !sees_keys => (TemplateVersionState::Failed, None, None),
-            VersionState::Failed { backend_id, cause } => {
-                (TemplateVersionState::Failed, Some(cause), backend_id)
-            }
+        let state = match stored.state {
+            VersionState::Released => TemplateVersionState::Released,
+            VersionState::OnTrial => TemplateVersionState::OnTrial,
+            VersionState::Withdrawn => TemplateVersionState::Withdrawn,
+            VersionState::Failed { .. } => TemplateVersionState::Failed,
         };
+        let unproven = state == TemplateVersionState::Released && stored.unproven.is_some();
+        let (backend, cause) = stored.failure().filter(|_| sees_keys).unzip();
+        let (backend, cause) = (backend.flatten().map(str::to_owned), cause.map(str::to_owned));
         let stored_at_ms = stored.stored_at_ms;
         let spawn_config = shown(&caller, &stored.template);
-        TemplateVersionInfo { version, state, stored_at_ms, cause, backend, spawn_config }
+        TemplateVersionInfo { version, state, stored_at_ms, unproven, cause, backend, spawn_config }
     };
     let (seen, hidden): (Vec<_>, Vec<_>) =
         view.template_versions(&name)?.into_iter().partition(|(_, stored)| caller.sees(&stored.template));

@@ -98,6 +98,7 @@ pub enum FindingKind {
     KeysPinned,
     WrongDns,
     TrialFailed,
+    VersionFailing,
 }
 
 impl fmt::Display for FindingKind {

@@ -23,6 +23,17 @@ pub struct TemplateVersion {
     pub unproven: Option<Unproven>,
 }
 
+impl TemplateVersion {
+    /// The backend and the cause, if the version has failed, or if a start has and none has worked.
+    pub fn failure(&self) -> Option<(Option<&str>, &str)> {
+        match (&self.state, &self.unproven) {
+            (VersionState::Failed { backend_id, cause }, _) => Some((backend_id.as_deref(), cause)),
+            (_, Some(Unproven::Failing { backend_id, cause })) => Some((Some(backend_id), cause)),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Unproven {
     Untried,

@@ -12,7 +12,7 @@ use super::prefetch;
 use crate::commands::files::store::Access;
 use crate::commands::hosts::risks::warn_of_excluded_hosts;
 use crate::common::format::named;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, warn_first};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::many_keys::Watching;
 use crate::rollout::{Restarter, StartTimeout};
@@ -169,6 +169,22 @@ fn previous_version(history: &TemplateHistory) -> Option<u64> {
     released.find(|it| it.spawn_config != *current).map(|it| it.version)
 }
 
+/// The risk of going back to `target`, if no backend has worked with its content.
+fn unproven_risk(history: &TemplateHistory, target: u64) -> Option<String> {
+    let mut proven =
+        history.versions.iter().filter(|it| it.state == TemplateVersionState::Released && !it.unproven);
+    if proven.clone().any(|it| it.spawn_config == *history.spawn_config(target)) {
+        return None;
+    }
+    let other = proven.find(|it| it.spawn_config != *history.spawn_config(history.current));
+    let advice =
+        other.map(|it| format!(" `--to {}` goes back to the last version that has worked.", it.version));
+    Some(format!(
+        "no backend has ever worked with version {target}. If it is broken, no key can start after this rollback.{}",
+        advice.unwrap_or_default()
+    ))
+}
+
 /// Adds to a failure what has become of a key's files.
 async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
     if let (CliError::Failed(text), Some(mut files)) = (&error, files)
@@ -203,6 +219,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         return spread(&restarter, Change::Unchanged).await;
     }
     if let Some(target) = args.to.or_else(|| previous_version(&history)) {
+        if let Some(risk) = unproven_risk(&history, target).filter(|_| args.to.is_none()) {
+            warn_first(&risk, &format!("Go back to version {target}?"), out)?;
+        }
         if let Some(code) = TemplateConfig::of_shown(history.spawn_config(target)).code {
             out.note(&format!("going back to version {target}, which has the code {code}"));
         }
