@@ -4,6 +4,7 @@ use crate::common::format::{clean, duration, key, or_dash, time, word};
 use crate::common::saves::{as_of, described};
 use crate::common::{Cell, Clock, fields};
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, Save};
+use holdfast_api::files_record::is_unnamed;
 use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 use std::collections::BTreeMap;
@@ -36,7 +37,7 @@ fn age(info: &FilesInfo) -> String {
 
 /// The checkpoints that were given a name. The others stand under their ids.
 fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator<Item = (&String, &Save)> {
-    checkpoints.iter().filter(|(name, save)| **name != save.id.to_string())
+    checkpoints.iter().filter(|(name, save)| !is_unnamed(name, save))
 }
 
 pub(super) fn save_row(save: &Save, info: Option<&FilesInfo>) -> Vec<Cell> {

@@ -6,6 +6,7 @@ use crate::common::{CliError, Out};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, FilesRequest};
+use holdfast_api::files_record::is_unnamed;
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 use holdfast_files::{KeyStore, Store};
@@ -30,7 +31,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
             }
             let request = FilesRequest::new(&record.name, &record.namespace).with_checkpoint(name);
             client.forget_files_save(&request).await?;
-            if *name != save.id.to_string() {
+            if !is_unnamed(name, save) {
                 let key = key(&record.namespace, &record.name);
                 out.note(&format!("{key} has lost its checkpoint {}", clean(name)));
             }
