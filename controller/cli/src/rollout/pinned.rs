@@ -5,7 +5,7 @@ use super::{Restarted, Restarter};
 use crate::common::format::{cause, clean, count, named};
 use crate::common::saves::described;
 use holdfast_api::KeyConfig;
-use holdfast_api::files::PinnedKey;
+use holdfast_api::files::{PinnedKey, Save};
 use holdfast_api::template_versions::{TemplateHistory, UnpinRequest, watch_ms};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::ClientError;
@@ -64,17 +64,11 @@ impl Restarter<'_> {
         let info = self.client.files(&key.name, &key.namespace).await.ok()?;
         let last = info.versions.iter().rfind(|it| it.served)?.version.filter(|it| !is_target(it))?;
         let saves = self.client.files_history(&key.name, &key.namespace).await.unwrap_or_default();
-        let earlier = saves.iter().find_map(|save| {
+        let earlier = Vec::from_iter(saves.iter().filter_map(|save| {
             let period = info.version_of(save.id).filter(|it| it.served)?;
             period.version.filter(is_target).map(|version| (version, save))
-        });
-        let before = match earlier {
-            Some((version, save)) => {
-                format!("The newest save of version {version} that is still kept is {}.", described(save))
-            }
-            None => "No kept save is known to be of the version that it goes back to.".to_owned(),
-        };
-        Some(format!("The files of {} belong to version {last}. {before}", named(key)))
+        }));
+        Some(format!("The files of {} belong to version {last}. {}", named(key), last_saves(&earlier)))
     }
 
     /// Tries the current version on these keys, one at a time. Returns a line for each key that does not run with it.
@@ -120,8 +114,42 @@ impl Restarter<'_> {
     }
 }
 
+/// Names the saves to which a key can go back. `saves` has their versions too, newest first.
+fn last_saves(saves: &[(u64, &Save)]) -> String {
+    let Some((version, newest)) = saves.first() else {
+        return "No kept save is known to be of the version that it goes back to.".to_owned();
+    };
+    let mut text =
+        format!("The newest save of version {version} that is still kept is {}.", described(newest));
+    // A restore makes a new save with old content.
+    let latest = saves.iter().max_by_key(|(_, save)| save.as_of_ms);
+    if let Some((version, save)) = latest.filter(|(_, save)| save.as_of_ms > newest.as_of_ms) {
+        text += &format!(" An earlier save, of version {version}, has later writes: {}.", described(save));
+    }
+    text
+}
+
 /// "1 key keeps its version".
 pub(crate) fn keep_their_version(keys: usize) -> String {
     let verb = if keys == 1 { "keeps its" } else { "keep their" };
     format!("{} {verb} version", count(keys as u64, "key"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::files::SaveKind;
+
+    #[test]
+    fn a_restored_save_does_not_hide_one_with_later_writes() {
+        let save =
+            |id: &str, kind, as_of_ms| Save { id: id.parse().unwrap(), kind, as_of_ms, bytes: 1, files: 1 };
+        let restored = save("1-30-3000", SaveKind::Restore, 1000);
+        let before_migration = save("1-20-2000", SaveKind::End, 2000);
+        let old = save("1-10-1000", SaveKind::End, 1000);
+        let text = last_saves(&[(5, &restored), (7, &before_migration), (5, &old)]);
+        assert!(text.contains("kept is 1-30-3000") && text.contains("later writes: 1-20-2000"), "{text}");
+        let text = last_saves(&[(7, &before_migration), (5, &old)]);
+        assert!(text.contains("kept is 1-20-2000") && !text.contains("later writes"), "{text}");
+    }
 }
