@@ -206,7 +206,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
     }
     if fleet.homeless.count > 0 {
         let message = format!(
-            "the drone of these sleeping keys is gone, so their next start has their last save: {}",
+            "the drone of these sleeping keys is gone or has lost their files, so their next start has their last save: {}",
             fleet.homeless.listed()
         );
         notes.push(Finding::of(Kind::FilesHomeGone, message));
