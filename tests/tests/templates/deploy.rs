@@ -124,7 +124,7 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     let listed = site.holdfast(&["keys", "list", "--all", "--prefix", "new"], 0).await;
     assert!(listed.contains("failing") && listed.contains("exit code 2"), "{listed}");
     let history = site.holdfast(&["templates", "history", "first"], 0).await;
-    assert!(history.contains("not yet") && history.contains("exit code 2"), "{history}");
+    assert!(history.contains("has not worked yet") && history.contains("exit code 2"), "{history}");
     let status_notes_failure = async |expected| {
         wait_slowly("the status follows the version", LONG, async || {
             let status = site.holdfast(&["cluster", "status"], 0).await;
@@ -150,7 +150,7 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
 }
 
 #[tokio::test]
-async fn a_rollback_warns_only_of_a_version_that_has_never_worked() {
+async fn rollbacks_warn_of_a_version_that_has_never_worked_and_do_not_return_to_it() {
     let site = Site::start().await;
     site.tokens("old").await;
     let old = site.cluster.client().template(TEMPLATE).await.unwrap().version;
@@ -162,6 +162,11 @@ async fn a_rollback_warns_only_of_a_version_that_has_never_worked() {
     let said = site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
     assert!(!said.contains("no backend has ever worked"), "{said}");
     site.tokens("old").await;
+    // The backends run the original, which proves its copy.
+    let history = site.cluster.client().template_versions(TEMPLATE).await.unwrap();
+    assert!(history.current != old && !history.get(history.current).unwrap().unproven, "{history:?}");
+    // The second rollback has left a copy of "never started".
+    assert!(site.holdfast(&["templates", "rollback", TEMPLATE], 1).await.contains("no released version"));
 }
 
 #[tokio::test]

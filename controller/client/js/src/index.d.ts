@@ -516,6 +516,7 @@ export interface Template {
 export interface TemplateVersion extends Pick<Template, "version" | "spawn_config"> {
   state: "released" | "on_trial" | "withdrawn" | "failed";
   stored_at_ms?: number;
+  unproven?: boolean;
   cause?: string;
   backend?: string;
 }

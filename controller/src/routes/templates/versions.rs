@@ -123,22 +123,22 @@ async fn history(
     let pinned_keys = pinned.map(shown_pin).collect();
     // Keys, backends and causes may be those of another tenant.
     let sees_keys = caller.namespace().is_none();
-    let info = |(version, stored): (u64, TemplateVersion)| {
+    let all = view.template_versions(&name)?;
+    let info = |(version, stored): &(u64, TemplateVersion)| {
         let state = match stored.state {
             VersionState::Released => TemplateVersionState::Released,
             VersionState::OnTrial => TemplateVersionState::OnTrial,
             VersionState::Withdrawn => TemplateVersionState::Withdrawn,
             VersionState::Failed { .. } => TemplateVersionState::Failed,
         };
-        let unproven = state == TemplateVersionState::Released && stored.unproven.is_some();
+        let unproven = is_unproven(stored, &all);
         let (backend, cause) = stored.failure().filter(|_| sees_keys).unzip();
         let (backend, cause) = (backend.flatten().map(str::to_owned), cause.map(str::to_owned));
         let stored_at_ms = stored.stored_at_ms;
         let spawn_config = shown(&caller, &stored.template);
-        TemplateVersionInfo { version, state, stored_at_ms, unproven, cause, backend, spawn_config }
+        TemplateVersionInfo { version: *version, state, stored_at_ms, unproven, cause, backend, spawn_config }
     };
-    let (seen, hidden): (Vec<_>, Vec<_>) =
-        view.template_versions(&name)?.into_iter().partition(|(_, stored)| caller.sees(&stored.template));
+    let (seen, hidden): (Vec<_>, Vec<_>) = all.iter().partition(|(_, stored)| caller.sees(&stored.template));
     let versions = seen.into_iter().map(info).collect();
     let trial = trial.filter(|trial| hidden.iter().all(|(version, _)| *version != trial.version));
     let trial = trial.map(|trial| TrialInfo {
@@ -202,12 +202,29 @@ async fn unpin(State(app): State<App>, PathArgs(name): PathArgs<String>, write: 
     update(&app, Command::UnpinKey { template: name, key }, write).await
 }
 
-/// The newest released version whose content differs from that of `current`.
+/// Whether a released version has not worked yet, and no other with the same content is known to have.
+fn is_unproven(stored: &TemplateVersion, versions: &[(u64, TemplateVersion)]) -> bool {
+    let proves = |other: &TemplateVersion| {
+        other.state == VersionState::Released
+            && other.unproven.is_none()
+            && other.template.source_json == stored.template.source_json
+    };
+    stored.state == VersionState::Released && !versions.iter().any(|(_, other)| proves(other))
+}
+
+/// The newest released version whose content is not that of `current`, nor of a later version that was rolled back.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
-    let differs = |stored: &TemplateVersion| stored.template.source_json != current.template.source_json;
-    let found = versions.iter().find(|(_, stored)| stored.state == VersionState::Released && differs(stored));
-    found.map(|(number, _)| *number)
+    let mut left = vec![&current.template.source_json];
+    for (number, stored) in versions {
+        let content = &stored.template.source_json;
+        match stored.state {
+            VersionState::Released if !left.contains(&content) => return Some(*number),
+            VersionState::Failed { backend_id: None, .. } => left.push(content),
+            _ => {}
+        }
+    }
+    None
 }
 
 async fn roll_back(

@@ -105,10 +105,10 @@ pub struct TemplateVersionInfo {
     /// Cluster time in milliseconds. Absent if it was stored below format level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_ms: Option<u64>,
-    /// It was released without a trial, and none of its backends has worked yet. Needs format level 6.
+    /// It was released without a trial, and no backend has worked with its content yet. Needs format level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unproven: bool,
-    /// Why it has failed, or why its first start has if it is unproven. Absent if the token is restricted to one namespace.
+    /// Why it has failed, or why its first start has while no other has worked. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The backend whose failure is the `cause`. Absent if the token is restricted to one namespace.

@@ -20,7 +20,7 @@ pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), C
         vec![
             Cell::Right("VERSION", stored.version.to_string()),
             Cell::Left("STATE", state),
-            Cell::Maybe("WORKED", if stored.unproven { "not yet" } else { "" }.to_owned()),
+            Cell::Maybe("NOTE", if stored.unproven { "has not worked yet" } else { "" }.to_owned()),
             Cell::Maybe("STORED", stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default()),
             Cell::Maybe("CODE", code.map(|id| id.to_string()).unwrap_or_default()),
             Cell::Maybe(

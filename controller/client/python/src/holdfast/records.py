@@ -30,6 +30,7 @@ class TemplateVersion(_Json):
     stored_at_ms: int | None = None
     cause: str | None = None
     backend: str | None = None
+    unproven: bool = False
 
 
 @dataclass(frozen=True)

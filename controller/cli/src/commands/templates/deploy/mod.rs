@@ -17,7 +17,9 @@ use crate::rollout::decisions::TemplateKey;
 use crate::rollout::many_keys::Watching;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
-use holdfast_api::template_versions::{RollbackRequest, TemplateHistory, TemplateVersionState, watch_ms};
+use holdfast_api::template_versions::{
+    RollbackRequest, TemplateHistory, TemplateVersionInfo, TemplateVersionState, watch_ms,
+};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
@@ -162,26 +164,29 @@ fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
     checked
 }
 
-/// The version that the cluster chooses for a rollback that names none.
-fn previous_version(history: &TemplateHistory) -> Option<u64> {
-    let current = history.spawn_config(history.current);
-    let mut released = history.versions.iter().filter(|it| it.state == TemplateVersionState::Released);
-    released.find(|it| it.spawn_config != *current).map(|it| it.version)
+/// The versions that the cluster would choose for rollbacks that name none, in that order.
+fn previous_versions(history: &TemplateHistory) -> Vec<&TemplateVersionInfo> {
+    let mut left = vec![history.spawn_config(history.current)];
+    let mut previous = Vec::new();
+    for stored in &history.versions {
+        match stored.state {
+            TemplateVersionState::Released if !left.contains(&&stored.spawn_config) => previous.push(stored),
+            TemplateVersionState::Failed if stored.backend.is_none() => left.push(&stored.spawn_config),
+            _ => {}
+        }
+    }
+    previous
 }
 
-/// The risk of going back to `target`, if no backend has worked with its content.
-fn unproven_risk(history: &TemplateHistory, target: u64) -> Option<String> {
-    let mut proven =
-        history.versions.iter().filter(|it| it.state == TemplateVersionState::Released && !it.unproven);
-    if proven.clone().any(|it| it.spawn_config == *history.spawn_config(target)) {
-        return None;
-    }
-    let other = proven.find(|it| it.spawn_config != *history.spawn_config(history.current));
-    let advice =
-        other.map(|it| format!(" `--to {}` goes back to the last version that has worked.", it.version));
+/// The risk of going back to the first of these versions, if it has never worked.
+fn unproven_risk(previous: &[&TemplateVersionInfo]) -> Option<String> {
+    let target = previous.first().filter(|it| it.unproven)?.version;
+    let advice = match previous.iter().find(|it| !it.unproven) {
+        Some(proven) => format!("`--to {}` goes back to the last version that has worked.", proven.version),
+        None => "No earlier version that has worked is left.".to_owned(),
+    };
     Some(format!(
-        "no backend has ever worked with version {target}. If it is broken, no key can start after this rollback.{}",
-        advice.unwrap_or_default()
+        "no backend has ever worked with version {target}. If it is broken, new keys cannot start after this rollback. {advice}"
     ))
 }
 
@@ -218,8 +223,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         }
         return spread(&restarter, Change::Unchanged).await;
     }
-    if let Some(target) = args.to.or_else(|| previous_version(&history)) {
-        if let Some(risk) = unproven_risk(&history, target).filter(|_| args.to.is_none()) {
+    let previous = previous_versions(&history);
+    if let Some(target) = args.to.or(previous.first().map(|it| it.version)) {
+        if let Some(risk) = unproven_risk(&previous).filter(|_| args.to.is_none()) {
             warn_first(&risk, &format!("Go back to version {target}?"), out)?;
         }
         if let Some(code) = TemplateConfig::of_shown(history.spawn_config(target)).code {
