@@ -56,7 +56,7 @@ pub(crate) struct DeployArgs {
 pub(crate) struct RollbackArgs {
     /// Name of the template
     name: String,
-    /// The version to go back to; by default the newest released one with other content
+    /// The version to go back to; by default the newest released one with other content that no rollback has left
     #[arg(long, value_name = "VERSION")]
     to: Option<u64>,
     /// Go back to that version even if it has failed or was never released
