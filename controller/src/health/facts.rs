@@ -9,6 +9,7 @@ use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::template_versions::PINNED_KEYS_LISTED_MAX;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
+use holdfast_state::access::RevocationReads;
 use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
 use holdfast_state::files::{CodeReads, FileReads};
@@ -76,7 +77,8 @@ pub struct Fleet {
 pub struct FailedVersion {
     pub template: String,
     pub version: u64,
-    pub backend_id: String,
+    /// The backend that has failed, unless it or its key has been deleted.
+    pub backend_id: Option<String>,
     pub cause: String,
 }
 
@@ -202,22 +204,24 @@ impl Fleet {
         name: &str,
         current: u64,
     ) -> Result<(), StateError> {
-        let failed = |version, backend_id, cause| FailedVersion {
-            template: name.to_owned(),
-            version,
-            backend_id,
-            cause,
+        let failed = |version, backend_id: String, cause| -> Result<_, StateError> {
+            let has_output = match view.backend(&backend_id)? {
+                Some(backend) => backend.token >= view.deleted_at_index(&backend.key)?,
+                None => false,
+            };
+            let backend_id = has_output.then_some(backend_id);
+            Ok(FailedVersion { template: name.to_owned(), version, backend_id, cause })
         };
         if let Some((version, backend_id, cause)) = view.failed_trial(name, current)?
             && let Some((ended_ms, _)) = view.backend(&backend_id)?.and_then(|mut it| it.history.pop())
             && self.now_ms.saturating_sub(ended_ms) < FAILED_TRIAL_NOTED_MS
         {
-            self.failed_trials.push(failed(version, backend_id, cause));
+            self.failed_trials.push(failed(version, backend_id, cause)?);
         }
         if let Some(Unproven::Failing { backend_id, cause }) =
             view.template_version(name, current)?.and_then(|stored| stored.unproven)
         {
-            self.failing_versions.push(failed(current, backend_id, cause));
+            self.failing_versions.push(failed(current, backend_id, cause)?);
         }
         Ok(())
     }

@@ -111,12 +111,17 @@ pub fn judge(fleet: &Fleet) -> Health {
         Finding::of(Kind::VersionOnTrial, format!("version {version} of template {name} is on trial"))
     };
     notes.extend(fleet.trials.iter().map(trial));
-    notes.extend(failed_versions(Kind::TrialFailed, "has failed its trial", &fleet.failed_trials));
-    notes.extend(failed_versions(
-        Kind::VersionFailing,
-        "has failed to start, and never worked",
-        &fleet.failing_versions,
-    ));
+    for failed in &fleet.failed_trials {
+        notes.push(failed_version(fleet, Kind::TrialFailed, "has failed its trial", failed));
+    }
+    for failed in &fleet.failing_versions {
+        notes.push(failed_version(
+            fleet,
+            Kind::VersionFailing,
+            "has failed to start, and never worked",
+            failed,
+        ));
+    }
     for (name, keys) in &fleet.pinned {
         let message = format!("keys of template {name} are pinned to another version: {}", keys.listed());
         let advice = format!(
@@ -127,11 +132,14 @@ pub fn judge(fleet: &Fleet) -> Health {
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
 }
 
-fn failed_versions(kind: Kind, what: &str, versions: &[FailedVersion]) -> impl Iterator<Item = Finding> {
-    versions.iter().map(move |FailedVersion { template, version, backend_id, cause }| {
-        Finding::of(kind, format!("version {version} of template {template} {what}: {cause}"))
-            .with_advice(format!("see `holdfast backends logs {backend_id}`, and deploy a fix"))
-    })
+fn failed_version(fleet: &Fleet, kind: Kind, what: &str, failed: &FailedVersion) -> Finding {
+    let FailedVersion { template, version, backend_id, cause } = failed;
+    let advice = match (fleet.trials.iter().find(|(name, _)| name == template), backend_id) {
+        (Some((_, next)), _) => format!("version {next} replaces it if it passes its trial"),
+        (None, Some(id)) => format!("see `holdfast backends logs {id}`, and deploy a fix"),
+        (None, None) => "deploy a fix".to_owned(),
+    };
+    Finding::of(kind, format!("version {version} of template {template} {what}: {cause}")).with_advice(advice)
 }
 
 fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Finding>) {

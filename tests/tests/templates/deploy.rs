@@ -125,17 +125,24 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     assert!(listed.contains("failing") && listed.contains("exit code 2"), "{listed}");
     let history = site.holdfast(&["templates", "history", "first"], 0).await;
     assert!(history.contains("has not worked yet") && history.contains("exit code 2"), "{history}");
-    let status_notes_failure = async |expected| {
+    let status_has = async |text: &str, expected| {
         wait_slowly("the status follows the version", LONG, async || {
             let status = site.holdfast(&["cluster", "status"], 0).await;
-            let is_noted = status.contains("first has failed to start, and never worked: exit code 2");
-            if is_noted == expected { Ok(()) } else { Err(status) }
+            if status.contains(text) == expected { Ok(()) } else { Err(status) }
         })
         .await;
     };
-    status_notes_failure(true).await;
+    let note = "first has failed to start, and never worked: exit code 2";
+    status_has(note, true).await;
+    status_has("backends logs", true).await;
+    // The next key would fail too, but the output is gone.
+    site.holdfast(&["keys", "delete", "new", "--yes"], 0).await;
+    status_has("backends logs", false).await;
+    status_has(note, true).await;
 
     std::fs::write(&file, json!({"executable": {"command": ["sleep", "600"]}}).to_string()).unwrap();
+    site.holdfast(&["templates", "deploy", "first", file.to_str().unwrap(), "--when-idle"], 0).await;
+    status_has("replaces it if it passes its trial", true).await;
     site.holdfast(&["templates", "put", "first", file.to_str().unwrap()], 0).await;
     site.holdfast(&["connect", "--key", "new", "--template", "first"], 0).await;
     let said = deploy(json!(site.version("fix").spawn_config("").executable), &[], 0).await;
@@ -146,7 +153,7 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     let said =
         site.holdfast(&["templates", "rollback", "first", "--to", &first.version.to_string()], 1).await;
     assert!(said.contains("has failed"), "{said}");
-    status_notes_failure(false).await;
+    status_has(note, false).await;
 }
 
 #[tokio::test]
