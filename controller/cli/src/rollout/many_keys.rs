@@ -1,7 +1,6 @@
 //! Restarts many keys, one at a time, and goes back from a version that turns out broken.
 
 use super::decisions::{TemplateKey, is_broken, is_worth_going_back, key_id};
-use super::pinned::keep_their_version;
 use super::{RETRY, Restarted, Restarter};
 use crate::common::format::{cause, count, first_few, named};
 use crate::common::{CliError, progress};
@@ -239,9 +238,11 @@ impl Restarter<'_> {
 
 impl Rollout {
     pub(crate) fn summary(&self) -> String {
-        let mut text = format!("{} restarted", count(self.restarted, "backend"));
-        if !self.pinned.is_empty() {
-            text += &format!(", but {}", keep_their_version(self.pinned.len()));
+        let pinned = self.pinned.len() as u64;
+        let mut text = format!("{} restarted", count(self.restarted.saturating_sub(pinned), "backend"));
+        if pinned > 0 {
+            let whose = if pinned == 1 { "its" } else { "their" };
+            text += &format!(" with it, and {pinned} with {whose} previous version");
         }
         text.extend(self.failing.iter().map(|failing| format!("\n{failing}")));
         if let Some(setback) = &self.stopped_by {

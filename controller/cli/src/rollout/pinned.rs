@@ -2,7 +2,7 @@
 
 use super::decisions::{TemplateKey, key_id};
 use super::{Restarted, Restarter};
-use crate::common::format::{cause, clean, count, named};
+use crate::common::format::{cause, clean, named};
 use crate::common::saves::described;
 use holdfast_api::KeyConfig;
 use holdfast_api::files::{PinnedKey, Save};
@@ -127,12 +127,6 @@ fn last_saves(saves: &[(u64, &Save)]) -> String {
         text += &format!(" An earlier save, of version {version}, has later writes: {}.", described(save));
     }
     text
-}
-
-/// "1 key keeps its version".
-pub(crate) fn keep_their_version(keys: usize) -> String {
-    let verb = if keys == 1 { "keeps its" } else { "keep their" };
-    format!("{} {verb} version", count(keys as u64, "key"))
 }
 
 #[cfg(test)]
