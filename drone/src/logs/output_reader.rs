@@ -70,7 +70,14 @@ fn read_to(
         // Looked at first, so that nothing that it wrote before its end is missed.
         let is_over = !dirs.is_guarded(backend);
         copy(&mut file, sender)?;
-        let present = open(&path)?;
+        let present = match open(&path) {
+            // Where the guard cannot make a hard link, the path is missing while it begins a new file.
+            Err(error) if error.kind() == ErrorKind::NotFound && !is_over => {
+                thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            present => present?,
+        };
         if present.metadata()?.ino() != file.metadata()?.ino() {
             // The guard has begun a new file, so the old one is complete.
             copy(&mut file, sender)?;
@@ -226,8 +233,11 @@ mod tests {
         let mut file = OpenOptions::new().append(true).open(&path).unwrap();
         file.write_all(b"two\n").unwrap();
         fs::rename(&path, older(&path)).unwrap();
+        assert_eq!(output.recv().await.unwrap().unwrap(), b"two\n");
+        // The reader finds no file at the path.
+        tokio::time::sleep(2 * POLL_INTERVAL).await;
         fs::write(&path, "three\n").unwrap();
         drop(guard);
-        assert_eq!(rest(output).await, "two\nthree\n");
+        assert_eq!(rest(output).await, "three\n");
     }
 }
