@@ -322,12 +322,14 @@ mod tests {
 
     const OWN: &str = "/data/backends/mine/work";
 
-    /// Until a look succeeds, which one at an ending process does not.
+    /// Unreadable processes count as unmarked. Otherwise any that is ending on the machine would fail the hunt, and hide
+    /// what it has killed.
     fn hunt(family: &Family, since: u64) -> bool {
+        let mark_of = |pid| Ok(processes::variable(pid, ENV_BACKEND_DIR).unwrap_or_default());
         (0..500)
             .find_map(|_| {
                 std::thread::sleep(Duration::from_millis(10));
-                family.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), OWN, since).ok()
+                family.hunt_by(mark_of, OWN, since).ok()
             })
             .unwrap()
     }
