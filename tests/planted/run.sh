@@ -14,6 +14,9 @@ diff <(sed -n '/^bugs! {/,/^}/ s/^    \(\w*\),$/\1/p' raft-store/common/types/sr
 
 "${nextest[@]}" -E "($(tier quick)) & test(/::($(cut -d' ' -f2 <<<"$table" | sort -u | paste -sd '|'))$/)"
 
+# A property test would save its failure in the source tree, where it looks like a failure of the real code.
+export PROPTEST_DISABLE_FAILURE_PERSISTENCE=1
+
 failed=0
 echo "| bug | noticed by |"
 echo "| --- | --- |"
