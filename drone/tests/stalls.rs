@@ -12,7 +12,8 @@ use nix::sys::stat::Mode;
 use nix::unistd::{Pid, mkfifo};
 use serde_json::json;
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// Stops a drone and our own processes below it. They are killed when this is dropped.
@@ -36,6 +37,29 @@ impl Drop for Stopped {
         for pid in &self.0 {
             let _ = kill(*pid, Signal::SIGKILL);
         }
+    }
+}
+
+/// Makes some system calls hang, in some processes and their later children, until this is dropped.
+struct Hanging(Child);
+
+impl Hanging {
+    fn calls_on(path: &Path, calls: &str, pids: &[i32]) -> Self {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", "-e", &format!("inject={calls}:delay_enter=25s"), "-P"]);
+        strace.arg(path).args(pids.iter().map(|pid| format!("-p{pid}")));
+        let mut hanging = Self(strace.stderr(Stdio::piped()).spawn().unwrap());
+        let said = BufReader::new(hanging.0.stderr.as_mut().unwrap()).lines();
+        let attached = said.map(Result::unwrap).filter(|line| line.contains("attached"));
+        assert_eq!(attached.take(pids.len()).count(), pids.len());
+        hanging
+    }
+}
+
+impl Drop for Hanging {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
@@ -86,18 +110,30 @@ async fn a_container_ends_in_time_while_the_removal_of_its_permit_hangs() {
     let mut fake = Fake::start(container_lease()).await;
     let (drone, backend) = (ground.drone(&fake), "ba-permit-hangs");
     let (mut conn, permit) = (fake.conn().await, dir_of(&drone.data_dir, backend).join("permit"));
-    let mut strace = Command::new("strace");
-    strace.args(["-f", "-o", "/dev/null", "-e", "inject=unlink,unlinkat:delay_enter=25s", "-P"]).arg(&permit);
-    let mut strace =
-        strace.args(["-p", &drone.process.id().to_string()]).stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(strace.stderr.take().unwrap()).lines();
-    assert!(said.any(|line| line.unwrap().contains("attached")));
+    let _hanging = Hanging::calls_on(&permit, "unlink,unlinkat", &[drone.process.id().cast_signed()]);
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     drone.signal(Signal::SIGKILL);
     ends_within(backend, container_lease().hard_terminate_ms).await;
     assert!(permit.exists(), "its removal has not hung");
-    strace.kill().unwrap();
-    strace.wait().unwrap();
+}
+
+/// A scan takes seconds on a busy machine with many processes, above all when every guard begins one at the same deadline.
+#[tokio::test]
+async fn a_container_ends_in_time_while_scans_of_the_processes_hang() {
+    let Some(ground) = Ground::new() else { return };
+    let mut fake = Fake::start(container_lease()).await;
+    let (drone, backend) = (ground.drone(&fake), "ba-scans-hang");
+    let mut conn = fake.conn().await;
+    ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
+    let guard = drone.guard().as_raw();
+    let [watchdog] = processes::descendants(&processes::all().unwrap(), guard)[..] else {
+        panic!("the guard has one child")
+    };
+    let _hanging = Hanging::calls_on(Path::new("/proc"), "getdents64", &[guard, watchdog.pid]);
+    drone.signal(Signal::SIGKILL);
+    ends_within(backend, container_lease().hard_terminate_ms).await;
+    let call = std::fs::read_to_string(format!("/proc/{guard}/syscall")).unwrap();
+    assert!(call.starts_with(&format!("{} ", libc::SYS_getdents64)), "its scan has not hung: {call}");
 }
 
 #[tokio::test]

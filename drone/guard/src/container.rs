@@ -69,7 +69,7 @@ pub(super) fn guard(
     let timeline = Timeline::new(arm.update);
     let deadline = SharedDeadline::new(timeline.hard_at())?;
     precedence::wake_promptly(Pid::this());
-    let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target));
+    let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target, &deadline));
     // Everything is forked.
     holdfast_logging::allow_thread();
     let mut commands = Commands::bind(&arm);
@@ -208,7 +208,7 @@ struct Waited {
 struct ContainerGuard {
     target: ContainerTarget,
     timeline: Timeline,
-    /// The timeline's hard deadline, for the watchdog.
+    /// The timeline's hard deadline and the container's init, for the watchdog.
     deadline: SharedDeadline,
     remains: Remains,
     latest: Update,
@@ -437,6 +437,7 @@ impl ContainerGuard {
     }
 
     fn runs(&mut self, init: Init) {
+        self.deadline.set_container_init(init.pid);
         report(&Report::Started { pid: init.pid });
         self.seen = true;
         self.phase = Phase::Running(init);

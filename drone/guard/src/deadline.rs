@@ -2,14 +2,20 @@
 
 use std::io;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 /// The hard deadline, in milliseconds of `CLOCK_BOOTTIME`. Forked children see every change.
 ///
 /// Unlike a pipe, a shared page delivers a change without the other process running, even if it is stopped.
 #[derive(Debug)]
 pub struct SharedDeadline {
-    hard_boot_ms: NonNull<AtomicI64>,
+    page: NonNull<Page>,
+}
+
+struct Page {
+    hard_boot_ms: AtomicI64,
+    /// 0 until it is known.
+    container_init: AtomicI32,
 }
 
 impl SharedDeadline {
@@ -19,7 +25,7 @@ impl SharedDeadline {
         let page = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
-                size_of::<AtomicI64>(),
+                size_of::<Page>(),
                 libc::PROT_READ | libc::PROT_WRITE,
                 libc::MAP_SHARED | libc::MAP_ANONYMOUS,
                 -1,
@@ -29,26 +35,36 @@ impl SharedDeadline {
         if page == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let Some(page) = NonNull::new(page.cast::<AtomicI64>()) else {
+        let Some(page) = NonNull::new(page.cast::<Page>()) else {
             return Err(io::Error::other("the shared page is at address 0"));
         };
-        let shared = Self { hard_boot_ms: page };
+        let shared = Self { page };
         shared.set(hard_boot_ms);
         Ok(shared)
     }
 
     /// Moves it.
     pub fn set(&self, hard_boot_ms: i64) {
-        self.atomic().store(hard_boot_ms, Ordering::SeqCst);
+        self.page().hard_boot_ms.store(hard_boot_ms, Ordering::SeqCst);
     }
 
     /// Where it stands.
     pub fn get(&self) -> i64 {
-        self.atomic().load(Ordering::SeqCst)
+        self.page().hard_boot_ms.load(Ordering::SeqCst)
     }
 
-    fn atomic(&self) -> &AtomicI64 {
-        // SAFETY: the page is aligned, initially zero, only accessed as this atomic, and never unmapped.
-        unsafe { self.hard_boot_ms.as_ref() }
+    /// Records which process to kill first at the deadline.
+    pub fn set_container_init(&self, pid: i32) {
+        self.page().container_init.store(pid, Ordering::SeqCst);
+    }
+
+    /// The pid of the container's init, once the guard has found it. Another process may have that pid by now.
+    pub fn container_init(&self) -> Option<i32> {
+        Some(self.page().container_init.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
+    }
+
+    fn page(&self) -> &Page {
+        // SAFETY: the page is aligned, initially zero, only accessed as these atomics, and never unmapped.
+        unsafe { self.page.as_ref() }
     }
 }

@@ -4,6 +4,7 @@
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
+use crate::container_processes::Init;
 use crate::deadline::SharedDeadline;
 use crate::forked::{detach, exit_now};
 use crate::hunt::{Hunt, Remains};
@@ -75,8 +76,14 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
 }
 
 /// What the watchdog of a container does when its time has come.
-pub(crate) fn end_container(target: &ContainerTarget) {
-    let remains = Remains::new(&target.id, Some(target.permit.clone()));
+pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline) {
+    // The hunt reads all of `/proc` before it kills, which takes seconds on a busy machine with many processes.
+    let init = deadline.container_init().and_then(|pid| Init::open(&target.id, pid).ok()?);
+    if let Some(init) = &init {
+        // If this fails, the hunt tries again.
+        let _ = init.signal(libc::SIGKILL);
+    }
+    let remains = Remains::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
     loop {
         Hunt::run(|| remains.look());
         // What the engine says runs, and was never seen here, the engine alone can end.
