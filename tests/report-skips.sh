@@ -2,7 +2,7 @@
 # Runs a test command, and then names the tests that called `skip` (tests/support/src/skip.rs). The runner counts them as passed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-list=${CARGO_TARGET_DIR:-target}/debug/deps/skipped-tests
+list=${CARGO_TARGET_DIR:-target}/debug/skipped-tests
 report=target/nextest/default/junit.xml
 
 rm -f "$list" "$report"

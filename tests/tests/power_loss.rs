@@ -415,7 +415,7 @@ async fn cut_all_controllers(file_system: FileSystem) {
         let backend = cluster.backend();
         let acknowledged = Arc::clone(&acknowledged);
         clients.spawn(async move {
-            for number in 0_u64.. {
+            for number in 0..u64::MAX {
                 let key = format!("key-{client}-{number}");
                 let body = serde_json::to_vec(&backend.request(&key)).unwrap();
                 match http.send(Method::POST, &url, &[], Some(body)).await {

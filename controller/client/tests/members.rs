@@ -8,7 +8,6 @@ use futures::{StreamExt, stream};
 use holdfast_api::http::MEMBERS_HEADER;
 use holdfast_client::{Client, KeyWatch};
 use holdfast_fake_controller::{Fake, json, sse};
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +28,7 @@ async fn follows_a_replacement(filler: Option<&'static str>) {
                 (!has_listed.load(Ordering::Relaxed)).then_some(((), has_listed))
             });
             let chunks = ticks.flat_map(move |()| stream::iter(filler));
-            Response::new(Body::from_stream(chunks.map(Ok::<_, Infallible>)))
+            Response::new(Body::from_stream(chunks.map(Ok::<_, !>)))
         } else if asked.line.contains("/ctrl/cluster") {
             has_listed.store(true, Ordering::Relaxed);
             json(&listing)

@@ -19,7 +19,6 @@ use holdfast_tables::codec::FORMAT_LEVEL_COPIES;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
 use holdfast_types::planted::{Bug, planted};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -236,7 +235,7 @@ impl<'a> Maintenance<'a> {
     }
 
     /// Returns once the directory has to be opened anew.
-    async fn run(&mut self) -> Result<Infallible> {
+    async fn run(&mut self) -> Result<!> {
         let own = &self.completer.own;
         let mut checked_at = Instant::now();
         let mut written_at = Instant::now();

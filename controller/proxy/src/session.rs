@@ -29,7 +29,6 @@ use holdfast_link::discovery::{Discovery, Message, Purpose, Socket, SocketError,
 use holdfast_link::interfaces;
 use holdfast_types::names::is_same_cluster;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -340,7 +339,7 @@ impl Session {
         }
     }
 
-    async fn report_undelivered(&self, diagnostics: &mpsc::Sender<MessageFromProxy>) -> Infallible {
+    async fn report_undelivered(&self, diagnostics: &mpsc::Sender<MessageFromProxy>) -> ! {
         let mut was_empty = true;
         loop {
             let report = self.proxy.undelivered.report(std::time::Instant::now());
@@ -354,12 +353,8 @@ impl Session {
     }
 
     /// Acknowledges each update of the certificates, and reports changes after the first.
-    async fn report_certificates(
-        &self,
-        diagnostics: &mpsc::Sender<MessageFromProxy>,
-        updated: &Notify,
-    ) -> Infallible {
-        let Some(certificates) = &self.proxy.certificates else { return pending().await };
+    async fn report_certificates(&self, diagnostics: &mpsc::Sender<MessageFromProxy>, updated: &Notify) -> ! {
+        let Some(certificates) = &self.proxy.certificates else { pending().await };
         updated.notified().await;
         loop {
             let report = certificates.report();
@@ -386,7 +381,7 @@ async fn read_interfaces() -> BTreeSet<IpAddr> {
     tokio::task::spawn_blocking(interfaces::addresses).await.unwrap_or_default()
 }
 
-async fn follow_interfaces(latest: watch::Sender<BTreeSet<IpAddr>>) -> Infallible {
+async fn follow_interfaces(latest: watch::Sender<BTreeSet<IpAddr>>) -> ! {
     loop {
         sleep(INTERFACES_INTERVAL).await;
         let addresses = read_interfaces().await;

@@ -23,7 +23,6 @@ use holdfast_state::entry::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
@@ -69,9 +68,9 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
 pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         let connection = parts.extensions.get::<ConnectInfo<SocketAddr>>();
         let by_address = connection.map(|ConnectInfo(from)| Client::at(from.ip()));
         Ok(Self(token_holder(parts).or(by_address)))

@@ -10,7 +10,6 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use holdfast_api::http::REQUEST_ID_HEADER;
 use holdfast_api::{ApiErrorKind, request_id};
-use std::convert::Infallible;
 
 pub struct NamedRequest {
     request_id: String,
@@ -41,9 +40,9 @@ impl NamedRequest {
 pub struct RequestId(pub Option<String>);
 
 impl<S: Sync> FromRequestParts<S> for RequestId {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(Self(request_id::of(&parts.headers).map(str::to_owned)))
     }
 }

@@ -9,7 +9,6 @@ use crate::settings::expected::{Expected, Members};
 use holdfast_api::FieldError;
 use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// Pause between two attempts.
@@ -21,7 +20,7 @@ const LISTEN_FIRST: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// On the first member, runs the init once all members wait. The caller drops it on becoming a member.
-pub async fn form(waiting: &Waiting, settings: &Settings) -> Infallible {
+pub async fn form(waiting: &Waiting, settings: &Settings) -> ! {
     if let Some(members) = settings.expected.led_members()
         && let Err(why) = repeat_init(waiting, settings, members).await
     {

@@ -12,7 +12,6 @@ use holdfast_api::proxy::MessageToProxy;
 use holdfast_state::certificates::{CertificateReads, TlsPems, TlsSettings};
 use holdfast_state::proxies::ProxyReads;
 use holdfast_tables::{ReadState, StateError, View};
-use std::convert::Infallible;
 use std::time::Instant;
 use tokio::sync::{mpsc, watch};
 
@@ -104,7 +103,7 @@ pub async fn run(
     cursor: Option<String>,
     status: watch::Sender<ProxyCertificates>,
     out: mpsc::Sender<Message>,
-) -> Result<Infallible, End> {
+) -> Result<!, End> {
     status.send_modify(|status| status.is_fed = true);
     let mut responses = status.subscribe();
     let mut changes = app.wakeups.subscribe(Topic::Tls);

@@ -27,7 +27,6 @@ use holdfast_api::proxy::{MessageToProxy, ProxyHandshake};
 use holdfast_api::reach::ProgramKind;
 use holdfast_state::proxies::ConnectedProxy;
 use session::ProxySession;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
@@ -121,7 +120,7 @@ async fn send_aliases(
     mut names: watch::Receiver<ClusterNames>,
     cluster: String,
     out: mpsc::Sender<Message>,
-) -> Infallible {
+) -> ! {
     loop {
         let mut aliases = names.borrow_and_update().hosts(cluster.clone());
         aliases.retain(|host| *host != cluster);
@@ -132,7 +131,7 @@ async fn send_aliases(
             let _ = out.send(Message::Text(text.into())).await;
         }
         if names.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

@@ -359,7 +359,7 @@ async fn serve_connection(
         async move {
             let response: Response<Body> = response.await?;
             connection.stop_waiting();
-            Ok::<_, std::convert::Infallible>(response.map(|body| ResponseBody { body, connection }))
+            Ok::<_, !>(response.map(|body| ResponseBody { body, connection }))
         }
     });
     let mut http = http1::Builder::new();

@@ -322,7 +322,6 @@ mod tests {
     use holdfast_api::LeaseConfig;
     use holdfast_state::backends::{ActionRecord, Launch};
     use serde_json::json;
-    use std::convert::Infallible;
 
     fn due(index: u64, action: PendingAction) -> DueAction {
         let backend = test_records::backend();
@@ -337,7 +336,7 @@ mod tests {
     /// A state with these actions due.
     fn state(
         indexes: impl IntoIterator<Item = u64>,
-    ) -> impl Fn(Option<At>, usize) -> Result<Vec<DueAction>, Infallible> {
+    ) -> impl Fn(Option<At>, usize) -> Result<Vec<DueAction>, !> {
         let indexes: Vec<u64> = indexes.into_iter().collect();
         move |after, limit| {
             let after = after.map_or(0, |(index, _)| index);
@@ -345,7 +344,7 @@ mod tests {
         }
     }
 
-    fn indexes(due: Result<Vec<DueAction>, Infallible>) -> Vec<u64> {
+    fn indexes(due: Result<Vec<DueAction>, !>) -> Vec<u64> {
         due.unwrap().into_iter().map(|action| action.index).collect()
     }
 
@@ -432,7 +431,7 @@ mod tests {
             let plane = SpawnTarget::Session { session: "s".into(), address: "10.0.0.1".into() };
             let all = [due(1, spawn(plane)), due(2, end())];
             let after = after.map_or(0, |(index, _)| index);
-            Ok::<_, Infallible>(all.into_iter().filter(|a| a.index > after).take(limit).collect::<Vec<_>>())
+            Ok::<_, !>(all.into_iter().filter(|a| a.index > after).take(limit).collect::<Vec<_>>())
         };
         assert_eq!(indexes(tracker.fresh(start, 9, look)), [1, 2]);
         assert_eq!(indexes(tracker.again(start + RESEND_AFTER, 9, look)), [2]);

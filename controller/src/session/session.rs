@@ -34,7 +34,6 @@ use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_link::flow_control::Parts;
 use holdfast_state::drones::{HeartbeatItem, RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
 use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
-use std::convert::Infallible;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
@@ -208,7 +207,7 @@ impl Session {
         early: Vec<Message>,
         stream: &mut SplitStream<WebSocket>,
         bytes: &EarlyBytes,
-    ) -> Result<Infallible, End> {
+    ) -> Result<!, End> {
         for frame in early {
             self.frame(Some(Ok(frame)))?;
         }

@@ -32,7 +32,6 @@ use namespace_turns::{DueRange, NamespaceTurns};
 use rand::Rng;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use unsaved_alarms::keep_settling;
@@ -317,7 +316,7 @@ async fn keep_starting(app: App) {
 }
 
 /// Starts can wait for seconds behind connects, which must not delay the alarms of running backends.
-async fn keep_ringing(app: &App) -> Infallible {
+async fn keep_ringing(app: &App) -> ! {
     loop {
         tokio::time::sleep(START_INTERVAL).await;
         alarms::ring(app).await;

@@ -26,7 +26,8 @@ pub(crate) fn mode_on_disk(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> u32 {
     match rustix::fs::lgetxattr(path.as_slice(), ATTRIBUTE, &mut acl[..]) {
         // A version of four bytes is followed by the entries: a tag, the rights, and an id.
         Ok(len) => {
-            match acl.get(4..len).unwrap_or_default().chunks_exact(8).find(|it| it[..2] == GROUP_TAG) {
+            let (entries, _) = acl.get(4..len).unwrap_or_default().as_chunks::<8>();
+            match entries.iter().find(|it| it[..2] == GROUP_TAG) {
                 Some(entry) => limited(mode, entry[2].into()),
                 None => mode,
             }

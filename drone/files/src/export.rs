@@ -10,7 +10,6 @@ use crate::progress::Progress;
 use crate::store::KeyStore;
 use crate::tree::{FileExtent, Kind, Node, ROOT, Tree};
 use holdfast_types::files::SaveId;
-use std::convert::Infallible;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +73,7 @@ impl KeyStore {
 
     /// Shows the store that the save is still being read, however long its reader pauses, and also after
     /// the controllers have restarted. It runs until it is dropped.
-    pub async fn hold(&self, save: SaveId) -> Infallible {
+    pub async fn hold(&self, save: SaveId) -> ! {
         loop {
             tokio::time::sleep(HOLD_INTERVAL).await;
             // A lasting failure shows in the reader's own requests.

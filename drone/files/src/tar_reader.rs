@@ -199,7 +199,7 @@ impl<R: Read> TarReader<R> {
         member.path = sparse_name.unwrap_or(member.path);
         member.size = sparse_size.unwrap_or(stored);
         member.segments = match sparse_size {
-            Some(_) => map.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect(),
+            Some(_) => map.as_chunks().0.iter().map(|&[offset, len]| (offset, len)).collect(),
             None => vec![(0, stored)],
         };
         let end = (member.segments.iter())

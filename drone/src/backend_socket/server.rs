@@ -12,7 +12,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -152,10 +151,7 @@ async fn serve(socket: Arc<BackendSocket>, mut stream: UnixStream, permits: Perm
     linger(stream).await;
 }
 
-async fn respond(
-    socket: Arc<BackendSocket>,
-    request: Request<Incoming>,
-) -> Result<Response<String>, Infallible> {
+async fn respond(socket: Arc<BackendSocket>, request: Request<Incoming>) -> Result<Response<String>, !> {
     let (head, body) = request.into_parts();
     let result = match read_body(body).await {
         Ok(body) => socket.route(&head.method, &head.uri, &body).await,

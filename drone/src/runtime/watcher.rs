@@ -5,7 +5,6 @@ use super::guard_process::{Guard, GuardProcess, send_part};
 use holdfast_agent::{Desired, DroneClock, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
-use std::convert::Infallible;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
@@ -205,7 +204,7 @@ pub(crate) async fn acknowledge_renewals(
     mut desired: watch::Receiver<Desired>,
     clock: DroneClock,
     observations: &mpsc::Sender<Observation>,
-) -> Infallible {
+) -> ! {
     while desired.changed().await.is_ok() {
         let latest = *desired.borrow_and_update();
         tell(observations, holds(latest, clock)).await;

@@ -8,7 +8,6 @@ use holdfast_api::delivery::TEST_PORT_BYTES;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::network::Egress;
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -92,7 +91,7 @@ impl TestPort {
         }
     }
 
-    async fn accept(&self) -> Infallible {
+    async fn accept(&self) -> ! {
         let mut exchanges = FuturesUnordered::new();
         loop {
             tokio::select! {

@@ -12,7 +12,6 @@ use openraft::errors::MembershipError;
 use openraft::impls::leader_id_std;
 use openraft::membership::{RaftMembership, RaftMembershipEdit};
 use openraft::{ChangeMembers, RaftTypeConfig};
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
@@ -80,9 +79,9 @@ impl fmt::Display for JointChange {
 }
 
 impl RaftMembershipEdit<Membership> for JointChange {
-    type Error = Infallible;
+    type Error = !;
 
-    fn apply(self, now: &Membership, retain: bool) -> Result<Membership, MembershipError<u64, Infallible>> {
+    fn apply(self, now: &Membership, retain: bool) -> Result<Membership, MembershipError<u64, !>> {
         let goal = self.0.apply(now, retain)?;
         let keeps_voters = now.get_joint_config().last() == goal.get_joint_config().last();
         Ok(if keeps_voters { goal } else { now.joint_with(&goal) })

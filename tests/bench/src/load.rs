@@ -89,7 +89,6 @@ fn micros(time: Duration) -> u64 {
 
 impl Default for Times {
     fn default() -> Self {
-        #[expect(clippy::expect_used, reason = "the bounds are constants")]
         Self(Histogram::new_with_bounds(1, micros(TIME_MAX), 3).expect("a histogram"))
     }
 }

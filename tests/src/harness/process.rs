@@ -3,6 +3,7 @@
 use super::machine::{Machine, PowerCut};
 use super::namespace::Namespace;
 use super::wait::{LONG, wait_until};
+use holdfast_test_support::target_dir;
 use holdfast_test_support::wait_until_stopped;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
@@ -18,13 +19,6 @@ use std::time::Duration;
 
 /// How much of a log is shown, in lines.
 const LOG_TAIL_LINES: usize = 60;
-
-/// The directory of the binaries, such as `target/debug`.
-pub(super) fn target_dir() -> PathBuf {
-    let this = std::env::current_exe().expect("the path of this test");
-    let dir = this.parent().expect("a directory of this test");
-    if dir.ends_with("deps") { dir.parent().expect("a parent of deps").to_owned() } else { dir.to_owned() }
-}
 
 /// `target/tmp`, as Cargo's `CARGO_TARGET_TMPDIR`.
 pub fn target_tmp() -> PathBuf {

@@ -5,7 +5,6 @@ use super::frames::SimError;
 use super::identity::{Identity, LocalClock};
 use super::lean::LeanDrone;
 use super::manual::RECONNECT_PAUSE;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,7 +35,7 @@ async fn run(urls: Vec<String>, identity: Identity) {
     }
 }
 
-async fn session(drone: &mut LeanDrone) -> Result<Infallible, SimError> {
+async fn session(drone: &mut LeanDrone) -> Result<!, SimError> {
     let tick_every = TICK_MAX.min(drone.renew_after / 8);
     drone.set_heartbeat(tick_every);
     loop {

@@ -171,7 +171,7 @@ impl<'a> FileKeys<'a> {
 
     /// Any command may fail. It never returns.
     async fn run_commands(&self) {
-        for turn in 0.. {
+        for turn in 0..usize::MAX {
             if self.site.write_by_command(KEPT, turn).await.is_ok() {
                 self.commands.fetch_add(1, Ordering::Relaxed);
             }
@@ -196,7 +196,7 @@ impl<'a> FileKeys<'a> {
 
     /// Restores the last save whenever [`WAITING`] has lost its home, which gives up no acknowledged write. It never returns.
     async fn end_waits(&self) {
-        for turn in 0.. {
+        for turn in 0..usize::MAX {
             sleep(OPERATOR_POLL).await;
             if self.site.files_of(WAITING).await.is_ok_and(|files| files.state == FilesState::Lost) {
                 let body = Some(json!({"name": WAITING}));

@@ -8,8 +8,10 @@ mod dev_ports;
 mod public_program;
 mod skip;
 mod stop;
+mod target_dir;
 
 pub use dev_ports::dev_base_port;
 pub use public_program::public_program;
 pub use skip::{lacks_root, skip};
 pub use stop::wait_until_stopped;
+pub use target_dir::target_dir;

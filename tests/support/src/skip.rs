@@ -3,6 +3,7 @@
 //! Rust's test runners cannot skip a test once it has started, so a test that returns early counts as passed. Such a test calls
 //! [`skip`], and `tests/report-skips.sh` takes it out of that count.
 
+use crate::target_dir;
 use std::fmt::Display;
 use std::io::Write;
 
@@ -19,7 +20,7 @@ pub fn skip(why: impl Display) {
     let line = format!("{test}\t{}\n", why.to_string().replace('\n', " "));
     // Not through a macro, whose output the runner captures.
     let _ = write!(std::io::stderr(), "SKIPPED {line}");
-    let list = std::env::current_exe().expect("the test's program").with_file_name("skipped-tests");
+    let list = target_dir().join("skipped-tests");
     let list = std::fs::File::options().create(true).append(true).open(list);
     list.and_then(|mut list| list.write_all(line.as_bytes())).expect("the list of skipped tests");
 }

@@ -10,7 +10,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
@@ -65,7 +64,7 @@ impl Responder {
         let service = service_fn(move |request: Request<Incoming>| {
             let thumbprint = self.certificates.acme.borrow().as_ref().and_then(|it| it.thumbprint.clone());
             let response = http::respond(&request.into_parts().0, &self.proxy.cluster, thumbprint.as_deref());
-            ready(Ok::<_, Infallible>(response.map(|body| String::from_utf8_lossy(&body).into_owned())))
+            ready(Ok::<_, !>(response.map(|body| String::from_utf8_lossy(&body).into_owned())))
         });
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).half_close(true).header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX);

@@ -18,7 +18,6 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
@@ -198,7 +197,7 @@ async fn serve_http1(
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(unanswered);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     });
     let mut http = http1::Builder::new();
@@ -279,7 +278,7 @@ async fn serve_streams(
             if closes_after(&proxy, response.status()) {
                 must_close.notify_one();
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     });
     let mut http = http2::Builder::new(StreamExecutor);

@@ -22,7 +22,6 @@ use holdfast_state::backends::{BackendReads, BackendRecord};
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::openapi::Type;
 
@@ -121,7 +120,7 @@ async fn status_stream(
         let event = Event::default().id(message.status.as_str()).json_data(&message);
         let event =
             event.inspect_err(|error| tracing::error!(%error, "a status can't be written as JSON")).ok()?;
-        Some((Ok::<_, Infallible>(event), follow))
+        Some((Ok::<_, !>(event), follow))
     });
     Ok((UNBUFFERED, Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))).into_response())
 }

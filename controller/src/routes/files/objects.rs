@@ -25,7 +25,6 @@ use holdfast_copies::{
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
 use holdfast_state::files::{CodeReads, CopyReads, FileReads};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -144,7 +143,7 @@ pub fn download(bytes: Bytes, size: u64, permit: Option<TransferPermit>) -> Resp
         return (headers, bytes).into_response();
     }
     let pieces = (0..len).step_by(PIECE_BYTES).map(move |at| bytes.slice(at..len.min(at + PIECE_BYTES)));
-    let body = Body::from_stream(futures::stream::iter(pieces).map(Ok::<_, Infallible>));
+    let body = Body::from_stream(futures::stream::iter(pieces).map(Ok::<_, !>));
     (headers, [(CONTENT_LENGTH, len.to_string())], body).into_response()
 }
 

@@ -24,7 +24,6 @@ use holdfast_api::schemas::{Position, of_type};
 use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
 use holdfast_keys::KeyEventReads;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -190,7 +189,7 @@ async fn watch(
         let mut watch = watch?;
         let sent = watch.next().await;
         let rest = (!matches!(sent, Sent::End(_))).then_some(watch);
-        Some((Ok::<_, Infallible>(Event::from(sent)), rest))
+        Some((Ok::<_, !>(Event::from(sent)), rest))
     });
     Ok((UNBUFFERED, Sse::new(stream)).into_response())
 }

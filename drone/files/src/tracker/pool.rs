@@ -76,7 +76,7 @@ impl WatchPool {
 }
 
 fn take(left: &AtomicUsize) -> bool {
-    left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+    left.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
 /// Counts a directory as short of watches until it is dropped.

@@ -13,7 +13,6 @@ use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use bollard::models::ExecInspectResponse;
 use holdfast_api::exec::{ExecRequest, TerminalSize};
 use holdfast_guard::{CommandReport, EngineExec, Supervision, TERM, supervise_without_guard};
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -57,7 +56,7 @@ async fn resize(docker: &Docker, id: &str, TerminalSize { columns, rows }: Termi
     let _ = docker.resize_exec(id, ResizeExecOptions { height: rows, width: columns }).await;
 }
 
-async fn follow_size(docker: &Docker, id: &str, mut sizes: watch::Receiver<TerminalSize>) -> Infallible {
+async fn follow_size(docker: &Docker, id: &str, mut sizes: watch::Receiver<TerminalSize>) -> ! {
     while sizes.changed().await.is_ok() {
         let size = *sizes.borrow_and_update();
         resize(docker, id, size).await;

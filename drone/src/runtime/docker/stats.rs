@@ -7,7 +7,6 @@ use bollard::query_parameters::StatsOptionsBuilder;
 use futures::StreamExt;
 use holdfast_agent::Observation;
 use holdfast_api::http::BackendMetrics;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -35,12 +34,12 @@ pub(super) async fn tell_use(
     (backend, container): (&str, &str),
     mut is_running: watch::Receiver<bool>,
     observations: &mpsc::Sender<Observation>,
-) -> Infallible {
+) -> ! {
     // The first figures are only to count on from.
     let mut last = None;
     loop {
         if is_running.wait_for(|is_running| *is_running).await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let next = sleep(if last.is_none() { METRICS_FIRST } else { METRICS_INTERVAL });
         if let Some(docker) = engine.client()

@@ -7,7 +7,6 @@ use crate::runtime::terminal::{erase_whole_characters, resize};
 use holdfast_api::exec::{ExecRequest, TerminalSize};
 use holdfast_guard::{CommandReport, CommandRequest, Supervision, TERMINALS, line, path_in};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -64,7 +63,7 @@ impl Ends {
     }
 }
 
-async fn follow_size(terminal: Option<OwnedFd>, mut sizes: watch::Receiver<TerminalSize>) -> Infallible {
+async fn follow_size(terminal: Option<OwnedFd>, mut sizes: watch::Receiver<TerminalSize>) -> ! {
     while let Some(terminal) = &terminal
         && sizes.changed().await.is_ok()
     {

@@ -9,7 +9,6 @@ use holdfast_api::http::BackendMetrics;
 use holdfast_guard::{memory_cgroup_of, processes};
 use nix::unistd::{SysconfVar, sysconf};
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, mpsc};
@@ -126,10 +125,8 @@ impl Meter {
         (backend, group): (&str, &str),
         guard: i32,
         observations: &mpsc::Sender<Observation>,
-    ) -> Infallible {
-        let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else {
-            return std::future::pending().await;
-        };
+    ) -> ! {
+        let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else { std::future::pending().await };
         let page_bytes = page_bytes.unsigned_abs();
         let limit = || memory_cgroup_of(group).and_then(|dir| cgroup_limit(&dir)).or_else(machine_bytes);
         // The first figures are only to count on from.

@@ -10,7 +10,6 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -38,7 +37,7 @@ pub async fn serve<F: Future<Output = Report>>(listener: TcpListener, report: im
         };
         let service = service_fn(|request: Request<Incoming>| {
             let report = report();
-            async move { Ok::<_, Infallible>(response(request.uri().path(), &report.await)) }
+            async move { Ok::<_, !>(response(request.uri().path(), &report.await)) }
         });
         let connection =
             http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);

@@ -120,7 +120,7 @@ struct Life {
 }
 
 /// Causes the load of a real drone's health checks. The answers are not used.
-async fn check_health(addr: SocketAddr) -> std::convert::Infallible {
+async fn check_health(addr: SocketAddr) -> ! {
     loop {
         tokio::time::sleep(HEALTH_EVERY).await;
         let Ok(mut client) = HttpClient::open(addr).await else { continue };

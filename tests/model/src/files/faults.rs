@@ -17,7 +17,8 @@ impl Files {
                 if is_running { worker.save()? } else { worker.work()? }
             }
             Fault::Reload => {
-                let saved = Some(own.copy.as_ref()?.writes).filter(|_| self.breaks(Variant::TrustsAdopted));
+                let writes = own.copy.as_ref()?.writes;
+                let saved = self.breaks(Variant::TrustsAdopted).then_some(writes);
                 state.running(drone)?.saver = Saver { saved, next: Round::Scan };
                 state.fail_jobs();
             }

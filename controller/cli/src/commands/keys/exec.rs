@@ -11,7 +11,6 @@ use holdfast_api::http::ConnectRequest;
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::{Client, Execution};
 use holdfast_settings::duration_ms;
-use std::convert::Infallible;
 use std::io::{self, ErrorKind, IsTerminal, Read, Write};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -176,7 +175,7 @@ async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
 }
 
 /// Passes the terminal's size on, and keeps the command alive while nothing reads this program's output.
-async fn attend(execution: &Execution, mut resizes: Signals) -> Infallible {
+async fn attend(execution: &Execution, mut resizes: Signals) -> ! {
     loop {
         let _ = match timeout(ABANDONED_AFTER / 4, resizes.next()).await {
             Ok(_) => execution.resize(terminal::size()).await,

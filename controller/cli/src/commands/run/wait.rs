@@ -6,7 +6,6 @@ use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;
 use holdfast_client::{Client, ClientError};
 use holdfast_settings::duration_ms;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -30,7 +29,7 @@ impl KeyWaitArgs {
     }
 
     /// A wait continues through any outage, so a wrong URL or CA would otherwise look like a healthy standby.
-    pub(crate) async fn warn_if_unreachable(&self, client: &Client, out: &Out) -> Infallible {
+    pub(crate) async fn warn_if_unreachable(&self, client: &Client, out: &Out) -> ! {
         if self.ms() > 0 {
             sleep(CHECK_WAIT_AFTER).await;
             if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {

@@ -7,7 +7,6 @@ use holdfast_api::files_socket::Numbered;
 use holdfast_api::reach::UrlProbe;
 use holdfast_members::{LISTING_PATH, MemberListing};
 use reqwest::{Client, StatusCode};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -24,7 +23,7 @@ impl Discovery {
         controller: &str,
         mut requests: watch::Receiver<u64>,
         reply: impl Fn(Numbered<Vec<UrlProbe>>),
-    ) -> Infallible {
+    ) -> ! {
         while requests.changed().await.is_ok() {
             let id = *requests.borrow_and_update();
             let may_list =
