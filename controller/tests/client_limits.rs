@@ -79,7 +79,9 @@ async fn one_client_does_not_take_all_readers_of_a_drone() {
 async fn the_listener_for_the_internet_serves_pub_alone() {
     let public = free_addr();
     let server = Server::start_with(Access::Open, |settings| settings.pub_listen = Some(public)).await;
-    let ask = async |path: &str| reqwest::get(format!("http://{public}{path}")).await.unwrap();
+    let ask = async |path: &str| {
+        holdfast_test_support::http::client().get(format!("http://{public}{path}")).send().await.unwrap()
+    };
     for path in ["/ctrl/status", "/ctrl/ready", "/metrics", "/"] {
         assert_eq!(ask(path).await.status(), StatusCode::NOT_FOUND, "{path}");
     }

@@ -496,7 +496,7 @@ async fn the_listener_for_the_internet_serves_no_route_of_machines() {
     let (machine, _) = site.admit("one", &ALL_ROLES).await;
     let join_token = site.join_token("open", &ALL_ROLES).await;
     let own_token = machine.token();
-    let client = reqwest::Client::new();
+    let client = holdfast_test_support::http::client();
     let joiner = Joiner::new("two", &["drone"]);
     let joins = JOIN_ROUTES.map(|route| (route, &join_token));
     for (route, token) in joins.into_iter().chain(OWN_ROUTES.map(|route| (route, &own_token))) {

@@ -74,7 +74,12 @@ impl Controller {
 
     fn start_at(mut command: Command, dir: &Path, url: String, peer: String) -> Self {
         command.args(controller_flags(dir, &url, &peer).iter().flat_map(|(flag, value)| [flag, value]));
-        Self { process: Process::start(&mut command), url, peer, client: reqwest::Client::new() }
+        Self {
+            process: Process::start(&mut command),
+            url,
+            peer,
+            client: holdfast_test_support::http::client(),
+        }
     }
 
     async fn answers(&self, path: &str) -> Option<reqwest::StatusCode> {
@@ -252,7 +257,7 @@ async fn idle_connections_leave_files_for_storage_and_requests() {
     // New connections, each with an entry in the log.
     for n in 0..20 {
         let drain = format!("{}/ctrl/c/127.0.0.1:9090/d/dr-{n}/drain", controller.url);
-        let client = reqwest::Client::new();
+        let client = holdfast_test_support::http::client();
         let answer = client.post(drain).timeout(WAIT_MAX).json(&json!({})).send().await.unwrap();
         assert_eq!(answer.status(), reqwest::StatusCode::NOT_FOUND);
     }

@@ -232,8 +232,7 @@ async fn a_flood_of_connects_without_a_drone_leaves_nothing_behind() {
     allow_many_sockets();
     let victim = Victim::start().await;
     let (cluster, began) = (&victim.cluster, Instant::now());
-    let (url, http) =
-        (format!("{}/ctrl/connect", cluster.url(0)), reqwest::Client::builder().no_proxy().build().unwrap());
+    let (url, http) = (format!("{}/ctrl/connect", cluster.url(0)), holdfast_test_support::http::client());
     let connect = async |number: u32| {
         sleep_until(began + Duration::from_secs(60) * number / CONNECTS).await;
         let key = format!("flood-{number}");

@@ -40,7 +40,8 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
     let is_reached = async |cluster: &Cluster| {
         wait_until("the proxy leads to the backend", LONG, async || {
             let url = format!("http://{address}/{}/", connected.token);
-            let answer = reqwest::Client::new().get(url).header(HOST, &cluster.name).send().await;
+            let answer =
+                holdfast_test_support::http::client().get(url).header(HOST, &cluster.name).send().await;
             match answer {
                 Ok(answer) if answer.status().is_success() => Ok(()),
                 other => Err(format!("{other:?}, ready: {:?}", proxy_readiness(cluster, address).await)),
@@ -105,7 +106,8 @@ async fn no_secret_is_in_logs_metrics_listings_errors_or_arguments() {
         spawn.executable["env"]["PASSWORD"] = json!(variable);
         spawn.use_static_token = is_static;
         let connected = cluster.client().connect_key(&request).await.unwrap();
-        let page = reqwest::Client::new().get(format!("http://{address}/{}/", connected.token));
+        let page =
+            holdfast_test_support::http::client().get(format!("http://{address}/{}/", connected.token));
         page.header(HOST, &cluster.name).send().await.unwrap().error_for_status().unwrap();
         secrets.extend(connected.secret_token.into_iter().chain([connected.token]));
     }

@@ -44,7 +44,7 @@ async fn the_connect_example_prints_the_address_of_a_ready_backend(examples: &st
     let output = example.args(["notes", "perl", backend]).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     let url = format!("http://{}/", String::from_utf8(output.stdout).unwrap().trim());
-    let answer = reqwest::get(url).await.unwrap().text().await.unwrap();
+    let answer = holdfast_test_support::http::client().get(url).send().await.unwrap().text().await.unwrap();
     assert!(answer.starts_with("key=notes "), "{answer}");
 }
 
@@ -104,7 +104,7 @@ async fn each_server_of_the_documents_example_leads_to_the_open_document(example
             for_cluster(&cluster, &binary(&format!("{examples}documents"))).arg(&address).spawn().unwrap();
         servers.push((KillOnDrop(child), format!("http://{address}/notes")));
     }
-    let client = reqwest::Client::new();
+    let client = holdfast_test_support::http::client();
     let append = async |url: &str, text: &'static str| {
         let answer = client.post(url).body(text).send().await?.error_for_status()?;
         answer.text().await

@@ -19,7 +19,7 @@ use holdfast_tests::power::{Disk, Journal, Loss, Op, Shim, clean_tmpfs_dir};
 use holdfast_tests::sim_drone::{AutoDrone, Identity};
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use std::collections::BTreeMap;
 use std::fs;

@@ -53,7 +53,7 @@ async fn a_link_that_leaves_the_token_is_led_back_or_told_that_there_is_no_such_
     let mut cluster = Cluster::builder().controllers(1).start().await;
     let (_proxy, address) = cluster.start_proxy();
     let http =
-        reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+        holdfast_test_support::http::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     wait_until("the proxy listens", LONG, async || tokio::net::TcpStream::connect(address).await.map(drop))
         .await;
     let stray = || http.get(format!("http://{address}/app.js")).header("host", &cluster.name);

@@ -156,8 +156,8 @@ impl Migration {
         let bearer = format!("Bearer {}", cluster.token.as_ref().unwrap());
         let mut headers = reqwest::header::HeaderMap::new();
         headers.insert(reqwest::header::AUTHORIZATION, bearer.parse().unwrap());
-        let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).default_headers(headers);
-        cluster.http.raw = http.use_preconfigured_tls(certificates.client().config()).build().unwrap();
+        let http = holdfast_test_support::http::builder().pool_max_idle_per_host(0).default_headers(headers);
+        cluster.http.raw = http.tls_backend_preconfigured(certificates.client().config()).build().unwrap();
 
         let drone = &mut cluster.drones[0];
         drone.signal(Signal::SIGHUP);
@@ -231,7 +231,7 @@ impl Migration {
             serde_json::from_str(&self.holdfast(&urls, &["connect", "--key", "k", "--json"])).unwrap();
         assert_eq!(again.backend_id, self.backend.backend_id);
         let page = format!("http://{}/{}/", self.proxy_address, again.token);
-        let browser = reqwest::Client::builder().no_proxy().build().unwrap();
+        let browser = holdfast_test_support::http::client();
         wait_until("the proxy routes a new token", LONG, async || {
             let sent = browser.get(&page).header(reqwest::header::HOST, &self.cluster.name).send().await;
             sent.and_then(reqwest::Response::error_for_status).map_err(|error| (error, self.proxy.log_tail()))

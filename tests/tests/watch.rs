@@ -8,7 +8,7 @@ use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_client::{Client, KeyWatch};
 use holdfast_tests::harness::{Cluster, Http, LONG, seed, wait_until};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::StatusCode;
 use std::pin::pin;
 use std::sync::Arc;

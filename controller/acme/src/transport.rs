@@ -30,8 +30,7 @@ impl CaTransport {
     pub fn new() -> Result<Self, AcmeError> {
         let failed = |error: String| AcmeError::Unreachable(format!("cannot set up HTTPS: {error}"));
         let tls = ClientTls::new(None, None).map_err(|error| failed(error.to_string()))?;
-        let client = holdfast_resolver::http::client(CONNECT_TIMEOUT)
-            .use_preconfigured_tls(tls.config())
+        let client = holdfast_resolver::http::client(&tls, CONNECT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .timeout(REQUEST_TIMEOUT);

@@ -572,8 +572,7 @@ impl Transport {
 }
 
 fn http_client(tls: &ClientTls, connect_timeout: Duration) -> Result<reqwest::Client, ClientError> {
-    holdfast_resolver::http::client(connect_timeout)
-        .use_preconfigured_tls(tls.config())
+    holdfast_resolver::http::client(tls, connect_timeout)
         // A proxy would turn every failed connection into an answer of its own.
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())

@@ -153,14 +153,20 @@ pub enum Consistency {
 }
 
 /// A client for other controllers, or for the service of `--forward-auth`.
-pub fn http_client(builder: reqwest::ClientBuilder, tls: Option<&ClientTls>) -> reqwest::Client {
+pub fn http_client(
+    tls: Option<&ClientTls>,
+    connect_timeout: Duration,
+    timeout: Option<Duration>,
+) -> reqwest::Client {
+    let tls = tls.cloned().unwrap_or_else(ClientTls::without_cas);
     // A redirection is no permission, and no variable of the environment may send a request elsewhere.
-    let mut client = builder.redirect(Policy::none()).no_proxy();
-    if let Some(tls) = tls {
-        client = client.use_preconfigured_tls(tls.config());
+    let mut client =
+        holdfast_resolver::http::client(&tls, connect_timeout).redirect(Policy::none()).no_proxy();
+    if let Some(timeout) = timeout {
+        client = client.timeout(timeout);
     }
-    // It fails only for settings that this one does not have.
-    client.build().unwrap_or_default()
+    #[expect(clippy::expect_used, reason = "it fails only for settings that this client does not have")]
+    client.build().expect("an HTTP client")
 }
 
 /// Keeps resolving the names of the other members and of the `--forward-auth` service.
@@ -244,10 +250,7 @@ impl App {
             copies,
             take_over: Mutex::default(),
             take_over_plan: Mutex::default(),
-            http: http_client(
-                holdfast_resolver::http::client(CONNECT_TIMEOUT),
-                settings.controllers_tls.as_ref(),
-            ),
+            http: http_client(settings.controllers_tls.as_ref(), CONNECT_TIMEOUT, None),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
             status_streams: ClientLimit::new(per_client, ("status streams", "--connects-per-client")),
             key_watches: ClientLimit::new(per_client, ("watches", "--connects-per-client")),

@@ -19,7 +19,7 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::starts::{CANDIDATES_MAX, Need, Rank, StartFilesReads, Wanted};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use spread::Mobility;
 use std::collections::HashMap;
@@ -135,7 +135,7 @@ impl DroneList {
         mut need: Need,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
@@ -340,7 +340,7 @@ impl<'a> SuitableDrones<'a> {
     /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool, of the best rank that any has. With `own_term` it
     /// picks only those whose last heartbeat was recorded since that term began: after a long time without a leader `apply`
     /// accepts no others.
-    pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl Rng) -> Vec<i32> {
+    pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl RngExt) -> Vec<i32> {
         self.pick_present(cluster, pool, own_term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }
 
@@ -352,7 +352,7 @@ impl<'a> SuitableDrones<'a> {
         pool: &str,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Vec<i32> {
         let all = self.among(cluster, pool);
         let pool = self.pool(cluster, pool);
@@ -363,7 +363,7 @@ impl<'a> SuitableDrones<'a> {
         }
         let home_id = self.home.as_ref().map(|home| home.id);
         let listed = |drone: &Arc<ListedDrone>| ordered(drone).filter(|(_, id)| Some(*id) != home_id);
-        let sample = all.choose_multiple(rng, SAMPLE_DRONES).filter_map(listed);
+        let sample = all.sample(rng, SAMPLE_DRONES).filter_map(listed);
         let ideal = sample.filter(|(order, _)| *order == (false, Rank::default()));
         let picked: Vec<i32> = ideal.map(|(_, id)| id).take(CANDIDATES_MAX).collect();
         if picked.len() == CANDIDATES_MAX {
@@ -372,7 +372,7 @@ impl<'a> SuitableDrones<'a> {
         let mut usable: Vec<_> = all.iter().filter_map(listed).chain(at_home).collect();
         let best = usable.iter().map(|(order, _)| *order).min();
         usable.retain(|(order, _)| Some(*order) == best);
-        usable.choose_multiple(rng, CANDIDATES_MAX).map(|(_, id)| *id).collect()
+        usable.sample(rng, CANDIDATES_MAX).map(|(_, id)| *id).collect()
     }
 
     /// Why no drone of that cluster and pool can be picked: the reason of the one that comes closest.

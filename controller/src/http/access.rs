@@ -121,7 +121,7 @@ async fn admitted(guard: Arc<Guard>, request: Request, next: Next) -> Response {
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
-    http_client(holdfast_resolver::http::client(FORWARD_TIMEOUT).timeout(FORWARD_TIMEOUT), tls)
+    http_client(tls, FORWARD_TIMEOUT, Some(FORWARD_TIMEOUT))
 }
 
 async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {

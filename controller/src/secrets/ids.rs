@@ -1,7 +1,7 @@
 //! Random names and tokens. The controller that proposes generates them and puts them into the log entry, since `apply`
 //! must not depend on randomness.
 
-use rand::Rng;
+use rand::RngExt;
 
 /// Letters of generated ids; every generated id passes `names::check_name`.
 const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";

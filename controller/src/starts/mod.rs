@@ -29,7 +29,7 @@ use holdfast_state::templates::{Template, TemplateReads, TemplateRecord, Version
 use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, View};
 use namespace_turns::{DueRange, NamespaceTurns};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         key: &KeyConfig,
         name: &str,
         current: &TemplateRecord,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Result<PlacedStart, StateError> {
         if let Some((version, template)) = self.view.trial_for(key, name)? {
             let placed = self.place_version(key, name, version, &template, rng)?;
@@ -132,7 +132,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         name: &str,
         version: u64,
         template: &Template,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Result<PlacedStart, StateError> {
         let Self { view, drones, presence, own_term, may_wait } = self;
         let Template { cluster, pool, labels, launch, ttl_ms, .. } = template;
@@ -228,7 +228,7 @@ pub fn due_starts<R: ReadState>(
     drones: &DroneList,
     presence: &DronePresence<impl Fn(i32) -> bool>,
     StartLoop { started, cursors, is_hurried }: &mut StartLoop,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Result<Vec<PlacedStart>, StateError> {
     let now_ms = presence.now_ms;
     let mut starts = Vec::new();

@@ -6,7 +6,7 @@
 use holdfast_api::KeyConfig;
 use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ impl NamespaceTurns {
         rest: Option<DueRange<'_>>,
         front: Vec<KeyConfig>,
         limit: usize,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Result<Vec<KeyConfig>, StateError> {
         let mut by_namespace = BTreeMap::<String, Vec<KeyConfig>>::new();
         for key in front {
@@ -49,7 +49,7 @@ impl NamespaceTurns {
         if let Some(range) = rest {
             self.walk(view, &range)?;
             let behind = self.found.keys().filter(|namespace| !by_namespace.contains_key(*namespace));
-            for namespace in behind.cloned().choose_multiple(rng, DRAWN_MAX) {
+            for namespace in behind.cloned().sample(rng, DRAWN_MAX) {
                 let keys = self.still_due(view, range.queue, &namespace)?;
                 by_namespace.insert(namespace, keys);
             }

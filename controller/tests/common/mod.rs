@@ -425,7 +425,14 @@ async fn serve(
         }
     });
     let running = Arc::new(Mutex::new(Some(Running { stop, served, settings, dir })));
-    Server { url: format!("http://{addr}"), addr, store, lease, client: reqwest::Client::new(), running }
+    Server {
+        url: format!("http://{addr}"),
+        addr,
+        store,
+        lease,
+        client: holdfast_test_support::http::client(),
+        running,
+    }
 }
 
 /// A client of one of the WebSockets.

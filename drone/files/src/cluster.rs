@@ -140,8 +140,7 @@ impl Reply {
 
 impl Controllers {
     pub fn new(access: ClusterAccess, prefix: &str) -> Result<Self> {
-        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
-            .use_preconfigured_tls(access.tls.config())
+        let http = holdfast_resolver::http::client(&access.tls, CONNECT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()

@@ -311,7 +311,14 @@ pub async fn refused(conn: &mut Conn, backend: &str, executable: Value) -> Strin
 /// What a backend answers.
 pub async fn page(address: SocketAddr) -> String {
     soon("the backend answers", async {
-        reqwest::get(format!("http://{address}/")).await.unwrap().text().await.unwrap()
+        holdfast_test_support::http::client()
+            .get(format!("http://{address}/"))
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap()
     })
     .await
 }

@@ -32,7 +32,9 @@ struct ScriptRunner {
 }
 
 impl goldenscript::Runner for ScriptRunner {
-    fn run(&mut self, line: &goldenscript::Command) -> Result<String> {
+    type Command = goldenscript::Command;
+
+    fn run(&mut self, line: &goldenscript::Command, _: &goldenscript::Context) -> Result<String> {
         let args = &mut line.consume_args();
         let mut output = String::new();
         match line.name.as_str() {
@@ -47,19 +49,19 @@ impl goldenscript::Runner for ScriptRunner {
             "wrote" => output = format!("wrote: {}", count(self.written.keys().map(|row| row.0))),
             "events" => output = self.events(next(args)?.parse()?)?,
             name => {
-                let is_delayed = args.lookup_parse("delayed")?.unwrap_or(false);
+                let is_delayed = args.take_key("delayed").map(str::parse).transpose()?.unwrap_or(false);
                 let command = self.parse(name, args)?;
                 if is_delayed { self.delayed = Some(command) } else { output = self.apply(name, &command) }
             }
         }
-        args.reject_rest()?;
+        args.reject_next()?;
         Ok(output)
     }
 }
 
 impl ScriptRunner {
     fn parse(&mut self, name: &str, args: &mut ArgumentConsumer) -> Result<Command> {
-        let ttl_ms = args.lookup("ttl").map(|arg| ms(&arg.value)).transpose()?;
+        let ttl_ms = args.take_key("ttl").map(ms).transpose()?;
         Ok(match name {
             "deliver" => self.delayed.take().ok_or("no entry is delayed")?,
             "sweep" => self.replica.propose_sweep(),
@@ -110,8 +112,8 @@ impl ScriptRunner {
 }
 
 fn key_command(name: &str, args: &mut ArgumentConsumer, ttl_ms: Option<u64>) -> Result<KeyCommand> {
-    let claim = args.lookup_parse("claim")?;
-    let attempt = args.lookup_parse("attempt")?;
+    let claim = args.take_key("claim").map(str::parse).transpose()?;
+    let attempt = args.take_key("attempt").map(str::parse).transpose()?;
     Ok(match name {
         "start" => KeyCommand::Start { backend: next(args)?, drone: next(args)?[1..].parse()?, ttl_ms },
         "end" => KeyCommand::End,
@@ -131,11 +133,11 @@ fn key_command(name: &str, args: &mut ArgumentConsumer, ttl_ms: Option<u64>) -> 
 }
 
 fn next(args: &mut ArgumentConsumer) -> Result<String> {
-    Ok(args.next_pos().ok_or("an argument is missing")?.value.clone())
+    Ok(args.next_pos().ok_or("an argument is missing")?.to_owned())
 }
 
 fn rest(args: &mut ArgumentConsumer) -> Vec<String> {
-    args.rest_pos().into_iter().map(|arg| arg.value.clone()).collect()
+    std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect()
 }
 
 fn ms(text: &str) -> Result<u64> {

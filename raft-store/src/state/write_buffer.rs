@@ -29,7 +29,7 @@ use std::sync::Arc;
 const ROW_EXTRA_BYTES: usize = 96;
 
 /// Most keys are so short that they need no allocation.
-type Key = SmallVec<[u8; 32]>;
+type Key = SmallVec<u8, 32>;
 /// Where a value is in [`Layer::values`]; `None` for a deletion.
 type ValueRange = Option<Range<usize>>;
 /// A key, and its value unless it is deleted.
@@ -68,8 +68,8 @@ impl Rows {
     /// The range of a row. One that is not there is added as a deletion.
     fn entry(&mut self, key: &[u8]) -> &mut ValueRange {
         match self {
-            Self::Ordered(rows) => rows.entry(Key::from_slice(key)).or_default(),
-            Self::Hashed(rows) => rows.entry(Key::from_slice(key)).or_default(),
+            Self::Ordered(rows) => rows.entry(Key::from(key)).or_default(),
+            Self::Hashed(rows) => rows.entry(Key::from(key)).or_default(),
         }
     }
 

@@ -25,7 +25,7 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
         "cancel_alarm" => cancel(&first, None),
         "ring" => ring(first.parse()?),
         "read_alarm" => mark_read(&first, next(args)?.parse()?),
-        "settle" => settle(&first, args.lookup_parse("saved")?),
+        "settle" => settle(&first, args.take_key("saved").map(str::parse).transpose()?),
         _ => {
             let at_ms = if name == "set_alarm" { Some(next(args)?.parse()?) } else { None };
             let backend = replica.view().backend(&first)?.ok_or("no such backend")?;

@@ -35,7 +35,7 @@ pub const NAMES: [&str; 12] = [
 ];
 
 pub fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
-    Ok(args.next_pos().ok_or("an argument is missing")?.value.clone())
+    Ok(args.next_pos().ok_or("an argument is missing")?.to_owned())
 }
 
 fn save(text: &str) -> Result<Save> {
@@ -52,7 +52,7 @@ fn save(text: &str) -> Result<Save> {
 }
 
 fn save_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> Result<Option<Save>> {
-    args.lookup(name).map(|arg| save(&arg.value)).transpose()
+    args.take_key(name).map(save).transpose()
 }
 
 fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<FilesChange> {
@@ -60,7 +60,7 @@ fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<Fil
     let parent = save_arg(args, "parent")?.map(|parent| parent.id);
     Ok(match name {
         "open" => {
-            let continues = args.lookup_parse("continues")?.unwrap_or(false);
+            let continues = args.take_key("continues").map(str::parse).transpose()?.unwrap_or(false);
             FilesChange::Open { token: next(args)?.parse()?, head, continues }
         }
         "commit" => FilesChange::Commit { parent, save: save(&next(args)?)? },
@@ -72,7 +72,8 @@ fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<Fil
         },
         "damaged" => FilesChange::Damaged { head: save(&next(args)?)?.id },
         "collected" => {
-            let again_in_ms = args.lookup_parse::<u64>("again")?.map(|seconds| seconds * 1000);
+            let again_in_ms =
+                args.take_key("again").map(str::parse::<u64>).transpose()?.map(|seconds| seconds * 1000);
             FilesChange::Collected { anchor: save(&next(args)?)?.id, again_in_ms }
         }
         _ => {
@@ -91,10 +92,12 @@ fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<Fil
 
 /// `name` is one of [`NAMES`].
 pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
-    let store = args.lookup("store").map_or(files::STORE, |arg| &arg.value).to_owned();
-    let epoch = args.lookup_parse("epoch")?.unwrap_or(1);
+    let store = args.take_key("store").unwrap_or(files::STORE).to_owned();
+    let epoch = args.take_key("epoch").map(str::parse).transpose()?.unwrap_or(1);
     let action = match name {
-        "own" => FilesAction::Own { awaited: args.rest_pos().iter().map(|arg| arg.value.clone()).collect() },
+        "own" => {
+            FilesAction::Own { awaited: std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect() }
+        }
         "notes_listed" => FilesAction::Listed { data_id: next(args)? },
         "code" => {
             let template = next(args)?;

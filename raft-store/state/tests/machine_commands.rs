@@ -17,15 +17,19 @@ pub const NAMES: [&str; 6] =
     ["create_join_token", "revoke_join_token", "join", "remove_machine", "retire_machine", "revoke_key_urls"];
 
 fn roles(args: &mut ArgumentConsumer<'_>) -> Result<BTreeSet<MachineRole>> {
-    args.rest_pos().into_iter().map(|arg| arg.parse::<MachineRole>()).collect()
+    std::iter::from_fn(|| args.next_pos()).map(|role| Ok(role.parse::<MachineRole>()?)).collect()
 }
 
 fn join(args: &mut ArgumentConsumer<'_>) -> Result<Join> {
     let name = next(args, "the name")?;
-    let seed: String = args.lookup_parse("seed")?.unwrap_or_else(|| name.clone());
+    let seed: String = args.take_key("seed").map(str::parse).transpose()?.unwrap_or_else(|| name.clone());
     Ok(Join {
         join_token: next(args, "the hash")?,
-        address: args.lookup_parse("address")?.unwrap_or_else(|| "10.0.0.1".to_owned()),
+        address: args
+            .take_key("address")
+            .map(str::parse)
+            .transpose()?
+            .unwrap_or_else(|| "10.0.0.1".to_owned()),
         cluster: "c".to_owned(),
         roles: roles(args)?,
         tokens: ProgramToken::ALL.map(|kind| (kind, format!("{seed}-{}", kind.as_str()))).into(),
@@ -40,8 +44,9 @@ pub fn command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
             name: next(args, "the name")?,
             digest: next(args, "the hash")?,
             roles: roles(args)?,
-            controllers: args.lookup_parse("controllers")?.unwrap_or(0),
-            expires_in_ms: args.lookup_parse::<u64>("expires")?.unwrap_or(3_600) * 1_000,
+            controllers: args.take_key("controllers").map(str::parse).transpose()?.unwrap_or(0),
+            expires_in_ms: args.take_key("expires").map(str::parse::<u64>).transpose()?.unwrap_or(3_600)
+                * 1_000,
         },
         "revoke_join_token" => MachineCommand::RevokeJoinToken { name: next(args, "the name")? },
         "join" => MachineCommand::Join(join(args)?),

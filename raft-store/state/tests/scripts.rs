@@ -76,19 +76,19 @@ fn ms(text: &str) -> Result<u64> {
 }
 
 fn time_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> Result<Option<u64>> {
-    args.lookup(name).map(|arg| ms(&arg.value)).transpose()
+    args.take_key(name).map(ms).transpose()
 }
 
 pub fn next(args: &mut ArgumentConsumer<'_>, what: &str) -> Result<String> {
-    Ok(args.next_pos().ok_or_else(|| format!("{what} is missing"))?.value.clone())
+    Ok(args.next_pos().ok_or_else(|| format!("{what} is missing"))?.to_owned())
 }
 
 fn rest(args: &mut ArgumentConsumer<'_>) -> Vec<String> {
-    args.rest_pos().into_iter().map(|arg| arg.value.clone()).collect()
+    std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect()
 }
 
 fn text_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> String {
-    args.lookup(name).map_or_else(String::new, |arg| arg.value.clone())
+    args.take_key(name).map_or_else(String::new, str::to_owned)
 }
 
 fn lease(args: &mut ArgumentConsumer<'_>) -> Result<LeaseConfig> {
@@ -113,18 +113,18 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
 }
 
 fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
-    if let Some(id) = args.lookup("code") {
-        return common::code::launch(id.value.parse().unwrap());
+    if let Some(id) = args.take_key("code") {
+        return common::code::launch(id.parse().unwrap());
     }
-    let launch = args.lookup("files").map_or_else(Launch::default, |arg| match arg.value.as_str() {
+    let launch = args.take_key("files").map_or_else(Launch::default, |arg| match arg {
         "exclude" => common::files::excluding(),
         on_loss => common::files::executable(on_loss),
     });
-    args.lookup("egress").map(|arg| templates::with_egress(&launch, &arg.value)).unwrap_or(launch)
+    args.take_key("egress").map(|arg| templates::with_egress(&launch, arg)).unwrap_or(launch)
 }
 
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
-    args.lookup("data").map(|arg| arg.value.clone())
+    args.take_key("data").map(str::to_owned)
 }
 
 /// What a Plane drone reports of a backend that it does not know.
@@ -160,21 +160,21 @@ fn key_arg(args: &mut ArgumentConsumer<'_>) -> Result<KeyConfig> {
 }
 
 fn starter_arg(args: &mut ArgumentConsumer<'_>) -> Result<Starter> {
-    Ok(match args.lookup_parse("issued")? {
+    Ok(match args.take_key("issued").map(str::parse).transpose()? {
         Some(issued_index) => Starter::Url {
-            user: args.lookup_parse("user")?,
-            issuer: args.lookup_parse("issuer")?,
+            user: args.take_key("user").map(str::parse).transpose()?,
+            issuer: args.take_key("issuer").map(str::parse).transpose()?,
             issued_index,
             expires_at_ms: time_arg(args, "expires")?.unwrap_or(u64::MAX),
         },
-        None if args.lookup_parse("leader")?.unwrap_or(false) => Starter::Leader,
+        None if args.take_key("leader").map(str::parse).transpose()?.unwrap_or(false) => Starter::Leader,
         None => templates::CONNECT,
     })
 }
 
 fn addresses_command(args: &mut ArgumentConsumer<'_>) -> Result<Command> {
-    let own: Option<std::net::IpAddr> = args.lookup_parse("own")?;
-    let token: Option<String> = args.lookup_parse("token")?;
+    let own: Option<std::net::IpAddr> = args.take_key("own").map(str::parse).transpose()?;
+    let token: Option<String> = args.take_key("token").map(str::parse).transpose()?;
     let controller = next(args, "the controller")?.parse()?;
     let proxy = |ip: &String| -> Result<_> {
         Ok(ProxyAddresses {
@@ -193,9 +193,9 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
             let template = Template {
                 pool: text_arg(args, "pool"),
                 labels: labels_arg(args),
-                lifetime_limit_seconds: args.lookup_parse("lifetime")?,
-                max_idle_seconds: args.lookup_parse("max_idle")?,
-                key_domain: args.lookup_parse("domain")?,
+                lifetime_limit_seconds: args.take_key("lifetime").map(str::parse).transpose()?,
+                max_idle_seconds: args.take_key("max_idle").map(str::parse).transpose()?,
+                key_domain: args.take_key("domain").map(str::parse).transpose()?,
                 launch: executable_arg(args),
                 ..templates::template()
             };
@@ -213,7 +213,7 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
         "keep" => Command::Keep { key: key_arg(args)?, template: Some(next(args, "the template")?) },
         "unkeep" => Command::Keep { key: key_arg(args)?, template: None },
         "revoke_key_tokens" => {
-            let user: Option<String> = args.lookup_parse("user")?;
+            let user: Option<String> = args.take_key("user").map(str::parse).transpose()?;
             templates::revoke_key_tokens(&next(args, "the key")?, user.as_deref())
         }
         "create_restricted_token" => Command::CreateAccessToken {
@@ -240,8 +240,8 @@ impl World {
 
     /// The session that was named, or else the drone's present one.
     fn session_arg(&self, args: &mut ArgumentConsumer<'_>, drone_id: i32) -> Result<String> {
-        match args.lookup("session") {
-            Some(arg) => Ok(arg.value.clone()),
+        match args.take_key("session") {
+            Some(arg) => Ok(arg.to_owned()),
             None => {
                 Ok(self.replica.view().drone(drone_id)?.map_or_else(String::new, |drone| drone.session.id))
             }
@@ -254,23 +254,27 @@ impl World {
                 let keep_ms = time_arg(args, "keep")?.unwrap_or(3_600_000);
                 let mut command = form(lease(args)?, keep_ms);
                 if let Command::FormCluster(form) = &mut command {
-                    form.key_events_kept = args.lookup_parse("history")?.unwrap_or(form.key_events_kept);
-                    form.format_level = args.lookup_parse("level")?.unwrap_or(form.format_level);
-                    form.admin_digest = args.lookup("admin").map(|arg| arg.value.clone());
+                    form.key_events_kept =
+                        args.take_key("history").map(str::parse).transpose()?.unwrap_or(form.key_events_kept);
+                    form.format_level =
+                        args.take_key("level").map(str::parse).transpose()?.unwrap_or(form.format_level);
+                    form.admin_digest = args.take_key("admin").map(str::to_owned);
                 }
                 command
             }
             "drone" => {
-                let take_over = args.lookup_parse("take_over")?.unwrap_or(false);
+                let take_over = args.take_key("take_over").map(str::parse).transpose()?.unwrap_or(false);
                 let pool = text_arg(args, "pool");
-                let offer =
-                    Offer { labels: labels_arg(args), max_backends: args.lookup_parse("max_backends")? };
+                let offer = Offer {
+                    labels: labels_arg(args),
+                    max_backends: args.take_key("max_backends").map(str::parse).transpose()?,
+                };
                 let data = data_arg(args);
                 let from = text_arg(args, "from");
-                let reads_v2 = args.lookup_parse("reads_v2")?.unwrap_or(false);
-                let condition = args.lookup("store").map(|arg| match reads_v2 {
-                    true => common::files::newer_condition(&arg.value),
-                    false => common::files::condition(&arg.value, None),
+                let reads_v2 = args.take_key("reads_v2").map(str::parse).transpose()?.unwrap_or(false);
+                let condition = args.take_key("store").map(|arg| match reads_v2 {
+                    true => common::files::newer_condition(arg),
+                    false => common::files::condition(arg, None),
                 });
                 let name = next(args, "the name")?;
                 let incarnation = next(args, "the incarnation")?;
@@ -281,8 +285,10 @@ impl World {
                     register.data_id = data;
                     register.address = from;
                     register.condition = condition.unwrap_or_default();
-                    register.condition.isolates_backends = args.lookup_parse("isolates")?.unwrap_or(false);
-                    register.condition.mounts_code = args.lookup_parse("mounts_code")?.unwrap_or(false);
+                    register.condition.isolates_backends =
+                        args.take_key("isolates").map(str::parse).transpose()?.unwrap_or(false);
+                    register.condition.mounts_code =
+                        args.take_key("mounts_code").map(str::parse).transpose()?.unwrap_or(false);
                 }
                 command
             }
@@ -294,14 +300,14 @@ impl World {
             }
             "acquire" => {
                 let key = key_arg(args)?;
-                let id_supplied = args.lookup_parse("supplied")?.unwrap_or(false);
+                let id_supplied = args.take_key("supplied").map(str::parse).transpose()?.unwrap_or(false);
                 let pool = text_arg(args, "pool");
                 let labels = labels_arg(args);
-                let cluster = args.lookup("cluster").map_or("c", |arg| &arg.value).to_owned();
-                let lifetime_limit_seconds = args.lookup_parse("lifetime")?;
-                let max_idle_seconds = args.lookup_parse("max_idle")?;
-                let subdomain = args.lookup("subdomain").map(|arg| arg.value.clone());
-                let is_confined = args.lookup_parse("confined")?.unwrap_or(false);
+                let cluster = args.take_key("cluster").unwrap_or("c").to_owned();
+                let lifetime_limit_seconds = args.take_key("lifetime").map(str::parse).transpose()?;
+                let max_idle_seconds = args.take_key("max_idle").map(str::parse).transpose()?;
+                let subdomain = args.take_key("subdomain").map(str::to_owned);
+                let is_confined = args.take_key("confined").map(str::parse).transpose()?.unwrap_or(false);
                 let launch = executable_arg(args);
                 let spawn = match args.next_pos() {
                     None => None,
@@ -310,7 +316,7 @@ impl World {
                             .iter()
                             .map(|d| d.parse())
                             .collect::<std::result::Result<Vec<_>, _>>()?;
-                        let mut spawn = common::spawn(&id.value, &drones);
+                        let mut spawn = common::spawn(id, &drones);
                         spawn.id_supplied = id_supplied;
                         spawn.pool = pool;
                         spawn.labels = labels;
@@ -327,7 +333,7 @@ impl World {
             }
             "renew" => {
                 let drone_id = next(args, "the drone")?.parse()?;
-                let token = args.lookup_parse("token")?;
+                let token = args.take_key("token").map(str::parse).transpose()?;
                 let keys =
                     rest(args).into_iter().map(|backend_id| RenewKey { id: backend_id, token }).collect();
                 from_drone(FromDrone::Renew(Renew { drone_id, keys }))
@@ -341,7 +347,7 @@ impl World {
             "report" => {
                 let drone_id = next(args, "the drone")?.parse()?;
                 let backend_id = next(args, "the backend")?;
-                let token = args.lookup_parse("token")?;
+                let token = args.take_key("token").map(str::parse).transpose()?;
                 let session = self.session_arg(args, drone_id)?;
                 let reports = rest(args)
                     .iter()
@@ -388,7 +394,7 @@ impl World {
                 session: next(args, "the session")?,
             }),
             "activity" => {
-                let token = args.lookup_parse("token")?;
+                let token = args.take_key("token").map(str::parse).transpose()?;
                 let drone_id = next(args, "the drone")?.parse()?;
                 let incarnation = next(args, "the incarnation")?;
                 let activity_id = next(args, "the number")?.parse()?;
@@ -445,10 +451,8 @@ impl World {
                 cluster: next(args, "the cluster")?,
                 proxy: next(args, "the proxy")?,
                 request: match (next(args, "lease, txt or release")?.as_str(), args.next_pos()) {
-                    ("lease", Some(id)) => CertificateRequest::Lease { id: id.value.clone() },
-                    ("txt", Some(value)) => {
-                        CertificateRequest::SetTxtRecord { txt_value: value.value.clone() }
-                    }
+                    ("lease", Some(id)) => CertificateRequest::Lease { id: id.to_owned() },
+                    ("txt", Some(value)) => CertificateRequest::SetTxtRecord { txt_value: value.to_owned() },
                     ("release", None) => CertificateRequest::Release,
                     other => return Err(format!("{other:?} is no request").into()),
                 },
@@ -457,9 +461,9 @@ impl World {
                 let namespace = text_arg(args, "ns");
                 let tag = text_arg(args, "tag");
                 let expiry_ms = time_arg(args, "expiry")?;
-                let claim = args.lookup_parse("claim")?;
-                let attempt = args.lookup_parse("attempt")?;
-                let is_managed = args.lookup_parse("managed")?.unwrap_or(false);
+                let claim = args.take_key("claim").map(str::parse).transpose()?;
+                let attempt = args.take_key("attempt").map(str::parse).transpose()?;
+                let is_managed = args.take_key("managed").map(str::parse).transpose()?.unwrap_or(false);
                 let key = KeyConfig { name: next(args, "the key")?, namespace, tag };
                 let lock = Lock { key, holder: next(args, "the program")?, expiry_ms };
                 match claim.zip(attempt) {
@@ -469,11 +473,15 @@ impl World {
                 }
             }
             "withdraw" => {
-                let what = match args.lookup_parse("claim")? {
+                let what = match args.take_key("claim").map(str::parse).transpose()? {
                     Some(claim) => Withdrawal::Claim(claim),
                     None => Withdrawal::Attempt {
-                        attempt: args.lookup_parse("attempt")?.ok_or("give claim= or attempt=")?,
-                        recorded_as: args.lookup_parse("record")?,
+                        attempt: args
+                            .take_key("attempt")
+                            .map(str::parse)
+                            .transpose()?
+                            .ok_or("give claim= or attempt=")?,
+                        recorded_as: args.take_key("record").map(str::parse).transpose()?,
                     },
                 };
                 Command::Withdraw { namespace: text_arg(args, "ns"), name: next(args, "the key")?, what }
@@ -494,8 +502,8 @@ impl World {
             "create_token" => Command::CreateAccessToken {
                 grant: AccessGrant {
                     role: text_arg(args, "role").parse()?,
-                    drone: args.lookup_parse("drone")?,
-                    namespace: args.lookup("ns").map(|arg| arg.value.clone()),
+                    drone: args.take_key("drone").map(str::parse).transpose()?,
+                    namespace: args.take_key("ns").map(str::to_owned),
                 },
                 expires_in_ms: time_arg(args, "expires")?,
                 name: next(args, "the name")?,
@@ -514,7 +522,7 @@ impl World {
                 },
                 Some(key) => Sweep {
                     keys: vec![SweepKey {
-                        name: key.value.clone(),
+                        name: key.to_owned(),
                         namespace: text_arg(args, "ns"),
                         indexed_at_ms: ms(&next(args, "the time in the index")?)?,
                         token: next(args, "the token")?.parse()?,
@@ -545,10 +553,10 @@ impl World {
 
     fn entry(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<String> {
         let idem = text_arg(args, "idem");
-        let digest = args.lookup_parse("digest")?.unwrap_or(1);
+        let digest = args.take_key("digest").map(str::parse).transpose()?.unwrap_or(1);
         let cluster_time_ms = time_arg(args, "at")?.unwrap_or(self.clock_ms);
         let command = self.command(name, args)?;
-        args.reject_rest()?;
+        args.reject_next()?;
         let proposal: Proposal =
             if idem.is_empty() { plain(command) } else { idempotent(command, &idem, digest) };
         let before = self.replica.state.clone();
@@ -585,11 +593,10 @@ impl World {
 
     fn due(&self, args: &mut ArgumentConsumer<'_>) -> Result<String> {
         let drone_id = next(args, "the drone")?.parse()?;
-        let after =
-            args.lookup("after").map(|arg| row_keys::split_action_id(&arg.value).ok_or("an action id"));
-        let limit = args.lookup_parse("limit")?.unwrap_or(100);
-        let session = args.lookup("session").map(|arg| arg.value.clone());
-        args.reject_rest()?;
+        let after = args.take_key("after").map(|arg| row_keys::split_action_id(arg).ok_or("an action id"));
+        let limit = args.take_key("limit").map(str::parse).transpose()?.unwrap_or(100);
+        let session = args.take_key("session").map(str::to_owned);
+        args.reject_next()?;
         let drone = self.replica.view().drone(drone_id)?.ok_or("no such drone")?;
         let session = session.unwrap_or(drone.session.id);
         let view = self.replica.view();
@@ -606,13 +613,16 @@ impl World {
 }
 
 impl goldenscript::Runner for World {
-    fn run(&mut self, command: &ScriptCommand) -> Result<String> {
+    type Command = ScriptCommand;
+
+    fn run(&mut self, command: &ScriptCommand, _: &goldenscript::Context) -> Result<String> {
         let mut args = command.consume_args();
         match command.name.as_str() {
             "advance" => self.clock_ms += ms(&next(&mut args, "how long")?)?,
             "clock" => self.clock_ms = ms(&next(&mut args, "the time")?)?,
             "leader" => {
-                self.own_term_only = args.lookup_parse("own_term_only")?.unwrap_or(false);
+                self.own_term_only =
+                    args.take_key("own_term_only").map(str::parse).transpose()?.unwrap_or(false);
                 self.term = next(&mut args, "the term")?.parse()?;
             }
             "known_addresses" => {
@@ -657,7 +667,7 @@ impl goldenscript::Runner for World {
             "dump" => return dump(&self.replica, &next(&mut args, "the table")?),
             name => return self.entry(name, &mut args),
         }
-        args.reject_rest()?;
+        args.reject_next()?;
         Ok(String::new())
     }
 }

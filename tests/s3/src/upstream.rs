@@ -48,7 +48,7 @@ impl Upstream {
                 let name = format!("HOLDFAST_TEST_S3_{name}");
                 std::env::var(&name).unwrap_or_else(|_| panic!("HOLDFAST_TEST_S3 is set, so set {name} too"))
             });
-            let client = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+            let client = holdfast_test_support::http::builder().redirect(reqwest::redirect::Policy::none());
             let server = Server::External { endpoint, client: client.build().unwrap() };
             return Self { bucket, key, secret, region, server };
         }

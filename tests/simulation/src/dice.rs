@@ -48,19 +48,22 @@ impl Dice {
     }
 }
 
-impl rand::RngCore for Dice {
-    fn next_u32(&mut self) -> u32 {
-        self.roll() as u32
+impl rand::TryRng for Dice {
+    type Error = !;
+
+    fn try_next_u32(&mut self) -> Result<u32, !> {
+        Ok(self.roll() as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.roll()
+    fn try_next_u64(&mut self) -> Result<u64, !> {
+        Ok(self.roll())
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         for chunk in bytes.chunks_mut(8) {
             let random = self.roll().to_le_bytes();
             chunk.copy_from_slice(&random[..chunk.len()]);
         }
+        Ok(())
     }
 }

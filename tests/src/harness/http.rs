@@ -102,9 +102,9 @@ pub struct Http {
 impl Http {
     pub(super) fn new(certificates: Option<&Certificates>, token: Option<&str>) -> Self {
         // Pooled connections would be ones to a killed process.
-        let mut builder = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).timeout(TIMEOUT);
+        let mut builder = holdfast_test_support::http::builder().pool_max_idle_per_host(0).timeout(TIMEOUT);
         if let Some(certificates) = certificates {
-            builder = builder.use_preconfigured_tls(certificates.client().config());
+            builder = builder.tls_backend_preconfigured(certificates.client().config());
         }
         if let Some(token) = token {
             let bearer = HeaderValue::from_str(&format!("Bearer {token}")).expect("a token");

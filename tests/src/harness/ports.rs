@@ -4,7 +4,7 @@
 //! backends, so that a killed controller finds its port free when it comes back, and they all have five digits, which
 //! [`super::proxy`] depends on. Test processes keep apart by a locked file for each block.
 
-use rand::Rng;
+use rand::RngExt;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 

@@ -88,7 +88,7 @@ impl HostThreads {
             .build()
             .expect("a runtime in a namespace");
         // Pooled connections would be ones to a killed process.
-        let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).timeout(ANSWER_WITHIN);
+        let http = holdfast_test_support::http::builder().pool_max_idle_per_host(0).timeout(ANSWER_WITHIN);
         let http = Http { raw: http.build().expect("an HTTP client") };
         Self { namespace, runtime: Some(runtime), http }
     }

@@ -7,7 +7,7 @@
 use super::line::{Line, Lines};
 use crate::harness::Namespace;
 use parking_lot::{Mutex, MutexGuard};
-use rand::Rng;
+use rand::RngExt;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::fs::{File, OpenOptions};

@@ -1,7 +1,7 @@
 //! One node's disk: what is sure, and what may be lost.
 
 use super::journal::{Op, Record};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 use std::ops::Range;
@@ -221,7 +221,7 @@ impl Disk {
     }
 
     /// Writes what is left after a power loss to `to`, an empty directory.
-    pub fn rebuild(&self, to: &Path, loss: Loss, rng: &mut impl Rng) {
+    pub fn rebuild(&self, to: &Path, loss: Loss, rng: &mut impl RngExt) {
         let mut names = self.sure.clone();
         match pick(loss, rng) {
             Loss::Everything => {}
@@ -243,7 +243,7 @@ impl Disk {
         self.write_dir(&names, ROOT, to, loss, rng);
     }
 
-    fn write_dir(&self, names: &Names, dir: DirId, to: &Path, loss: Loss, rng: &mut impl Rng) {
+    fn write_dir(&self, names: &Names, dir: DirId, to: &Path, loss: Loss, rng: &mut impl RngExt) {
         fs::create_dir_all(to).expect("a directory");
         for (name, entry) in &names[&dir] {
             match entry {
@@ -256,7 +256,7 @@ impl Disk {
         }
     }
 
-    fn content(&self, file: &FileModel, loss: Loss, rng: &mut impl Rng) -> Vec<u8> {
+    fn content(&self, file: &FileModel, loss: Loss, rng: &mut impl RngExt) -> Vec<u8> {
         let mut content = file.sure.clone();
         let count = file.unsynced.len();
         let ops = || file.unsynced.iter().map(|(_, op)| op);
@@ -308,7 +308,7 @@ impl Disk {
     }
 }
 
-fn pick(loss: Loss, rng: &mut impl Rng) -> Loss {
+fn pick(loss: Loss, rng: &mut impl RngExt) -> Loss {
     match loss {
         Loss::Mixed => [Loss::Everything, Loss::Nothing, Loss::Torn, Loss::Scattered][rng.random_range(0..4)],
         other => other,

@@ -5,7 +5,7 @@ use crate::checker::history::{Action, Holder, Operation, boot_us};
 use crate::hosts::{CLUSTER, HostClient, NoAnswer};
 use holdfast_api::http::{ConnectResponse, KeyInfo};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};

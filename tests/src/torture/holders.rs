@@ -7,7 +7,7 @@ use crate::hosts::CLUSTER;
 use crate::sim_drone::{Identity, LocalClock, SimDrone, SimError, exited};
 use holdfast_api::drone::{Action as Order, ActionMessage, MessageToDrone, RenewKeysResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,6 +5,7 @@
 #![allow(clippy::expect_used, reason = "a test may panic")]
 
 mod dev_ports;
+pub mod http;
 mod public_program;
 mod skip;
 mod stop;

@@ -86,7 +86,7 @@ async fn send(request: reqwest::RequestBuilder) -> Vec<u8> {
 async fn bulk_passes_through_every_controller_and_only_to_callers_that_accept_it() {
     let cluster = Cluster::builder().start().await;
     cluster.connect_ready("k").await;
-    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let http = holdfast_test_support::http::client();
     let data: Vec<u8> = (0..PAYLOAD_BYTES_MAX).map(|at| (at % 251) as u8).collect();
     let request = shell(&format!("f='{}'/$$; cat >$f; cat $f", cluster.dir().display()));
     for (url, accepted) in cluster.urls().iter().zip([bulk::MEDIA_TYPE, bulk::MEDIA_TYPE, "*/*"]) {

@@ -73,7 +73,7 @@ impl Balancer {
     /// Opens a watch that, unlike those of the clients, does not reconnect.
     async fn plain_watch(&self) -> reqwest::Response {
         let url = format!("{}/ctrl/keys/watch?prefix={}", self.url, self.program);
-        let request = reqwest::Client::builder().no_proxy().build().unwrap().get(url).header("host", NAME);
+        let request = holdfast_test_support::http::client().get(url).header("host", NAME);
         let response = tokio::time::timeout(SHORT, request.send()).await.expect("the head is not held back");
         response.unwrap().error_for_status().unwrap()
     }

@@ -30,7 +30,8 @@ impl<'a> Endpoint<'a> {
     /// The certificate of a new connection, if it is valid.
     async fn certificate(&self) -> Result<Vec<u8>, reqwest::Error> {
         let tls = ClientTls::new(Some(&self.ca), None).unwrap();
-        let client = reqwest::Client::builder().no_proxy().use_preconfigured_tls(tls.config()).tls_info(true);
+        let client =
+            holdfast_test_support::http::builder().tls_backend_preconfigured(tls.config()).tls_info(true);
         let client = client.redirect(reqwest::redirect::Policy::none());
         let client = client.resolve(CLUSTER, self.machine.at(PROXY_PORT)).build()?;
         let response = client.get(&self.url).send().await?;

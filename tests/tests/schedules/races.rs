@@ -10,7 +10,7 @@ use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone, SimError};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -15,7 +15,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-types", &[]),
     ("holdfast-api", &["types"]),
     ("holdfast-logging", &[]),
-    ("holdfast-resolver", &[]),
+    ("holdfast-resolver", &["tls"]),
     ("holdfast-tls", &["types"]),
     ("holdfast-settings", &["logging", "tls", "types"]),
     ("holdfast-members", &["api", "resolver"]),
@@ -86,8 +86,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("holdfast-fake-controller", &["api"]),
     ("holdfast-test-features", &["api", "resolver", "tls"]),
-    ("holdfast-test-s3", &[]),
-    ("holdfast-test-support", &[]),
+    ("holdfast-test-s3", &["test-support"]),
+    ("holdfast-test-support", &["tls"]),
     (
         "holdfast-fuzz",
         &[
@@ -112,6 +112,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 /// start an S3 server and report skipped tests. Every crate may also have `test-features` there.
 const TEST_ARROWS: &[(&str, &str)] = &[
     ("controller", "tests"),
+    ("controller", "test-support"),
     ("cli", "fake-controller"),
     ("cli", "test-support"),
     ("client", "fake-controller"),

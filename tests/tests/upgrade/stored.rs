@@ -296,7 +296,7 @@ async fn assert_has_keys_and_key_urls(cluster: &mut Cluster, holds: &Value) {
     let own_name = std::mem::replace(&mut cluster.name, "localhost:9090".to_owned());
     let (_proxy, address) = cluster.start_proxy();
     cluster.name = own_name;
-    let browser = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let browser = holdfast_test_support::http::builder().redirect(reqwest::redirect::Policy::none());
     let browser = browser.build().unwrap();
     for (url, is_valid) in [("valid_key_url", true), ("revoked_key_url", false)] {
         let url = reqwest::Url::parse(holds[url].as_str().unwrap()).unwrap();

@@ -97,7 +97,7 @@ async fn assert_continues(release: &BuiltInStore) {
     assert_has_both_keys(release, &backup).await;
 
     let (_proxy, address) = site.cluster.start_proxy();
-    let visitor = reqwest::Client::builder().no_proxy().build().unwrap();
+    let visitor = holdfast_test_support::http::client();
     let visit = async || -> Value {
         wait_slowly("the host responds", LONG, async || {
             let request = visitor.get(format!("http://{address}/")).header("host", "acme.test");

@@ -14,6 +14,7 @@ use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
+use holdfast_tls::ClientTls;
 use holdfast_types::network::is_public;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -176,7 +177,7 @@ async fn lacks(proxy: IpAddr, name: &str, response: &ChallengeResponse) -> bool 
 
 /// The body is empty if it is too long or cut off. It may be a stranger's, so never show it.
 async fn fetch_challenge(address: IpAddr, name: &str, token: &str) -> reqwest::Result<String> {
-    let client = reqwest::Client::builder()
+    let client = holdfast_resolver::http::client(&ClientTls::without_cas(), PROBE_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
         .user_agent("holdfast")

@@ -77,7 +77,7 @@ pub(crate) fn table(rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
         first.iter().enumerate().filter(|(at, cell)| !matches!(cell, Cell::Maybe(..)) || is_used(*at)),
     );
     let mut table = comfy_table::Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(shown.iter().map(|(_, cell)| match cell {
         Cell::Left(title, _) | Cell::Right(title, _) | Cell::Maybe(title, _) => *title,
     }));

@@ -8,7 +8,7 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::ops::Range;

@@ -10,7 +10,7 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::files::FileReads;
 use holdfast_state::starts::{CANDIDATES_MAX, Need};
 use holdfast_tables::{ReadState, StateError, View};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 /// A home is crowded if it has one and a half times the average backends of the other drones, and so many
@@ -81,7 +81,7 @@ impl SuitableDrones<'_> {
         home: &ListedDrone,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Vec<i32> {
         let record = &home.record;
         if record.backend_count < CROWDED_MARGIN {
@@ -95,7 +95,7 @@ impl SuitableDrones<'_> {
             let order = suitable.order(pool, drone, own_term, presence);
             order.is_some_and(|(is_away, rank)| !is_away && rank.is_worth_a_move_from(home_rank))
         };
-        let sample = self.among(&record.cluster, &record.pool).choose_multiple(rng, SAMPLE_DRONES);
+        let sample = self.among(&record.cluster, &record.pool).sample(rng, SAMPLE_DRONES);
         let others = sample.filter(|drone| drone.id != home.id && is_as_good(drone));
         let others: Vec<_> = others.map(|drone| (drone.id, drone.record.backend_count)).collect();
         far_emptier(record.backend_count, &others)

@@ -68,7 +68,7 @@ use holdfast_api::limits::RENEW_KEYS_MAX;
 use holdfast_api::{BackendStatus, Deadlines, LeaseConfig, StartCause, TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use session::Listing;
 use std::collections::BTreeSet;
 use tracing::{error, info, warn};

@@ -19,7 +19,7 @@ pub(crate) struct Mirrored {
     pub inode: Inode,
     pub stamp: Stamp,
     /// Its names with their directories, sorted. A directory has at most one.
-    pub links: SmallVec<[(Id, Name); 1]>,
+    pub links: SmallVec<(Id, Name), 1>,
     /// Its id in the catalog, if it has one yet.
     pub saved_id: Option<SavedId>,
     /// Of a directory: its names may differ from those in the mirror, and no event will tell.

@@ -7,7 +7,7 @@ use crate::common::{BLOCK, MIB, noise, set_mode};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{self as at, AtFlags, CWD, FallocateFlags, Mode, RenameFlags, Timespec, Timestamps};
 use std::ffi::CString;
 use std::fs::{self, File, FileType};

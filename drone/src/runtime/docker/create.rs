@@ -13,7 +13,9 @@ use bollard::models::{
     ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType, PortBinding, ResourcesUlimits,
     RestartPolicy, RestartPolicyNameEnum, SystemInfo,
 };
-use bollard::query_parameters::{CreateContainerOptionsBuilder, CreateImageOptionsBuilder};
+use bollard::query_parameters::{
+    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectImageOptions,
+};
 use futures::StreamExt;
 use holdfast_api::FieldError;
 use holdfast_api::code::CODE_DIR;
@@ -144,7 +146,7 @@ pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(
     let image = fields.image.as_str();
     if fields.pull_policy != PullPolicy::Always {
         let look = async {
-            match docker.inspect_image(image).await {
+            match docker.inspect_image(image, None::<InspectImageOptions>).await {
                 Ok(_) => Ok(true),
                 Err(e) if is_not_found(&e) => Ok(false),
                 Err(e) => Err(e),

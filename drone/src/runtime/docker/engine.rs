@@ -4,7 +4,7 @@
 use super::preflight::{self, PreflightError};
 use bollard::errors::Error as EngineError;
 use bollard::models::SystemVersion;
-use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
+use bollard::{API_DEFAULT_VERSION, Docker};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -90,7 +90,7 @@ impl Engine {
         loop {
             let reached = async {
                 let docker = Docker::connect_with_unix(&address, ENGINE_MAX.as_secs(), API_DEFAULT_VERSION)?;
-                let docker = docker.with_request_modifier(url_safe_credentials).negotiate_version().await?;
+                let docker = docker.negotiate_version().await?;
                 Ok::<_, EngineError>((other_engine(&docker.version().await?), docker))
             };
             match reached.await {
@@ -145,18 +145,6 @@ fn other_engine(version: &SystemVersion) -> Option<String> {
 
 pub(super) fn is_not_found(error: &EngineError) -> bool {
     matches!(error, EngineError::DockerResponseServerError { status_code: 404, .. })
-}
-
-/// bollard encodes a registry's credentials in standard base64. The engine decodes base64url, and pulls anonymously if that
-/// fails. We send no other encoded header.
-fn url_safe_credentials(mut request: BollardRequest) -> BollardRequest {
-    if let Some(header) = request.headers_mut().get_mut("x-registry-auth")
-        && let Ok(standard) = header.to_str()
-        && let Ok(url_safe) = standard.replace('+', "-").replace('/', "_").parse()
-    {
-        *header = url_safe;
-    }
-    request
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@
 
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
+use bollard::query_parameters::InspectImageOptions;
 
 /// Whether the image only waits, as a workspace does, and the engine has an init.
 pub(super) async fn is_needed(docker: &Docker, image: &str) -> Result<bool, EngineError> {
-    let config = docker.inspect_image(image).await?.config.unwrap_or_default();
+    let config = docker.inspect_image(image, None::<InspectImageOptions>).await?.config.unwrap_or_default();
     let command: Vec<String> = config.entrypoint.into_iter().chain(config.cmd).flatten().collect();
     if !only_waits(&command.join(" ")) {
         return Ok(false);

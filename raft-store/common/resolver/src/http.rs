@@ -1,6 +1,7 @@
 //! The resolver for HTTP clients, and lookups by URL.
 
 use crate::cache::{Entry, SYSTEM};
+use holdfast_tls::ClientTls;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Url};
 use std::sync::Arc;
@@ -19,8 +20,12 @@ impl Resolve for Cached {
 
 /// A builder of a client that resolves names through this crate. The client tries the addresses of one family in turn, and
 /// divides `connect_timeout` among them; without that timeout, a dead address would hide the others.
-pub fn client(connect_timeout: Duration) -> ClientBuilder {
-    reqwest::Client::builder().dns_resolver(Arc::new(Cached)).connect_timeout(connect_timeout)
+#[expect(clippy::disallowed_methods, reason = "it sets the TLS configuration")]
+pub fn client(tls: &ClientTls, connect_timeout: Duration) -> ClientBuilder {
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls.config())
+        .dns_resolver(Arc::new(Cached))
+        .connect_timeout(connect_timeout)
 }
 
 fn name_in(url: &str) -> Option<String> {

@@ -45,6 +45,16 @@ impl ClientTls {
         Ok(Self(Arc::new(config)))
     }
 
+    /// Trusts no server. It is for an HTTP client that only requests `http://` URLs.
+    #[doc(hidden)]
+    pub fn without_cas() -> Self {
+        #[expect(clippy::expect_used, reason = "the provider and the versions are constants")]
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("ring supports TLS 1.2 and 1.3");
+        Self(Arc::new(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth()))
+    }
+
     /// For HTTP clients that connect by themselves.
     pub fn config(&self) -> ClientConfig {
         (*self.0).clone()

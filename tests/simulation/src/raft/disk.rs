@@ -5,7 +5,7 @@ use crate::dice::Dice;
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::simulated::{LogEntry, LogId, Naming, SnapshotMeta, Starts, Vote};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::checker::history::{Action, Holder};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const EXPIRY_MS: u64 = 1_000;
 const RULES: Rules = Rules { expiry_ms: Some(EXPIRY_MS) };

@@ -71,7 +71,11 @@ async fn lose_two_of_three(source: RestoreFrom) {
     site.destroy_controller(1);
     site.destroy_controller(2);
     if source == RestoreFrom::Survivor {
-        let rescued = reqwest::get(format!("{}/ctrl/snapshot?consistency=local", site.url())).await.unwrap();
+        let rescued = holdfast_test_support::http::client()
+            .get(format!("{}/ctrl/snapshot?consistency=local", site.url()))
+            .send()
+            .await
+            .unwrap();
         std::fs::write(&backup, rescued.error_for_status().unwrap().bytes().await.unwrap()).unwrap();
     }
     restore_first(&mut site, &backup).await;

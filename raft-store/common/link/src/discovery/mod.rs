@@ -76,7 +76,7 @@ impl Answer {
 
 /// A builder of a client that talks to controllers directly: it uses no HTTP proxy and follows no redirect.
 fn http_client(tls: &ClientTls, connect: Duration, total: Duration) -> reqwest::ClientBuilder {
-    let builder = holdfast_resolver::http::client(connect).use_preconfigured_tls(tls.config());
+    let builder = holdfast_resolver::http::client(tls, connect);
     builder.timeout(total).redirect(reqwest::redirect::Policy::none()).no_proxy()
 }
 
