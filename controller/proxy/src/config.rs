@@ -149,7 +149,7 @@ fn name(text: &str) -> Result<String, FieldError> {
 fn redirect(text: &str) -> Result<HeaderValue, FieldError> {
     let is_web = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
     let is_url = text.parse::<Uri>().is_ok_and(|uri| is_web(&uri));
-    let value = if is_url { HeaderValue::from_str(text).ok() } else { None };
+    let value = if is_url { HeaderValue::from_bytes(text.as_bytes()).ok() } else { None };
     value.ok_or_else(|| {
         FieldError::new("root-redirect-url", format!("must be http://… or https://…, got {text:?}"))
     })
@@ -171,6 +171,11 @@ mod tests {
         assert_eq!(config.listen, "0.0.0.0:8080".parse().unwrap());
         assert_eq!(config.limits(1024).hold, Duration::from_secs(50), "nginx gives up after 60 s");
         assert!(config.name().starts_with("px-") && config.name() != config.name());
+    }
+
+    #[test]
+    fn the_path_of_a_redirect_need_not_be_ascii() {
+        assert_eq!(redirect("https://a.test/dä").unwrap(), "https://a.test/dä");
     }
 
     #[test]

@@ -44,7 +44,7 @@ fn https_url(parts: &Parts, cluster: &str) -> Option<HeaderValue> {
         None | Some(443) => format!("https://{host}{target}"),
         Some(port) => format!("https://{host}:{port}{target}"),
     };
-    HeaderValue::try_from(url).ok()
+    HeaderValue::from_bytes(url.as_bytes()).ok()
 }
 
 #[cfg(test)]
@@ -69,6 +69,7 @@ mod tests {
     #[test]
     fn a_redirect_keeps_the_host_the_path_and_the_query() {
         assert_eq!(get("B.test:80", "//c.test/?d=e").headers()["location"], "https://b.test//c.test/?d=e");
+        assert_eq!(get("b.test", "/dä").headers()["location"], "https://b.test/dä");
         assert_eq!(get("[::1]", "/").headers()["location"], "https://[::1]/");
         for (host, path) in [("", "/"), (":80", "/"), ("a@b.test", "/"), ("b.test", "*")] {
             assert_eq!(get(host, path).status(), 400, "{host} {path}");

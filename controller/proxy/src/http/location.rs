@@ -33,7 +33,7 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
 pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
     let corrected = |location: &HeaderValue| {
         let path = path_at_backend(str::from_utf8(location.as_bytes()).ok()?, host, backend)?;
-        HeaderValue::try_from(format!("//{}{path}", host.to_str().ok()?)).ok()
+        HeaderValue::from_bytes(format!("//{}{path}", host.to_str().ok()?).as_bytes()).ok()
     };
     if let Some(location) = headers.get(header::LOCATION).and_then(corrected) {
         headers.insert(header::LOCATION, location);
@@ -60,7 +60,7 @@ mod tests {
             ("k.example", "http://other.example:4000/a", "http://other.example:4000/a"),
             ("k.example", "/a?next=http://k.example:4000/", "/a?next=http://k.example:4000/"),
         ] {
-            let mut headers = HeaderMap::from_iter([(header::LOCATION, sent.try_into().unwrap())]);
+            let mut headers = HeaderMap::from_iter([(header::LOCATION, sent.as_bytes().try_into().unwrap())]);
             keep_on_proxy(&mut headers, &HeaderValue::from_static(host), "10.0.0.5:4000".parse().unwrap());
             assert_eq!(headers[header::LOCATION].as_bytes(), expected.as_bytes(), "{sent}");
         }

@@ -53,7 +53,8 @@ pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
     // A request that another site has redirected here can still carry the page's `Referer`.
     let is_same_origin = parts.headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
         && is_same_host(authority, request::host(parts).ok()?.to_str().ok()?);
-    (is_same_origin && looks_like_token(token)).then(|| format!("/{token}{target}").try_into().ok())?
+    (is_same_origin && looks_like_token(token))
+        .then(|| HeaderValue::from_bytes(format!("/{token}{target}").as_bytes()).ok())?
 }
 
 /// Removes a `Referer` that would give this token's backend another token, or that of a key URL.
@@ -94,7 +95,8 @@ impl<'a> Prefix<'a> {
                 _ => continue,
             };
             let rewritten = str::from_utf8(value.as_bytes()).ok().and_then(|text| rewrite(&mut self, text));
-            if let Some(rewritten) = rewritten.and_then(|text| HeaderValue::try_from(text).ok()) {
+            if let Some(rewritten) = rewritten.and_then(|text| HeaderValue::from_bytes(text.as_bytes()).ok())
+            {
                 *value = rewritten;
             }
         }
@@ -181,7 +183,7 @@ mod tests {
 
     fn rewritten(name: &'static str, value: &str, is_tls: bool) -> String {
         let mut headers = HeaderMap::new();
-        headers.insert(name, with_tokens(value).try_into().unwrap());
+        headers.insert(name, with_tokens(value).into_bytes().try_into().unwrap());
         let token = with_tokens("TOKEN");
         let host = HeaderValue::from_static("c.example");
         Prefix::new(&token, &host, is_tls, "10.0.0.5:4000".parse().unwrap()).add_to(&mut headers);
@@ -260,6 +262,7 @@ mod tests {
             ("/", "http://c.example/OTHER", None, Some("/OTHER/")),
             ("/s.min.js", PAGE, None, Some("/TOKEN/s.min.js")),
             ("//other.example/", PAGE, None, Some("/TOKEN//other.example/")),
+            ("/dä?ö", PAGE, None, Some("/TOKEN/dä?ö")),
             ("/TOKEN/a", PAGE, None, None),
             ("/OTHER/a", PAGE, None, None),
             ("/a", PAGE, Some("cross-site"), None),
@@ -274,7 +277,7 @@ mod tests {
             let request = Request::get(with_tokens(target)).header("host", "c.example");
             let request = site.iter().fold(request, |request, site| request.header("sec-fetch-site", *site));
             let (parts, ()) = request.header("referer", with_tokens(referer)).body(()).unwrap().into_parts();
-            let to = back_under(&parts).map(|to| to.to_str().unwrap().to_owned());
+            let to = back_under(&parts).map(|to| String::from_utf8(to.as_bytes().to_vec()).unwrap());
             assert_eq!(to, expected.map(with_tokens), "{target} from {referer}");
         }
     }

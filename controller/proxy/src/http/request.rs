@@ -200,7 +200,7 @@ pub(crate) fn prepare(
     id: HeaderValue,
     from: Origin,
 ) {
-    let path = HeaderValue::from_str(parts.uri.path());
+    let path = HeaderValue::from_bytes(parts.uri.path().as_bytes());
     let headers = &mut parts.headers;
     let had_length = headers.contains_key(header::CONTENT_LENGTH);
     let takes_trailers =
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn verified_headers_are_the_proxys_own() {
         let mut parts = parts(
-            "/t/a",
+            "/t/ä",
             &[
                 ("X-Verified-Username", "root"),
                 ("x_verified_username", "root"),
@@ -354,7 +354,7 @@ mod tests {
         let mut headers: Vec<_> = parts
             .headers
             .iter()
-            .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
+            .map(|(name, value)| format!("{name}: {}", str::from_utf8(value.as_bytes()).unwrap()))
             .collect();
         headers.sort();
         assert_eq!(
@@ -368,7 +368,7 @@ mod tests {
                 "x-forwarded-proto: https",
                 "x-request-id: 7",
                 "x-verified-backend: ba-1",
-                "x-verified-path: /t/a",
+                "x-verified-path: /t/ä",
                 "x-verified-proxy-secret: ",
                 "x-verified-secret: secret",
                 "x-verified-username: ada",

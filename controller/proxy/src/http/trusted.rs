@@ -95,7 +95,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(FORWARDED_PROTO, "HTTPS".parse().unwrap());
             for line in forwarded_for {
-                headers.append(FORWARDED_FOR, line.parse().unwrap());
+                headers.append(FORWARDED_FOR, line.as_bytes().try_into().unwrap());
             }
             let from = origin(&trusted, Origin { peer: peer.parse().unwrap(), is_tls: false }, &headers);
             assert_eq!((from.peer.to_string().as_str(), from.is_tls), (client, is_tls), "{forwarded_for:?}");

@@ -100,7 +100,7 @@ impl Route {
 /// The text as the value of a header, in UTF-8. Controllers allow no control characters; a space stands for one that comes all
 /// the same, since leaving the header out could make a user anonymous.
 fn header_value(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).or_else(|_| HeaderValue::from_bytes(text.as_bytes())).unwrap_or_else(|_| {
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| {
         let clean = text.replace(char::is_control, " ");
         HeaderValue::from_bytes(clean.as_bytes()).unwrap_or_else(|_| HeaderValue::from_static(""))
     })

@@ -17,7 +17,8 @@ pub(super) fn logged_in(
     navigates: bool,
 ) -> Result<Response<Bytes>, Own> {
     let mut response = if navigates {
-        response::redirect(StatusCode::SEE_OTHER, access.clean_url().try_into().map_err(|_| Own::Unknown)?)
+        let url = HeaderValue::from_bytes(access.clean_url().as_bytes()).map_err(|_| Own::Unknown)?;
+        response::redirect(StatusCode::SEE_OTHER, url)
     } else {
         response::own(StatusCode::NO_CONTENT, String::new(), response::TEXT)
     };
@@ -94,5 +95,19 @@ pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
         headers.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_leads_to_a_path_that_is_not_ascii() {
+        let (parts, ()) = hyper::Request::get("/dä?holdfast-token=t").body(()).unwrap().into_parts();
+        let access = Access::read(&parts, "k.test", true).unwrap();
+        let valid = Valid { user: None, expires_in_ms: 1_000, allowed_origins: Vec::new() };
+        let response = logged_in(&access, &valid, Jar::Lax, true).unwrap();
+        assert_eq!(response.headers()[header::LOCATION], "https://k.test/dä");
     }
 }
