@@ -219,8 +219,19 @@ fn backend_ip(text: &str) -> Result<IpAddr, FieldError> {
     }
 }
 
+/// Turns `010.000.0.0/8` into `10.0.0.0/8`. Released versions read such a network as decimal, and `IpNet` refuses it.
+fn without_leading_zeros(network: &str) -> String {
+    let Some((address, prefix)) = network.split_once('/') else { return network.to_owned() };
+    let octet = |text: &str| match text.parse::<u8>() {
+        Ok(number) if text.starts_with('0') => number.to_string(),
+        _ => text.to_owned(),
+    };
+    format!("{}/{prefix}", address.split('.').map(octet).collect::<Vec<_>>().join("."))
+}
+
 fn inbound_network(text: &str) -> Result<IpNet, FieldError> {
-    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    let network =
+        without_leading_zeros(text).parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network.map(|network| network.trunc()).map_err(|_| {
         let problem = format!("must be an IP address or a network such as 10.0.0.0/24, got {text:?}");
         FieldError::new("allow-inbound", problem)
@@ -228,7 +239,7 @@ fn inbound_network(text: &str) -> Result<IpNet, FieldError> {
 }
 
 fn backend_subnet(text: &str) -> Result<Ipv4Net, FieldError> {
-    match text.parse::<Ipv4Net>() {
+    match without_leading_zeros(text).parse::<Ipv4Net>() {
         Ok(subnet) if (16..=24).contains(&subnet.prefix_len()) => Ok(subnet.trunc()),
         _ => Err(FieldError::new(
             "backend-subnet",
@@ -272,6 +283,13 @@ mod tests {
 
     fn urls(config: &Config) -> Vec<&str> {
         config.controllers.iter().map(ControllerUrl::as_str).collect()
+    }
+
+    #[test]
+    fn a_network_may_have_leading_zeros() {
+        assert_eq!(inbound_network("192.168.010.000/24").unwrap().to_string(), "192.168.10.0/24");
+        assert_eq!(backend_subnet("010.099.0.0/17").unwrap().to_string(), "10.99.0.0/17");
+        assert_eq!(inbound_network("fd00::/8").unwrap().to_string(), "fd00::/8");
     }
 
     #[test]

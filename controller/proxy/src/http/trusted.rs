@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 /// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     let read = || {
-        // `IpNet` would refuse a single address, and accept `010.0.0.1/8`, which others read as octal.
+        // `IpNet` would refuse a single address.
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
         let single = IpNet::from(address);
