@@ -564,7 +564,7 @@ impl Transport {
             ("last-event-id", call.last_event_id.as_deref()),
         ] {
             if let Some(value) = value {
-                request = request.header(name, value);
+                request = request.header(name, value.as_bytes());
             }
         }
         request.build().map_err(|error| with_causes(&error))

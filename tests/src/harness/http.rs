@@ -123,7 +123,7 @@ impl Http {
     ) -> Result<Answer, reqwest::Error> {
         let mut request = self.raw.request(method, url);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
