@@ -113,9 +113,7 @@ async fn hours(s3: &S3) -> Vec<u64> {
 #[track_caller]
 fn assert_store_error<T: std::fmt::Debug>(result: Result<T, FilesError>, start: &str) -> String {
     let Err(FilesError::Store(message)) = result else { panic!("expected {start:?}, got {result:?}") };
-    // The server's own words have a separate limit.
-    let own_words = message.split('"').step_by(2).collect::<String>();
-    assert!(message.starts_with(start) && own_words.len() < 300 && !message.contains('\n'), "{message}");
+    assert!(message.starts_with(start) && message.len() < 300 && !message.contains('\n'), "{message}");
     message
 }
 
