@@ -14,7 +14,7 @@ block operating/by-hand "Install with cargo" | sed "s| URL | 'file://$PWD' |" >"
 rocksdb=$(.cargo/rocksdb.sh release)
 export ROCKSDB_LIB_DIR=${rocksdb%/*} CARGO_INSTALL_ROOT=$work CARGO_TARGET_DIR=$PWD/target/install CARGO_INCREMENTAL=0
 # Cargo would take our crates of an earlier commit for up to date.
-rm -rf "$CARGO_TARGET_DIR"/debug/.fingerprint/holdfast-*
+rm -rf "$CARGO_TARGET_DIR"/debug/build/holdfast-*
 # shellcheck disable=SC2317 # the block calls it
 cargo() { command cargo "$@" --debug; }
 # shellcheck source=/dev/null
