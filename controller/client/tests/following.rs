@@ -103,6 +103,14 @@ async fn random_idempotency_keys_are_unique_and_a_given_one_is_used() {
 }
 
 #[tokio::test]
+async fn an_idempotency_key_that_is_not_ascii_is_left_for_the_controller_to_refuse() {
+    let controller = Fake::start(|_, _| json(CONNECTED)).await;
+    let options = RequestOptions { idempotency_key: Some("grün".into()), ..RequestOptions::default() };
+    client(&[&controller.url]).with_options(options).connect_to(&keyed()).await.unwrap();
+    assert_eq!(controller.asked()[0].idempotency_key.as_deref(), Some("grün"));
+}
+
+#[tokio::test]
 async fn retry_after_is_honoured() {
     let controller = Fake::start(|number, _| match number {
         0 => retry_after(refusal(ApiErrorKind::NoLeader), 1),

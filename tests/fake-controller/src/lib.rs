@@ -56,7 +56,9 @@ impl Fake {
             let log = Arc::clone(&log);
             async move {
                 let (head, body) = request.into_parts();
-                let text = |name: &str| head.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
+                let text = |name: &str| {
+                    head.headers.get(name).map(|v| String::from_utf8_lossy(v.as_bytes()).into_owned())
+                };
                 let line = format!("{} {}", head.method, head.uri);
                 let idempotency_key = text("idempotency-key");
                 let last_event_id = text("last-event-id");
