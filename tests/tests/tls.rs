@@ -90,6 +90,7 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
         .unwrap();
     let said = String::from_utf8_lossy(&stranger.stderr);
     assert!(stranger.status.code() == Some(3) && said.contains("not issued by a trusted CA"), "{said}");
+    assert!(said.contains("; name the cluster's CA with --ca or HOLDFAST_CA"), "{said}");
     assert!(said.contains(&format!("{}: Connection refused", cluster.url(old))), "{said}");
     let proxy_log = std::fs::read_to_string(proxy_log.path()).unwrap();
     assert!(proxy_log.contains("connected"), "{proxy_log}");

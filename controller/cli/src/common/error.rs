@@ -67,6 +67,11 @@ impl CliError {
                 let next = next_step(error).map(|next| format!("\n{next}")).unwrap_or_default();
                 writeln!(stderr, "holdfast: {} ({:?}){next}", clean(&error.message), error.kind)
             }
+            Self::Client(ClientError::Unreachable { detail })
+                if detail.contains("not issued by a trusted CA") =>
+            {
+                writeln!(stderr, "holdfast: {self}; name the cluster's CA with --ca or HOLDFAST_CA")
+            }
             Self::Client(ClientError::Unreachable { .. }) => {
                 let next = match std::fs::File::open(MACHINE_CONFIG) {
                     Err(error) if error.kind() == ErrorKind::PermissionDenied => {
