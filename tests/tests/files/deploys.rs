@@ -146,7 +146,9 @@ async fn a_migration_that_fails_for_one_customer_leaves_that_one_on_its_version_
     assert_eq!(versions(&site, ["a", "b", "c"]).await, [new, old, new], "{said}");
     let pinned = format!("stays on version {old}, because version {new} fails");
     assert!(said.contains(&format!("b {pinned}")) && said.contains("| duplicate row"), "{said}");
-    assert!(said.contains("1 backend restarted with it, and 1 with its previous version"), "{said}");
+    let counts = "apart from the trial, 1 backend restarted with it, and 1 with its previous version";
+    assert!(said.contains(counts), "{said}");
+    assert!(said.contains("Once the cause is fixed, `holdfast templates retry "), "{said}");
     let status = site.holdfast(&["cluster", "status"], 0).await;
     assert!(status.contains(&pinned), "{status}");
     let saves = site.holdfast(&["files", "history", "b"], 0).await;

@@ -33,8 +33,10 @@ impl Restarter<'_> {
         }
         if !text.is_empty() {
             let keys = if history.pinned_keys.len() == 1 { "that key" } else { "these keys" };
+            let has_failed = history.pinned_keys.iter().any(|it| it.failed_version.is_some());
+            let when = if has_failed { "Once the cause is fixed, " } else { "" };
             text += &format!(
-                "\n`holdfast templates retry {}` tries the current version, {}, on {keys}.",
+                "\n{when}`holdfast templates retry {}` tries the current version, {}, on {keys}.",
                 self.name, history.current
             );
         }

@@ -298,7 +298,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     }
     let outcome = match change {
         Change::Unchanged => "unchanged;",
-        Change::Released { .. } => "released; after its trial,",
+        Change::Released { .. } => "released; apart from the trial,",
         Change::RolledBack => "restored, as a copy of the earlier version;",
     };
     let text = format!("version {version} of {name} is {outcome} {}", rollout.summary());
