@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # `make test-planted-torture`: bugs in reads, in saving a running backend's files and in the built-in store, planted in the real
-# programs. The torture must pass without a bug, and with each it must report the violation beside it. Needs root.
+# programs. The torture must pass without a bug, and with each it must report a violation beside it. Needs root.
 #
 #   tests/planted/torture.sh TORTURE_COMMAND...
 set -euo pipefail
 
 torture=("$@")
 
-# run KIND MINUTES. The runs with a store stop at their first violation.
+# run KIND MINUTES. A run stops at its first violation of exclusion or durability.
 run() {
     local flags=(--focus files --minutes "$2")
     case $1 in
@@ -26,10 +26,11 @@ done
 failed=0
 echo "| bug | the torture reports | after |"
 echo "| --- | --- | --- |"
-while read -r bug kind violation; do
+# The judge of exclusion reads the list of keys too. If that read is stale, a new backend seems to run without its key, and the run stops.
+while read -r bug kind violations; do
     SECONDS=0
     said=$(PLANTED_BUG=$bug run "$kind" 5) || true
-    if grep -q "^- $violation" <<<"$said"; then
+    if violation=$(grep -Pom 1 "^- \K($violations)" <<<"$said"); then
         echo "| \`$bug\` | $violation | $SECONDS s |"
     else
         echo "| \`$bug\` | **nothing** | |"
@@ -37,7 +38,7 @@ while read -r bug kind violation; do
         failed=1
     fi
 done <<'BUGS'
-ReadJoinsBegunConfirmation slow-peers a read has missed an acknowledged acquisition
+ReadJoinsBegunConfirmation slow-peers a read has missed an acknowledged acquisition|.* after its key was not its own
 ResponseDoesNotWait s3 an acknowledged write is lost
 SaveBeginsTooEarly s3 an acknowledged write is lost
 CaptureWithoutStop s3 files that never existed
