@@ -1,6 +1,8 @@
 //! Backups of running replicas, and new clusters made from them.
 
-use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
+use crate::common::replicas::{
+    Cluster, DEADLINE, acquire, beat, change_members, drone, end, hold, propose, take,
+};
 use holdfast_keys::{RenewKey, RenewOutcome};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
@@ -560,7 +562,7 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
     twin.open(1).await;
     drone(new.store(1), "s2").await;
     let add = MemberChange::Add { peer_addr: twin.dialled[&1].to_string() };
-    let refused = new.store(1).change_members(add, DEADLINE).await;
+    let refused = change_members(new.store(1), add).await;
     assert!(matches!(&refused, Err(MemberError::Named { member: 1, .. })), "{refused:?}");
     twin.stop_all().await;
     new.add(2..=3).await;

@@ -97,6 +97,10 @@ impl Cluster {
         }
     }
 
+    async fn accept(&self, through: u64, index: u64, value: u64) -> Result<bool, MemberError> {
+        replicas::retry_while_busy(|| self.store(through).accept_checksum(index, value, DEADLINE)).await
+    }
+
     async fn acquire(&self, through: u64, name: &str) -> Outcome {
         self.propose(through, replicas::heartbeat(self.drone_id, "s1")).await;
         let command = replicas::acquire(name, &format!("ba-{name}"), self.drone_id, 10);
@@ -312,18 +316,18 @@ async fn two_voters_that_differ_acquire_nothing_until_an_operator_decides() {
     let ChecksumSplit { index, values } = cluster.recorded(1).await;
     let right = values[0].1;
     for (index, value, named) in [(index + 1, right, "index"), (index, right ^ 1, "value")] {
-        let refused = cluster.store(2).accept_checksum(index, value, DEADLINE).await.unwrap_err();
+        let refused = cluster.accept(2, index, value).await.unwrap_err();
         let MemberError::Invalid { field, problem } = refused else { panic!("{refused:?}") };
         assert_eq!(field, named);
         assert!(problem.contains(&format!("member 1 has {right:016x}")), "{problem}");
     }
-    assert_eq!(cluster.store(1).accept_checksum(index, right, DEADLINE).await, Ok(true));
+    assert_eq!(cluster.accept(1, index, right).await, Ok(true));
     let why = cluster.stops_for_good(2).await;
     assert!(why.contains("was removed from the cluster"), "{why}");
     cluster.until_state(1, ChecksumState::Agrees).await;
     cluster.assert_acquires(1).await;
-    assert_eq!(cluster.store(1).accept_checksum(index, right, DEADLINE).await, Ok(false), "the same again");
-    let refused = cluster.store(1).accept_checksum(index, right ^ 1, DEADLINE).await;
+    assert_eq!(cluster.accept(1, index, right).await, Ok(false), "the same again");
+    let refused = cluster.accept(1, index, right ^ 1).await;
     assert!(matches!(refused, Err(MemberError::Unsafe(_))), "{refused:?}");
     cluster.stop_all().await;
 }
@@ -354,7 +358,7 @@ async fn three_different_states_stay_split_over_restarts_until_one_is_accepted()
     let chosen = cluster.follower().await;
     let ChecksumSplit { index, values } = cluster.recorded(chosen).await;
     let (_, right) = values[usize::try_from(chosen).unwrap() - 1];
-    assert_eq!(cluster.store(chosen).accept_checksum(index, right, DEADLINE).await, Ok(true));
+    assert_eq!(cluster.accept(chosen, index, right).await, Ok(true));
     for id in (1..=3).filter(|id| *id != chosen) {
         cluster.stops_for_good(id).await;
     }
@@ -394,7 +398,7 @@ async fn a_doubt_ends_when_the_missing_value_comes() {
         cluster.assert_refused(id).await;
     }
     let status = cluster.checksums(good);
-    let early = cluster.store(good).accept_checksum(status.index, status.values[0].1, DEADLINE).await;
+    let early = cluster.accept(good, status.index, status.values[0].1).await;
     assert!(matches!(early, Err(MemberError::Unsafe(_))), "{early:?}");
     cluster.open(away).await.unwrap();
     cluster.stops_for_good(bad).await;
@@ -421,7 +425,7 @@ async fn a_doubt_that_lasts_becomes_a_split_for_the_operator() {
     }
     let status = cluster.until_state(good, ChecksumState::Split).await;
     let right = status.values.iter().find(|(member, _)| *member == good).unwrap().1;
-    assert_eq!(cluster.store(away).accept_checksum(status.index, right, DEADLINE).await, Ok(true));
+    assert_eq!(cluster.accept(away, status.index, right).await, Ok(true));
     for id in [good, away] {
         cluster.until_state(id, ChecksumState::Agrees).await;
     }

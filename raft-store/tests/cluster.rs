@@ -1,7 +1,7 @@
 //! Three replicas in one process, on real disks and sockets.
 
 use crate::common;
-use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, hold, propose};
+use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, change_members, drone, hold, propose};
 use holdfast_keys::{KeyReads, RenewKey, RenewOutcome};
 use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig};
 use holdfast_state::drones::{FromDrone, Renew};
@@ -28,7 +28,7 @@ async fn wipe(cluster: &mut Cluster, id: u64) {
 async fn replace(cluster: &mut Cluster, lost: u64) -> u64 {
     let waiting = common::wait(&cluster.config(lost)).await;
     let any = cluster.stores.values().next().unwrap();
-    any.change_members(MemberChange::Remove { id: lost }, DEADLINE).await.unwrap();
+    change_members(any, MemberChange::Remove { id: lost }).await.unwrap();
     let added = cluster.admit(lost).await;
     let store = waiting.into_member().await.unwrap();
     assert_eq!(store.id(), added);

@@ -1,6 +1,7 @@
 //! The format level of a running cluster.
 
 use crate::common;
+use crate::common::replicas::change_members;
 use holdfast_raft_store::{MemberChange, MemberError, Store, StoreConfig};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, Proposal};
@@ -90,7 +91,7 @@ async fn a_member_that_is_added_after_a_raise_gets_no_earlier_entry() {
     };
     let waiting = common::wait(&added).await;
     let peer_addr = added.peer_listen.to_string();
-    store.change_members(MemberChange::Add { peer_addr }, DEADLINE).await.unwrap();
+    change_members(&store, MemberChange::Add { peer_addr }).await.unwrap();
     let added = waiting.into_member().await.unwrap();
     added.linearizable(DEADLINE).await.unwrap();
     assert_eq!(added.status().format_level, 2);

@@ -2,7 +2,9 @@
 
 use crate::backups::{options, save};
 use crate::common;
-use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, end, hold, propose, take};
+use crate::common::replicas::{
+    Cluster, DEADLINE, LONG_LEASE, acquire, change_members, drone, end, hold, propose, take,
+};
 use futures::StreamExt;
 use holdfast_keys::{RenewKey, RenewOutcome};
 use holdfast_raft_store::restore::restore;
@@ -124,7 +126,7 @@ async fn a_snapshot_arrives_over_a_link_that_keeps_breaking(
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     let removal = MemberChange::Remove { id: 3 };
-    cluster.store(1).change_members(removal, DEADLINE).await.unwrap();
+    change_members(cluster.store(1), removal).await.unwrap();
     let leader = cluster.leader().await;
     hold(cluster.store(leader), drone_id, "k", keys, executable_bytes).await;
     common::purged(cluster.store(leader), 1).await;

@@ -2,7 +2,7 @@
 
 use crate::common;
 use futures::StreamExt;
-use holdfast_raft_store::{Answer, MemberChange, MemberError, Store, StoreConfig};
+use holdfast_raft_store::{Answer, MemberChange, MemberChanged, MemberError, Store, StoreConfig};
 use holdfast_state::backends::{Launch, Spawn};
 use holdfast_state::drones::{FromDrone, HeartbeatItem, RegisterDrone, ReportStates, StateReport};
 use holdfast_state::entry::{Holder, Outcome, Refusal};
@@ -13,7 +13,7 @@ use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -92,13 +92,7 @@ impl Cluster {
     /// Has the process that waits at the place `id` added, and gives the id that it gets.
     pub async fn admit(&self, id: u64) -> u64 {
         let any = self.stores.values().next().unwrap();
-        loop {
-            let add = MemberChange::Add { peer_addr: self.dialled[&id].to_string() };
-            match any.change_members(add, DEADLINE).await {
-                Err(MemberError::Busy(_)) => tokio::time::sleep(Duration::from_millis(20)).await,
-                other => return other.unwrap().id,
-            }
-        }
+        change_members(any, MemberChange::Add { peer_addr: self.dialled[&id].to_string() }).await.unwrap().id
     }
 
     pub async fn open_all(&mut self) {
@@ -261,4 +255,24 @@ pub async fn end(store: &Store, drone_id: i32, backends: Vec<String>) {
         let reports = ReportStates { drone_id, session: "s1".into(), reports };
         propose(store, Command::Batch(vec![FromDrone::ReportStates(reports)])).await;
     }
+}
+
+/// Repeats an operator's request while it is refused as busy. The leader's own duties can cause that at any moment.
+pub async fn retry_while_busy<T, F>(request: impl Fn() -> F) -> Result<T, MemberError>
+where
+    F: Future<Output = Result<T, MemberError>>,
+{
+    let end = Instant::now() + DEADLINE;
+    loop {
+        match request().await {
+            Err(MemberError::Busy(_)) if Instant::now() < end => {
+                tokio::time::sleep(Duration::from_millis(20)).await
+            }
+            other => return other,
+        }
+    }
+}
+
+pub async fn change_members(through: &Store, change: MemberChange) -> Result<MemberChanged, MemberError> {
+    retry_while_busy(|| through.change_members(change.clone(), DEADLINE)).await
 }
