@@ -15,6 +15,7 @@ mod known_keys;
 mod locks;
 mod machines;
 mod openapi;
+mod spawn_fields;
 mod templates;
 
 use crate::app::App;

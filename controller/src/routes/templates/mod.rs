@@ -3,7 +3,6 @@
 pub mod code;
 pub mod code_objects;
 mod drones;
-mod fields;
 mod origins;
 pub mod versions;
 
@@ -16,6 +15,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route};
 use crate::http::responses::{Replayable, Updated, scan, update};
+use crate::routes::spawn_fields;
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
@@ -79,7 +79,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
         .or_else(|_| parse_object::<SpawnConfig>(body).and_then(|_| parse_object(body)));
     fields.retain(|_, value| is_set(value));
     let mut source = Value::Object(fields);
-    fields::check_top_level(&source)?;
+    spawn_fields::check_top_level(&source)?;
     let config = config?;
     config.check()?;
     let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts, code } =
@@ -218,14 +218,14 @@ impl Draft {
     }
 
     pub fn without_ignored_fields(self) -> Result<Self, Failure> {
-        match fields::ignored(&self.spawn_config).as_slice() {
+        match spawn_fields::ignored(&self.spawn_config).as_slice() {
             [] => Ok(self),
             faults => Err(Failure::new(ApiErrorKind::InvalidRequest, faults.join(". "))),
         }
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = fields::ignored(&self.spawn_config);
+        let mut warnings = spawn_fields::ignored(&self.spawn_config);
         warnings.extend(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
@@ -252,7 +252,7 @@ impl Draft {
 pub fn shown(caller: &Caller, template: &Template) -> Value {
     let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
     if caller.hides_secrets {
-        fields::hide_secrets(&mut spawn_config);
+        spawn_fields::hide_secrets(&mut spawn_config);
     }
     // It names other tenants.
     if let Some(fields) = spawn_config.as_object_mut()
