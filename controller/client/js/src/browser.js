@@ -7,6 +7,8 @@ const RENEWABLE = ["expired", "unknown"];
 const NOT_RUNNING = ["asleep", "held", "not_sent", "maybe_sent"];
 const CHECK_TIMEOUT_MS = 5_000;
 const RENEW_TIMEOUT_MS = 30_000;
+/** How much of an unknown option's name an error quotes. */
+const NAME_LENGTH_MAX = 64;
 
 export class KeyUrlError extends Error {
   /** @param {number} status @param {string} code @param {string} message */
@@ -27,6 +29,12 @@ export class KeyUrl {
 
   /** @param {string | URL} url @param {{renew?: () => string | URL | Promise<string | URL>}} [options] */
   constructor(url, options = {}) {
+    if (typeof options !== "object") throw new TypeError(`the options of new KeyUrl must be an object, got a ${typeof options}`);
+    const unknown = Object.keys(options).find((name) => name !== "renew");
+    if (unknown !== undefined) {
+      const quoted = JSON.stringify(unknown.slice(0, NAME_LENGTH_MAX));
+      throw new TypeError(`new KeyUrl has no option ${quoted}; its only option is renew`);
+    }
     this.#grant = parse(url);
     this.#callback = options.renew;
   }

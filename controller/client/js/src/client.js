@@ -48,12 +48,7 @@ export class Client extends Management {
     this.#holders = new Holders(transport, this.#streams, deadlineMs);
   }
 
-  connect(key, spawnConfig, options = {}) {
-    return this.#connect(key, spawnConfig, options);
-  }
-
-  /** Does not check the options, so that `connectReady` warns only once. */
-  async #connect(key, spawnConfig, options) {
+  async connect(key, spawnConfig, options = {}) {
     const { namespace = "", tag = "", user, auth = {}, waitMs = 40_000, requestId, signal } = options;
     const { tokenTtlMs, template, keyUrlTtlMs } = options;
     const wait = new Wait(Math.min(waitMs, WAIT_MS_MAX));
@@ -109,7 +104,7 @@ export class Client extends Management {
 
   async connectReady(key, spawnConfig, options = {}) {
     for (;;) {
-      const connection = await this.#connect(key, spawnConfig, options);
+      const connection = await this.connect(key, spawnConfig, options);
       if (connection.address) return connection;
       // A key that was made for this request is from now on asked for by its name.
       key = connection.key.name;

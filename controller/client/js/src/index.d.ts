@@ -476,7 +476,7 @@ export interface KeyEvent {
   position: string;
 }
 
-/** A stored spawn config. `warnings` is what `putTemplate` found wrong with it, such as a misspelt field. */
+/** A stored spawn config. `warnings` is what `putTemplate` found wrong with it, such as a pool without a store. */
 export type TemplateConfig = SpawnConfig & {
   /** The domain under which its keys get their origins. */
   key_domain?: string;

@@ -3,6 +3,7 @@
 import { randomUUID } from "node:crypto";
 
 import { BadAnswer, Refused } from "./errors.js";
+import { Lines } from "./lines.js";
 import { parse } from "./transport.js";
 
 /** Longest line of output that is read, in UTF-16 units. A drone's lines are far shorter. */
@@ -227,19 +228,16 @@ export class Management {
     const headers = { accept: "application/vnd.holdfast.output" };
     const { url, response } = await this.#run({ path, query: { tail, follow }, headers, isStream: true }, signal);
     const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-    let rest = "";
+    const lines = new Lines(LINE_LENGTH_MAX);
     try {
       for (const chunks = response[Symbol.asyncIterator](); ; ) {
         const unwatch = this.#transport.health.watch(url, () => response.destroy(new Error(`${url} is not responding`)));
         /** @type {IteratorResult<Uint8Array>} */
         const next = await chunks.next().finally(unwatch);
         if (next.done) break;
-        const lines = (rest + decoder.decode(next.value.filter((byte) => byte !== 0xff), { stream: true })).split("\n");
-        rest = lines.pop() ?? "";
-        for (const line of lines) yield line;
-        if (rest.length > LINE_LENGTH_MAX) throw new Error(`a line is longer than ${LINE_LENGTH_MAX} characters`);
+        yield* lines.push(decoder.decode(next.value.filter((byte) => byte !== 0xff), { stream: true }));
       }
-      if (rest) throw new Error("its last line is incomplete");
+      if (lines.rest) throw new Error("its last line is incomplete");
     } catch (error) {
       signal?.throwIfAborted();
       throw new BadAnswer(`the output of ${backendId} broke off: ${/** @type {Error} */ (error).message}`);

@@ -1,8 +1,7 @@
-/** Warns of options that a method does not have, which JavaScript would otherwise ignore in silence. */
+/** Refuses options that a method does not have, which JavaScript would otherwise ignore. */
 
-/** Most warnings that are remembered, and thus given. */
-const WARNINGS_MAX = 1_000;
-const UNIT = /(_m?s|_seconds|M[sS]|S|Seconds)$/;
+/** How much of an unknown option's name an error quotes. */
+const NAME_LENGTH_MAX = 64;
 const CONNECT = "requestId namespace tag user auth waitMs tokenTtlMs template keyUrlTtlMs";
 const EXEC = "namespace cwd env timeoutMs";
 
@@ -72,8 +71,9 @@ export const METHODS = {
 };
 export const CLIENT_OPTIONS = ["token", "tokenFile", "ca", "deadlineMs"];
 
-/** @type {Set<string>} */
-const warned = new Set();
+/** The methods that return an iterator, and so throw at once. All others return a promise, and reject it. */
+const ITERATING =
+  "followStatus watchKeys watchHolder templates keptKeys allKeys hosts certificates backends logs listFiles".split(" ");
 
 /**
  * Has these methods of a class check their options.
@@ -86,7 +86,12 @@ export function checkOptionsOf({ prototype }, methods) {
     const unchecked = prototype[method];
     /** @this {unknown} @param {unknown[]} args */
     const value = function (...args) {
-      checkOptions(method, args[index], known);
+      try {
+        checkOptions(method, args[index], known);
+      } catch (error) {
+        if (ITERATING.includes(method)) throw error;
+        return Promise.reject(error);
+      }
       return unchecked.apply(this, args);
     };
     Object.defineProperty(value, "name", { value: method });
@@ -96,29 +101,10 @@ export function checkOptionsOf({ prototype }, methods) {
 
 /** @param {string} method @param {unknown} options @param {string[]} known */
 export function checkOptions(method, options, known) {
-  if (typeof options !== "object" || options === null) return;
-  for (const name of Object.keys(options)) {
-    if (known.includes(name) || warned.has(`${method} ${name}`) || warned.size >= WARNINGS_MAX) continue;
-    warned.add(`${method} ${name}`);
-    const meant = likelyMeant(name, known);
-    const advice = meant ? `did you mean ${meant}?` : `its options are ${known.join(", ")}`;
-    process.emitWarning(`${method} ignores the unknown option ${name}; ${advice}`);
-  }
-}
-
-/**
- * The option that differs only in case, underscores, its unit, or a typing error.
- *
- * @param {string} name @param {string[]} known
- */
-export function likelyMeant(name, known) {
-  /** @param {string} text */
-  const stem = (text) => text.replace(UNIT, "").replace(/[_-]/g, "").toLowerCase();
-  /** @param {string} text The stem, and all that lack one of its letters. */
-  const variants = (text) => [text, ...[...text].map((_, at) => text.slice(0, at) + text.slice(at + 1))];
-  const given = variants(stem(name));
-  return (
-    known.find((option) => stem(option) === given[0]) ??
-    known.find((option) => variants(stem(option)).some((text) => text.length > 2 && given.includes(text)))
-  );
+  if (options == null) return;
+  if (typeof options !== "object") throw new TypeError(`the options of ${method} must be an object, got a ${typeof options}`);
+  const unknown = Object.keys(options).find((name) => !known.includes(name));
+  if (unknown === undefined) return;
+  const quoted = JSON.stringify(unknown.slice(0, NAME_LENGTH_MAX));
+  throw new TypeError(`${method} has no option ${quoted}; its options are ${known.join(", ")}`);
 }

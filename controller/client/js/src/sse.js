@@ -1,6 +1,7 @@
 /** A parser of server-sent events. No IO in here. */
 
 import { BadAnswer } from "./errors.js";
+import { Lines } from "./lines.js";
 
 /** Longest line, and longest data of one event, in UTF-16 units. */
 export const EVENT_LENGTH_MAX = 64 * 1024;
@@ -8,19 +9,19 @@ export const EVENT_LENGTH_MAX = 64 * 1024;
 /** Turns bytes into events `{ id, data }`. Without `data` an event only tells the position from which a later request continues. */
 export class Parser {
   #decoder = new TextDecoder();
-  #rest = "";
+  #lines = new Lines(EVENT_LENGTH_MAX);
+  #isAfterCr = false;
   #id;
   #hasNewId = false;
   #data;
 
   /** Takes the next bytes, and returns the events that they complete. */
   push(chunk) {
-    const text = this.#rest + this.#decoder.decode(chunk, { stream: true });
-    // A CR at the end may be the first half of a line's end.
-    const end = text.endsWith("\r") ? text.length - 1 : text.length;
-    const lines = text.slice(0, end).split(/\r\n|\r|\n/);
-    this.#rest = lines.pop() + text.slice(end);
-    check(this.#rest);
+    const text = this.#decoder.decode(chunk, { stream: true });
+    // A CR at the end of the last chunk may have been the first half of a line's end.
+    const start = this.#isAfterCr && text.startsWith("\n") ? 1 : 0;
+    if (text) this.#isAfterCr = text.endsWith("\r");
+    const lines = this.#lines.push(text.slice(start).replace(/\r\n?/g, "\n"));
     return lines.map((line) => this.#take(line)).filter((event) => event);
   }
 

@@ -1,11 +1,12 @@
-/** Warnings of unknown options. */
+/** Unknown options. */
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
+import { KeyUrl } from "../src/browser.js";
 import { Client } from "../src/index.js";
-import { CLIENT_OPTIONS, METHODS, likelyMeant } from "../src/options.js";
+import { CLIENT_OPTIONS, METHODS } from "../src/options.js";
 import { fakeController } from "./fake.js";
 
 const SOURCE = readFileSync(new URL("../src/index.d.ts", import.meta.url), "utf8");
@@ -36,26 +37,42 @@ test("the known options are exactly those that index.d.ts declares", () => {
   }
 });
 
-test("an unknown option gets one warning for each method, which names the likely one", async (t) => {
-  const warn = t.mock.method(process, "emitWarning", () => {});
-  const connection = { backend_id: "b", key: { name: "k" } };
-  const ready = { ...connection, address: "a" };
-  const replies = [[200, connection], 'data: {"status": "ready"}\n\n'];
-  const { url } = await fakeController(t, () => replies.shift() ?? [200, ready]);
-  const client = new Client(url, { token_file: "x" });
-  await client.connectReady("k", undefined, { wait_ms: 1, tag: "t" });
-  await client.connectReady("k", undefined, { wait_ms: 1 });
-  await assert.rejects(client.keyUrl("k", "app", { ttl_ms: 1 }), /ttlMs/);
-  await assert.rejects(client.keyUrl("k", "app"), /ttlMs/);
-  assert.deepEqual(warn.mock.calls.map((call) => call.arguments[0]), [
-    "new Client ignores the unknown option token_file; did you mean tokenFile?",
-    "connectReady ignores the unknown option wait_ms; did you mean waitMs?",
-    "keyUrl ignores the unknown option ttl_ms; did you mean ttlMs?",
-  ]);
+test("every method refuses an unknown option before it sends anything", async (t) => {
+  let requests = 0;
+  const { url } = await fakeController(t, () => (++requests === 1 ? [200, { backend: "b", id: "e" }] : [400, {}]));
+  const client = new Client(url);
+  const objects = { Client: client, Execution: await client.startExec("k", ["true"]) };
+  for (const [type, methods] of Object.entries(METHODS)) {
+    for (const [method, [index, names]] of Object.entries(methods)) {
+      const call = () => objects[type][method](...Array(index).fill("a"), { name_space: "n" });
+      const valid = `${names} signal`.trim().replaceAll(" ", ", ");
+      const error = new TypeError(`${method} has no option "name_space"; its options are ${valid}`);
+      const [, result] = new RegExp(`\\n  ${method}(?:<T>)?\\(.*?\\): (\\w+)`, "s").exec(TYPES);
+      if (result === "Promise") await assert.rejects(call(), error);
+      else assert.throws(call, error);
+    }
+  }
+  assert.equal(requests, 1);
 });
 
-test("an option is recognised despite its case, its unit or a typing error", () => {
-  const meant = (name) => likelyMeant(name, ["namespace", "tag", "ttlMs", "waitMs"]);
-  for (const name of ["ttl", "ttl_s", "ttlMS", "ttlSeconds"]) assert.equal(meant(name), "ttlMs");
-  assert.deepEqual(["namepsace", "tags", "colour"].map(meant), ["namespace", "tag", undefined]);
+test("every method that takes options is checked", () => {
+  const own = [Client.prototype, Object.getPrototypeOf(Client.prototype)].flatMap(Object.getOwnPropertyNames);
+  assert.deepEqual(own.filter((name) => name !== "constructor" && !(name in METHODS.Client)), []);
+});
+
+test("the constructors refuse an unknown option, and quote only the start of its name", () => {
+  const constructors = [
+    [(options) => new Client("http://127.0.0.1:9", options), /"x{64}"; its options are token, tokenFile, ca, deadlineMs$/],
+    [(options) => new KeyUrl("http://k.localhost/?holdfast-token=t", options), /"x{64}"; its only option is renew$/],
+  ];
+  for (const [construct, message] of constructors) {
+    assert.throws(() => construct({ ["x".repeat(10_000)]: 1 }), { name: "TypeError", message });
+    assert.throws(() => construct(() => {}), /must be an object, got a function/);
+  }
+});
+
+test("a value in place of the options is refused", async (t) => {
+  const { url } = await fakeController(t, () => [400, {}]);
+  await assert.rejects(new Client(url).holder("k", "tenant"), /the options of holder must be an object, got a string/);
+  await assert.rejects(new Client(url).keyUrl("k", "app"), /ttlMs/);
 });

@@ -9,6 +9,7 @@ from contextlib import closing
 from datetime import datetime
 from typing import Any, TypeVar
 
+from ._lines import Lines
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
 from .records import (
@@ -229,15 +230,16 @@ class Management:
         query = {"tail": str(tail), "follow": "true" if follow else "false"}
         # With this type, the controller sends the byte 0xff while the backend is quiet, which keeps the connection open.
         call = Call("GET", path, query, headers={"accept": "application/vnd.holdfast.output"}, stream=True)
-        rest = b""
+        lines = Lines(ANSWER_BYTES_MAX)
         with closing(self._run(call)) as answer:
             for chunk in answer.chunks():
-                *lines, rest = (rest + chunk.replace(b"\xff", b"")).split(b"\n")
-                yield from (line.decode(errors="replace") for line in lines)
-                if len(rest) > ANSWER_BYTES_MAX:
-                    raise BadAnswer(f"a line of the output of {backend_id} is longer than {ANSWER_BYTES_MAX} bytes")
+                try:
+                    complete = lines.push(chunk.replace(b"\xff", b""))
+                except ValueError as error:
+                    raise BadAnswer(f"the output of {backend_id} cannot be read: {error}") from None
+                yield from (line.decode(errors="replace") for line in complete)
         self._cancel.check()
-        if answer.broken_by or rest:
+        if answer.broken_by or lines.rest:
             raise BadAnswer(f"the output of {backend_id} broke off: {answer.broken_by or 'its last line is incomplete'}")
 
     def files(self, name: str, *, namespace: str = "") -> Files:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ._lines import Lines
+
 #: Longest line, and longest data of one event, in bytes.
 EVENT_BYTES_MAX = 64 * 1024
 
@@ -20,7 +22,8 @@ class Parser:
     """Turns bytes into events. An event that is incomplete when the stream ends is dropped."""
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._lines = Lines(EVENT_BYTES_MAX)
+        self._is_after_cr = False
         self._id: str | None = None
         self._new_id = False
         self._data: list[str] = []
@@ -28,13 +31,10 @@ class Parser:
 
     def push(self, chunk: bytes) -> list[Event]:
         """Takes the next bytes, and returns the events that they complete."""
-        # A CR at the end may be the first half of a line's end.
-        buffer = self._rest + chunk
-        held_back = buffer.endswith(b"\r")
-        lines = buffer[: len(buffer) - held_back].replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-        self._rest = lines.pop() + (b"\r" if held_back else b"")
-        if len(self._rest) > EVENT_BYTES_MAX:
-            raise ValueError(f"a line of an event is longer than {EVENT_BYTES_MAX} bytes")
+        # A CR at the end of the last chunk may have been the first half of a line's end.
+        fresh = chunk.removeprefix(b"\n") if self._is_after_cr else chunk
+        self._is_after_cr = chunk.endswith(b"\r")
+        lines = self._lines.push(fresh.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))
         return [event for event in map(self._take, lines) if event]
 
     def _take(self, line: bytes) -> Event | None:

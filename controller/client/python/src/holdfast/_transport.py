@@ -184,8 +184,8 @@ def converted(text: str | bytes, convert: Callable[[Any], T], source: str) -> T:
     """What `convert` makes of a text of JSON."""
     try:
         return convert(json.loads(text))
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
-        detail = f"{type(error).__name__}: {error} in {text[:EXCERPT_BYTES_MAX]!r}"
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        detail = f"{type(error).__name__}: {str(error)[:EXCERPT_BYTES_MAX]} in {text[:EXCERPT_BYTES_MAX]!r}"
         raise BadAnswer(f"{source} does not respond like a Holdfast controller: {detail}") from None
 
 
@@ -741,6 +741,9 @@ def _is_cut_json(body: bytes) -> bool:
     except ValueError:
         # Bulk output has a zero byte after its JSON, and states its own length.
         return body[:1] in (b"", b"{", b"[") and b"\0" not in body
+    except RecursionError:
+        # The caller reports it as a bad answer.
+        pass
     return False
 
 
@@ -749,7 +752,7 @@ def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Atte
     try:
         error = json.loads(body)
         refused = Refused(response.status, str(error.get("code") or error["kind"]), str(error["message"]))
-    except (ValueError, KeyError, AttributeError, TypeError):
+    except (ValueError, KeyError, AttributeError, RecursionError, TypeError):
         detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
         # A proxy in between has lost the controller.
         outcome = Outcome.UNKNOWN if response.status in GATEWAY_STATUSES else Outcome.GARBLED

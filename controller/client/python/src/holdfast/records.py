@@ -11,7 +11,7 @@ from .types import BackendStatus, Key, _Json
 
 @dataclass(frozen=True)
 class Template(_Json):
-    """A stored spawn config. `warnings` is what `put_template` found wrong with it, such as a misspelt field."""
+    """A stored spawn config. `warnings` is what `put_template` found wrong with it, such as a pool without a store."""
 
     name: str
     version: int
