@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
 use holdfast_tls::ClientTls;
+use http::header::{ETAG, LAST_MODIFIED, RANGE};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Frame;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
@@ -17,7 +18,8 @@ use object_store::client::{
     HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions, RetryConfig, RetryError};
-use reqwest::{StatusCode, Url};
+use percent_encoding::percent_decode_str;
+use reqwest::{Method, StatusCode, Url};
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -29,6 +31,24 @@ pub const CA_VARIABLE: &str = "SSL_CERT_FILE";
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 /// Most characters of a server's message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
+/// The codes that S3's documentation and AWS's SDKs treat as transient. Several have the status 400 or 409.
+const TRANSIENT_CODES: [&str; 15] = [
+    "BandwidthLimitExceeded",
+    "ConditionalRequestConflict",
+    "IDPCommunicationError",
+    "InternalError",
+    "KMS.ThrottlingException",
+    "OperationAborted",
+    "PriorRequestNotComplete",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+];
 
 /// Reads the variables as `AmazonS3Builder::from_env` does. The second client sends a checksum with each PUT.
 pub(crate) fn s3_clients(
@@ -122,39 +142,78 @@ impl HttpService for Transport {
             None => Arc::new(self.link.turn(Payload::Small).await),
         };
         let attempt = || self.send(request.clone(), &turn);
-        let (head, body) =
+        let (mut head, body) =
             self.hedges.send(bytes, || turn.quiet_since(), attempt, is_good).await?.into_parts();
         let frames = stream::try_unfold((body, host_of(request.uri())), |(mut body, host)| async move {
             let chunk = body.chunk().await.map_err(|error| body_error(&host, &error))?;
             Ok::<_, HttpError>(chunk.map(|chunk| (Frame::data(chunk), (body, host))))
         });
         let body = HttpResponseBody::new(http_body_util::StreamBody::new(frames));
-        if head.status.is_success() && !is_listing {
+        if !is_listing && has_object(&request, &head) {
             return Ok(HttpResponse::from_parts(head, body));
         }
         let document = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
         let document =
             document.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
-        // `object_store` would take any other XML or HTML for an empty listing.
-        if head.status.is_success() && !String::from_utf8_lossy(&document).contains("ListBucketResult") {
-            return Err(failed(
-                HttpErrorKind::Decode,
-                "the response is not an S3 listing; check AWS_ENDPOINT",
-            ));
+        let text = String::from_utf8_lossy(&document);
+        if head.status.is_success() && is_error_document(&text) {
+            // S3 can fail after it has sent the status. AWS's SDKs substitute the same one.
+            head.status = StatusCode::INTERNAL_SERVER_ERROR;
         }
-        let document =
-            if head.status.is_success() { document } else { redacted(&document, request.headers()) };
+        if !head.status.is_success() {
+            return Ok(HttpResponse::from_parts(head, redacted(&text, request.headers()).into()));
+        }
+        if is_listing {
+            check_page(&text, request.uri()).map_err(|why| failed(HttpErrorKind::Decode, why))?;
+        }
         Ok(HttpResponse::from_parts(head, document.into()))
     }
 }
 
+/// Whether a response's body is an object, which may have any content, and not a document of the store's.
+fn has_object(request: &HttpRequest, response: &http::response::Parts) -> bool {
+    let is_whole = response.status == StatusCode::OK
+        && !request.headers().contains_key(RANGE)
+        && [ETAG, LAST_MODIFIED].iter().any(|name| response.headers.contains_key(name));
+    request.method() == Method::GET && (is_whole || response.status == StatusCode::PARTIAL_CONTENT)
+}
+
+fn is_error_document(document: &str) -> bool {
+    let root = document.split('<').skip(1).find(|tag| !tag.starts_with('?'));
+    root.is_some_and(|tag| tag.split([' ', '>']).next() == Some("Error"))
+}
+
+/// Checks a page of a listing. `object_store` would take any XML or HTML for an empty page, end at any page
+/// without a continuation token, and follow the same token forever.
+fn check_page(page: &str, request: &http::Uri) -> Result<(), &'static str> {
+    if !page.contains("ListBucketResult") {
+        return Err("the response is not an S3 listing; check AWS_ENDPOINT");
+    }
+    let value = |name| element(page, name).map(str::trim).filter(|value| !value.is_empty());
+    let is_cut = match value("IsTruncated") {
+        Some(flag) => !flag.eq_ignore_ascii_case("false"),
+        None => value("NextMarker").is_some(),
+    };
+    let mut parameters = request.query().unwrap_or_default().split('&');
+    let sent_token = parameters.find_map(|parameter| parameter.strip_prefix("continuation-token="));
+    let is_stuck = match value("NextContinuationToken") {
+        Some(next) => sent_token.is_some_and(|sent| percent_decode_str(sent).eq(next.bytes())),
+        None => is_cut,
+    };
+    if is_stuck {
+        return Err(
+            "the store cuts a listing and gives no token for the rest; use a server with ListObjectsV2",
+        );
+    }
+    Ok(())
+}
+
 /// An error's body, without the request's credentials in its message.
-fn redacted(document: &[u8], request: &http::HeaderMap) -> Bytes {
-    let document = String::from_utf8_lossy(document);
+fn redacted(document: &str, request: &http::HeaderMap) -> Bytes {
     let header = |name: &str| request.get(name)?.to_str().ok();
     let signed = |field: &str| header("authorization")?.split_once(field)?.1.split(['/', ',']).next();
     let secrets = [header("x-amz-security-token"), signed("Signature="), signed("Credential=")];
-    let message = element(&document, "Message").unwrap_or_default();
+    let message = element(document, "Message").unwrap_or_default();
     let secrets = secrets.into_iter().flatten().filter(|secret| !secret.is_empty());
     let shown = secrets.fold(message.to_owned(), |text, secret| text.replace(secret, "***"));
     document.replacen(&format!("<Message>{message}"), &format!("<Message>{shown}"), 1).into()
@@ -286,7 +345,11 @@ pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
 
 /// Whether a quick retry may succeed.
 pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
-    match find::<RetryError>(error).and_then(RetryError::status) {
+    let response = find::<RetryError>(error);
+    if response.and_then(code).is_some_and(|code| TRANSIENT_CODES.contains(&code)) {
+        return true;
+    }
+    match response.and_then(RetryError::status) {
         Some(status) => matches!(status.as_u16(), 408 | 429 | 500 | 502..=599),
         None => find::<HttpError>(error)
             .is_some_and(|error| matches!(error.kind(), HttpErrorKind::Connect | HttpErrorKind::Interrupted)),

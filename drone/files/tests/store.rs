@@ -1,7 +1,7 @@
 //! The store: URLs, ownership, errors, retention and collection.
 
 use crate::common::new_save;
-use holdfast_files::{FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Owner, Progress, Store};
+use holdfast_files::{FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, ObjectName, Owner, Progress, Store};
 use holdfast_test_s3::{Fault, S3};
 use holdfast_types::files::SaveKind::{Delete, End, Import, Restore, Resume};
 use holdfast_types::files::{
@@ -276,6 +276,67 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
     }
     s3.set_fault(Some(Fault::Slow(Duration::from_millis(20))));
     assert_restores(&key, id_at(1), &[1]).await;
+}
+
+#[tokio::test]
+async fn a_transient_error_is_retried_whatever_its_status() {
+    let s3 = S3::start().await;
+    let store = on_s3(&s3);
+    let key = claimed_key(&store).await;
+    save_at(&key, [1]).await;
+    let manifest = ObjectName { save: id_at(1), part: 0 };
+    let whole = key.get(manifest, None).await.unwrap();
+    for (status, code) in [
+        (400, "RequestTimeout"),
+        (409, "OperationAborted"),
+        (409, "ConditionalRequestConflict"),
+        (403, "SlowDown"),
+        (200, "InternalError"),
+    ] {
+        let refuse_one = || s3.set_fault(Some(Fault::RefusesOne(status, code)));
+        refuse_one();
+        store.probe(code).await.unwrap();
+        assert!(s3.objects().await.iter().any(|(name, _)| name.ends_with(code)), "{code}");
+        refuse_one();
+        assert_eq!(key.list().await.unwrap().len(), 1, "{code}");
+        refuse_one();
+        assert!(key.get(manifest, None).await.unwrap() == whole, "{code}");
+        refuse_one();
+        assert_eq!(key.get(manifest, Some(0..8)).await.unwrap(), whole[..8], "{code}");
+    }
+    s3.set_fault(Some(Fault::RefusesOne(400, "InvalidArgument")));
+    assert_store_error(store.probe("drone").await, "request refused (400 InvalidArgument)");
+    s3.set_fault(Some(Fault::Refuses(200, "InternalError")));
+    let requests = s3.requests();
+    assert_store_error(store.probe("drone").await, "the store has failed (500 InternalError)");
+    assert!(s3.requests() - requests <= 3);
+}
+
+#[tokio::test]
+async fn a_cut_listing_is_an_error_and_not_a_shorter_one() {
+    let s3 = S3::start().await;
+    let store = on_s3(&s3);
+    let key = claimed_key(&store).await;
+    let cut = "the store cuts a listing";
+    for (page, cause) in [
+        ("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>", cut),
+        ("<ListBucketResult><NextMarker>a</NextMarker></ListBucketResult>", cut),
+        (
+            "<ListBucketResult><IsTruncated> True </IsTruncated><NextContinuationToken/></ListBucketResult>",
+            cut,
+        ),
+        // Every page would be this one.
+        ("<ListBucketResult><NextContinuationToken>a+b=</NextContinuationToken></ListBucketResult>", cut),
+        ("<ListBucketResult><IsTruncated>false</IsTruncated>", ""),
+    ] {
+        s3.set_fault(Some(Fault::Lists(page)));
+        assert_store_error(key.largest().await, cause);
+        assert_store_error(store.owner().await, cause);
+    }
+    let last =
+        "<ListBucketResult><IsTruncated>false</IsTruncated><NextMarker>a</NextMarker></ListBucketResult>";
+    s3.set_fault(Some(Fault::Lists(last)));
+    assert_eq!(key.list().await.unwrap(), []);
 }
 
 #[tokio::test]

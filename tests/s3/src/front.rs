@@ -36,6 +36,10 @@ pub enum Fault {
     HoldPutsOf(&'static str),
     /// Every request gets this status and code.
     Refuses(u16, &'static str),
+    /// The next request gets this status and code, and has no effect.
+    RefusesOne(u16, &'static str),
+    /// Every listing gets status 200 and this body.
+    Lists(&'static str),
     /// Every DELETE gets status 403, as under a policy that lacks `s3:DeleteObject`.
     RefusesDeletes,
     /// The next request never gets a response, and has no effect.
@@ -81,6 +85,10 @@ pub(crate) fn bind(address: SocketAddr) -> TcpSocket {
     socket.set_reuseport(true).unwrap();
     socket.bind(address).unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
     socket
+}
+
+fn is_listing(request: &Request<Bytes>) -> bool {
+    request.uri().query().is_some_and(|query| query.contains("list-type="))
 }
 
 impl Front {
@@ -142,9 +150,7 @@ impl Front {
         *match *request.method() {
             Method::PUT => &mut counts.puts,
             Method::DELETE => &mut counts.deletes,
-            _ if request.uri().query().is_some_and(|query| query.contains("list-type=")) => {
-                &mut counts.listings
-            }
+            _ if is_listing(request) => &mut counts.listings,
             _ => &mut counts.gets,
         } += 1;
     }
@@ -180,6 +186,10 @@ impl Front {
             (Some(Fault::Refuses(status, code)), _) => {
                 return refusal(status, code, "The request is refused.");
             }
+            (Some(Fault::RefusesOne(status, code)), _) if self.fault.send_replace(None).is_some() => {
+                return refusal(status, code, "The request is refused.");
+            }
+            (Some(Fault::Lists(page)), _) if is_listing(&request) => return Response::new(page.into()),
             (Some(Fault::RefusesDeletes), &Method::DELETE) => {
                 self.counts.lock().unwrap().refused += 1;
                 return refusal(403, "AccessDenied", "Access Denied");
