@@ -29,9 +29,12 @@ impl IgnoreFile {
             if line.contains("[:") && line.contains(":]") && !line.starts_with('#') {
                 return Err(format!("line {number}: write a range such as [0-9] in place of a named class"));
             }
-            builder
-                .add_line(None, &escape_braces(line))
-                .map_err(|error| format!("line {number}: {error}"))?;
+            builder.add_line(None, &escape_braces(line)).map_err(|error| match error {
+                ignore::Error::Glob { err, .. } => {
+                    format!("line {number}: the pattern `{line:.64}` is invalid: {err}")
+                }
+                error => format!("line {number}: {error}"),
+            })?;
         }
         Ok(Self { dir: dir.to_owned(), patterns: builder.build().map_err(|error| error.to_string())? })
     }
