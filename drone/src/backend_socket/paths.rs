@@ -102,7 +102,7 @@ pub fn remove(backend_dir: &Path) {
     if let Ok(dir) = open_socket_dir(backend_dir) {
         let _ = fs::remove_file(path_in(&dir, SOCKET_NAME));
         // A backend of the drone's own user may have put more there. This follows no link.
-        let _ = outside_dir(backend_dir).map(fs::remove_dir_all);
+        let _ = outside_dir(backend_dir).map(|dir| holdfast_files::remove_tree(&dir));
     }
     let _ = fs::remove_file(backend_dir.join(AWAKE));
 }

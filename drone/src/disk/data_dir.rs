@@ -34,6 +34,7 @@
 use crate::disk::earlier_guards::EarlierGuards;
 use crate::disk::small_files;
 use holdfast_agent::{Content, FileId, JOURNAL};
+use holdfast_files::remove_tree;
 use holdfast_guard::WORK;
 use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};
 use nix::fcntl::{Flock, FlockArg};
@@ -305,9 +306,7 @@ impl BackendsDir {
             if fs::symlink_metadata(&unneeded).is_err() {
                 continue;
             }
-            match is_over(&dir)
-                .and_then(|is_over| if is_over { fs::remove_dir_all(&unneeded) } else { Ok(()) })
-            {
+            match is_over(&dir).and_then(|is_over| if is_over { remove_tree(&unneeded) } else { Ok(()) }) {
                 Ok(()) => surplus = surplus.saturating_sub(usize::from(!dir.exists())),
                 Err(e) => failures.add(&dir, &e),
             }
@@ -583,5 +582,24 @@ mod tests {
             assert!(!dir.path().join(format!("backends/ba-{i}")).exists(), "ba-{i}");
         }
         assert_eq!(fs::read_dir(dir.path().join("backends")).unwrap().count(), FINISHED_MAX);
+    }
+
+    /// A removal that recurses runs out of stack or of descriptors.
+    #[test]
+    fn tidying_removes_a_backends_directories_whatever_their_depth() {
+        use nix::fcntl::{OFlag, openat};
+        use nix::sys::stat::{Mode, mkdirat};
+        let dir = tempfile::tempdir().unwrap();
+        let backends = DataDir::open(dir.path()).unwrap().backends();
+        let work = backends.create("ba-deep").unwrap().work;
+        let mut level: std::os::fd::OwnedFd = File::open(&work).unwrap().into();
+        for _ in 0..5_000 {
+            mkdirat(&level, "d", Mode::S_IRWXU).unwrap();
+            level = openat(&level, "d", OFlag::O_CLOEXEC, Mode::empty()).unwrap();
+        }
+        drop(level);
+        let small_stack = std::thread::Builder::new().stack_size(128 << 10);
+        small_stack.spawn(move || backends.tidy(&HashSet::new())).unwrap().join().unwrap().unwrap();
+        assert!(!work.exists());
     }
 }

@@ -9,6 +9,7 @@ use crate::backend_socket;
 use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
 use crate::disk::small_files::{read, replace, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_files::remove_tree;
 use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -42,7 +43,7 @@ impl BackendsDir {
             let Ok(name) = entry?.file_name().into_string() else { continue };
             if name.starts_with(ASIDE) {
                 // It was never part of anything; the next start tries again.
-                let _ = fs::remove_dir_all(self.path().join(name));
+                let _ = remove_tree(&self.path().join(name));
             } else {
                 names.push(name);
             }
@@ -96,7 +97,7 @@ impl BackendsDir {
         }
         if made.is_err() {
             // On a full disk each further backend would leave one more.
-            let _ = fs::remove_dir_all(&aside);
+            let _ = remove_tree(&aside);
         }
         match made {
             Err(CreateError::Io(e)) if !matches!(lstat(&dir), Ok(None)) => Err(CreateError::Left(e)),
@@ -178,7 +179,7 @@ fn lstat(path: &Path) -> io::Result<Option<fs::Metadata>> {
 fn remove_any(path: &Path) -> io::Result<()> {
     let removed = match lstat(path)? {
         None => Ok(()),
-        Some(meta) if meta.is_dir() => fs::remove_dir_all(path),
+        Some(meta) if meta.is_dir() => remove_tree(path),
         Some(_) => fs::remove_file(path),
     };
     processes::if_there(removed).map(drop)

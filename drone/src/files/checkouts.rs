@@ -9,7 +9,7 @@
 use super::working_copies::{CODE, Incoming, WorkingCopies, entries};
 use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
-use holdfast_files::{CHECKOUT_TREE, damage_in_checkout};
+use holdfast_files::{CHECKOUT_TREE, damage_in_checkout, remove_tree};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs;
@@ -144,7 +144,7 @@ fn repair(dir: &Path, fresh: &Path) -> io::Result<()> {
     for path in damage {
         let [from, to] = [fresh, dir].map(|checkout| checkout.join(CHECKOUT_TREE).join(&path));
         match to.symlink_metadata() {
-            Ok(found) if found.is_dir() => fs::remove_dir_all(&to)?,
+            Ok(found) if found.is_dir() => remove_tree(&to)?,
             Ok(_) if from.is_dir() => fs::remove_file(&to)?,
             _ => {}
         }
