@@ -1,5 +1,6 @@
 //! Backends as processes of this machine, each under a guard process.
 
+mod cgroup_name;
 mod code_path;
 mod exec;
 mod held;
@@ -37,7 +38,6 @@ use nix::unistd::geteuid;
 use stats::Meter;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -120,10 +120,8 @@ impl ProcessRuntime {
         })
     }
 
-    /// The name of a backend's cgroups. Its id is not enough, since several clusters may share a machine.
     fn group(&self, backend: &str) -> String {
-        let dir_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
-        format!("holdfast-{backend}-{dir_hash:016x}")
+        cgroup_name::of(backend, &self.dirs.mark(backend))
     }
 
     /// Sets the process's user, creates the directory of its `mount`, and decides what to hide from it.
