@@ -106,26 +106,17 @@ impl Call {
                 Err(e) => return Err(CallError::Broken(e)),
             }
         }
-        let mut chunk = [0u8; 16 * 1024];
-        loop {
-            let ended = match self.socket.read(&mut chunk) {
-                Ok(0) => true,
-                Ok(read) => {
-                    self.received.extend_from_slice(chunk.get(..read).unwrap_or_default());
-                    false
-                }
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(CallError::Broken(e)),
-            };
-            if self.received.len() > ANSWER_BYTES_MAX {
-                return Err(CallError::NotUnderstood(format!("more than {ANSWER_BYTES_MAX} bytes")));
-            }
-            match parse(&self.received, ended).map_err(CallError::NotUnderstood)? {
-                Some(answer) => return Ok(Some(answer)),
-                None if ended => return Err(CallError::Broken(io::ErrorKind::UnexpectedEof.into())),
-                None => {}
-            }
+        // Parsing starts at the first byte, so it waits until all that has arrived is read.
+        let room = (ANSWER_BYTES_MAX + 1).saturating_sub(self.received.len());
+        let read = (&self.socket).take(room as u64).read_to_end(&mut self.received);
+        if self.received.len() > ANSWER_BYTES_MAX {
+            return Err(CallError::NotUnderstood(format!("more than {ANSWER_BYTES_MAX} bytes")));
+        }
+        match (parse(&self.received, read.is_ok()).map_err(CallError::NotUnderstood)?, read) {
+            (Some(answer), _) => Ok(Some(answer)),
+            (None, Ok(_)) => Err(CallError::Broken(io::ErrorKind::UnexpectedEof.into())),
+            (None, Err(e)) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            (None, Err(e)) => Err(CallError::Broken(e)),
         }
     }
 }
@@ -201,7 +192,7 @@ fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answe
     }
     match header("content-length") {
         Some(length) => {
-            let length: usize = length.parse().map_err(|_| format!("content-length: {length}"))?;
+            let length: usize = length.parse().map_err(|_| format!("content-length: {length:.32}"))?;
             Ok(rest.get(..length).and_then(answer))
         }
         None => Ok(if ended { answer(rest) } else { None }),
