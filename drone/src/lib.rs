@@ -69,7 +69,7 @@ pub use program::check_settings::{CHECK_SETTINGS_ARGUMENT, check_settings};
 pub use program::run::run;
 
 // For tests that play a drone, or a part of one.
-pub use backend_socket::BackendSocket;
+pub use backend_socket::{BackendSocket, check_socket_request};
 pub use channels::event::{Event, SessionEvent};
 pub use disk::data_dir::DataDir;
 pub use holdfast_link::discovery::{Discovery, Members};

@@ -167,6 +167,21 @@ async fn a_backend_learns_who_it_is_and_what_is_wrong_with_a_request() {
     ] {
         assert_eq!(puppet.refusal(request).await, expected, "{request:.40}");
     }
+    let long = "x".repeat(4_000);
+    for request in [
+        "GET '/alarm?wait&mistake=1'",
+        "GET '/self?mistake'",
+        r#"PUT /awake -d '{"seconds": 1, "mistake": 1}'"#,
+        r#"DELETE /awake -d '{"mistake": 1}'"#,
+        r#"POST /save -d '{"mistake": 1}'"#,
+        format!("GET '/self?mistake{long}'").as_str(),
+        format!(r#"PUT /awake -d '{{"mistake{long}": 1}}'"#).as_str(),
+    ] {
+        let (status, body) = puppet.ask(request).await;
+        let message = body["message"].as_str().unwrap_or_default();
+        assert!(status == 400 && message.contains("mistake") && message.len() < 300, "{request:.40}: {body}");
+    }
+    assert_eq!(puppet.ask("DELETE /awake -d {}").await.0, 200);
 }
 
 #[tokio::test]

@@ -20,12 +20,14 @@ mod caller;
 mod paths;
 mod rate;
 mod refusal;
+mod request;
 mod routes;
 mod server;
 
 pub use alarms::AlarmLink;
 pub use caller::Members;
 pub use paths::{Bound, Reach, SOCKET_NAME, read_awake, remove};
+pub use request::check_socket_request;
 
 use crate::channels::event::Event;
 use crate::disk::data_dir::BackendsDir;

@@ -1,14 +1,13 @@
-//! The requests that a backend can make on its socket.
+//! Carries out the requests that a backend makes on its socket.
 
 use super::refusal::{Refusal, RefusalKind};
+use super::request::SocketRequest;
 use super::{BackendSocket, DISK_THREADS, blocking, paths};
 use crate::channels::event::Event;
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::http::Permission;
 use holdfast_api::key_url::label;
 use hyper::{Method, Uri};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -16,60 +15,30 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-const AWAKE_SECONDS_MAX: f64 = 86_400.0;
 /// Longest wait for the event loop and the disk to take a change of `awake`.
 const AWAKE_WAIT_MAX: Duration = Duration::from_secs(15);
 const SAVE_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The body of `PUT /awake`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StayAwake {
-    seconds: f64,
-}
-
 impl BackendSocket {
     pub(super) async fn route(&self, method: &Method, uri: &Uri, body: &[u8]) -> Result<Value, Refusal> {
-        let waits = match (method.as_str(), uri.path(), uri.query()) {
-            (_, _, None | Some("")) => false,
-            ("GET", "/alarm", Some("wait" | "wait=" | "wait=1" | "wait=true")) => true,
-            _ => return Err(RefusalKind::InvalidRequest.because("the only query is that of GET /alarm?wait")),
-        };
-        let only =
-            |methods: &str| RefusalKind::MethodNotAllowed.because(format!("this path takes {methods}"));
-        match (method.as_str(), uri.path()) {
-            ("GET", "/self") => Ok(self.describe()),
-            ("PUT", "/awake") => {
+        match SocketRequest::read(method, uri, body)? {
+            SocketRequest::Describe => Ok(self.describe()),
+            SocketRequest::StayAwake { for_ms } => {
                 self.require(Permission::Awake)?;
-                let StayAwake { seconds } = parse(body, r#"{"seconds": 300}"#)?;
-                if !(1.0..=AWAKE_SECONDS_MAX).contains(&seconds) {
-                    let why = format!("seconds must be 1..={AWAKE_SECONDS_MAX}, got {seconds:?}");
-                    return Err(RefusalKind::InvalidRequest.because(why));
-                }
-                self.keep_awake((seconds * 1000.0).ceil() as i64).await
+                self.keep_awake(for_ms).await
             }
-            ("DELETE", "/awake") if self.options.allow.contains(&Permission::Awake) => {
+            SocketRequest::EndAwake if self.options.allow.contains(&Permission::Awake) => {
                 self.keep_awake(0).await
             }
-            ("DELETE", "/awake") => Ok(json!({"awake_for_ms": 0})),
-            ("GET", "/alarm") => {
-                let alarm = if waits { self.alarm.wait().await? } else { self.alarm.read().await? };
-                Ok(json!({"alarm": alarm}))
-            }
-            ("PUT", "/alarm") => {
+            SocketRequest::EndAwake => Ok(json!({"awake_for_ms": 0})),
+            SocketRequest::ReadAlarm => Ok(json!({"alarm": self.alarm.read().await?})),
+            SocketRequest::WaitForAlarm => Ok(json!({"alarm": self.alarm.wait().await?})),
+            SocketRequest::SetAlarm(time) => {
                 self.require(Permission::Alarm)?;
-                let time: AlarmTime = parse(body, r#"{"in_seconds": 60}"#)?;
-                // This only validates it. The controller resolves it by its own clock.
-                time.resolve(0).map_err(|e| RefusalKind::InvalidRequest.because(e))?;
                 self.change_alarm(Some(time)).await
             }
-            ("DELETE", "/alarm") => self.change_alarm(None).await,
-            ("POST", "/save") => self.save().await,
-            (_, "/self") => Err(only("GET")),
-            (_, "/awake") => Err(only("PUT and DELETE")),
-            (_, "/alarm") => Err(only("GET, PUT and DELETE")),
-            (_, "/save") => Err(only("POST")),
-            _ => Err(RefusalKind::NotFound.because("the paths are /self, /awake, /alarm and /save")),
+            SocketRequest::DeleteAlarm => self.change_alarm(None).await,
+            SocketRequest::Save => self.save().await,
         }
     }
 
@@ -145,9 +114,4 @@ impl BackendSocket {
         result?;
         Ok(json!({"saved": true}))
     }
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Refusal> {
-    serde_json::from_slice(body)
-        .map_err(|e| RefusalKind::InvalidRequest.because(format!("the body must be like {example}: {e}")))
 }

@@ -1,0 +1,101 @@
+//! Reads the requests that a backend can make on its socket. No IO in here.
+
+use super::refusal::{Refusal, RefusalKind};
+use holdfast_api::alarms::AlarmTime;
+use hyper::{Method, Uri};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+const AWAKE_SECONDS_MAX: f64 = 86_400.0;
+/// The most of a parameter or of a parser's error that a refusal quotes.
+const QUOTED_CHARS_MAX: usize = 160;
+
+/// A valid request, whose permission has not been checked.
+pub(super) enum SocketRequest {
+    Describe,
+    StayAwake { for_ms: i64 },
+    EndAwake,
+    ReadAlarm,
+    WaitForAlarm,
+    SetAlarm(AlarmTime),
+    DeleteAlarm,
+    Save,
+}
+
+/// The body of `PUT /awake`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AwakeBody {
+    seconds: f64,
+}
+
+/// The body of a request that takes none.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NoFields {}
+
+impl SocketRequest {
+    pub(super) fn read(method: &Method, uri: &Uri, body: &[u8]) -> Result<Self, Refusal> {
+        let route = (method.as_str(), uri.path());
+        let mut waits = false;
+        for parameter in uri.query().unwrap_or_default().split('&').filter(|it| !it.is_empty()) {
+            if route != ("GET", "/alarm") || !matches!(parameter, "wait" | "wait=" | "wait=1" | "wait=true") {
+                return Err(invalid(format!(
+                    "unknown query parameter `{parameter:.QUOTED_CHARS_MAX$}`; the only one is that of GET /alarm?wait"
+                )));
+            }
+            waits = true;
+        }
+        let only =
+            |methods: &str| RefusalKind::MethodNotAllowed.because(format!("this path takes {methods}"));
+        let without_body = match route {
+            ("PUT", "/awake") => return Self::stay_awake(body),
+            ("PUT", "/alarm") => return Self::set_alarm(body),
+            ("GET", "/self") => Self::Describe,
+            ("DELETE", "/awake") => Self::EndAwake,
+            ("GET", "/alarm") if waits => Self::WaitForAlarm,
+            ("GET", "/alarm") => Self::ReadAlarm,
+            ("DELETE", "/alarm") => Self::DeleteAlarm,
+            ("POST", "/save") => Self::Save,
+            (_, "/self") => return Err(only("GET")),
+            (_, "/awake") => return Err(only("PUT and DELETE")),
+            (_, "/alarm") => return Err(only("GET, PUT and DELETE")),
+            (_, "/save") => return Err(only("POST")),
+            _ => return Err(RefusalKind::NotFound.because("the paths are /self, /awake, /alarm and /save")),
+        };
+        if !body.trim_ascii().is_empty() {
+            parse::<Option<NoFields>>(body, "empty")?;
+        }
+        Ok(without_body)
+    }
+
+    fn stay_awake(body: &[u8]) -> Result<Self, Refusal> {
+        let AwakeBody { seconds } = parse(body, r#"like {"seconds": 300}"#)?;
+        if !(1.0..=AWAKE_SECONDS_MAX).contains(&seconds) {
+            return Err(invalid(format!("seconds must be 1..={AWAKE_SECONDS_MAX}, got {seconds:?}")));
+        }
+        Ok(Self::StayAwake { for_ms: (seconds * 1000.0).ceil() as i64 })
+    }
+
+    fn set_alarm(body: &[u8]) -> Result<Self, Refusal> {
+        let time: AlarmTime = parse(body, r#"like {"in_seconds": 60}"#)?;
+        // This only validates it. The controller resolves it by its own clock.
+        time.resolve(0).map_err(invalid)?;
+        Ok(Self::SetAlarm(time))
+    }
+}
+
+/// Reads a request for the fuzzer in `tests/fuzz`. The error is the body of the refusal.
+#[doc(hidden)]
+pub fn check_socket_request(method: &Method, uri: &Uri, body: &[u8]) -> Result<(), String> {
+    SocketRequest::read(method, uri, body).map(drop).map_err(|refusal| refusal.body())
+}
+
+fn invalid(why: impl ToString) -> Refusal {
+    RefusalKind::InvalidRequest.because(why)
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Refusal> {
+    serde_json::from_slice(body)
+        .map_err(|e| invalid(format!("the body must be {expected}: {:.QUOTED_CHARS_MAX$}", e.to_string())))
+}
