@@ -61,11 +61,14 @@ pub use limits::Limits;
 pub use program::run_program;
 pub use server::{Server, StartError};
 
-/// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.
+/// What reads the input of clients and backends, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
+    use crate::challenges::dns;
     use crate::dispatch::key_url;
-    use crate::http::{prefix, request};
+    use crate::http::{cookie, location, prefix, request};
+    use holdfast_api::certificates_socket::ChallengeZone;
+    use hyper::header::{HeaderMap, HeaderValue};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
     /// Parses a head as before routing. Returns the token and the backend's target, unless it is refused.
@@ -82,5 +85,20 @@ pub mod fuzzed {
     /// The same at a key's host. Returns the URL without the token, unless the request is refused.
     pub fn read_key_head(parts: &Parts, host: &str) -> Option<String> {
         key_url::Access::read(parts, host, true).ok().map(|access| access.clean_url())
+    }
+
+    /// Rewrites the headers of a backend's response, for a client that has asked for `/TOKEN/` at `apps.example`.
+    pub fn rewrite_response(headers: &mut HeaderMap, token: &str) {
+        let host = HeaderValue::from_static("apps.example");
+        let backend = ([10, 0, 0, 1], 20_000).into();
+        cookie::protect(headers);
+        location::keep_on_proxy(headers, &host, backend);
+        prefix::Prefix::new(token, &host, true, backend).add_to(headers);
+    }
+
+    /// Responds to a datagram as the name server of `_acme-challenge.example`.
+    pub fn respond_to_dns(query: &[u8]) -> Option<Vec<u8>> {
+        let zone = ChallengeZone { domain: "example".to_owned(), txt: vec!["value".to_owned()] };
+        dns::respond(query, dns::Transport::Udp, &["apps.example".to_owned()], &[zone])
     }
 }

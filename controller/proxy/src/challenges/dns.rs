@@ -13,14 +13,14 @@ const TTL_S: u32 = 1;
 const SECONDARY_TIMER_S: i32 = 3_600;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
 /// `hosts` are the cluster's name and its aliases. What is not a query gets no response, or two
 /// servers could keep each other busy.
-pub(super) fn respond(
+pub(crate) fn respond(
     bytes: &[u8],
     by: Transport,
     hosts: &[String],

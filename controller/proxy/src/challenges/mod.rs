@@ -2,7 +2,7 @@
 //!
 //! A port that cannot be opened is reported and tried again. It never keeps the proxy from serving HTTPS.
 
-mod dns;
+pub(crate) mod dns;
 mod http;
 mod responder;
 

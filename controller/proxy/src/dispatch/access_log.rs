@@ -15,6 +15,9 @@ use std::time::Instant;
 
 /// Longest id that is taken over from a request, in bytes.
 const ID_BYTES_MAX: usize = 64;
+/// The most of a request's method and of its path that is logged.
+const METHOD_BYTES_MAX: usize = 32;
+const PATH_BYTES_MAX: usize = 1024;
 /// Status of a request whose client has gone before the response. nginx logs the same.
 const CLIENT_GONE: u16 = 499;
 
@@ -85,18 +88,23 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
+        let path = if self.for_key { key_path(self.uri.path()) } else { without_token(self.uri.path()) };
         tracing::info!(
             target: "holdfast_proxy::access",
             id = self.id.to_str().unwrap_or_default(),
             peer = %self.peer,
-            method = %self.method,
-            path = if self.for_key { key_path(self.uri.path()) } else { without_token(self.uri.path()) },
+            method = %beginning(self.method.as_str(), METHOD_BYTES_MAX),
+            path = beginning(path, PATH_BYTES_MAX),
             status = self.status.map_or(CLIENT_GONE, |status| status.as_u16()),
             backend = self.backend.as_deref().unwrap_or("-"),
             bytes = self.bytes,
             ms = self.begun.elapsed().as_millis(),
         );
     }
+}
+
+fn beginning(text: &str, bytes_max: usize) -> &str {
+    &text[..text.floor_char_boundary(bytes_max)]
 }
 
 /// The path without its first part.

@@ -26,6 +26,8 @@ const VERIFIED_PATH: HeaderName = HeaderName::from_static("x-verified-path");
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A static token begins with this.
 pub(crate) const STATIC_TOKEN: &str = "s.";
+/// A DNS name with a final dot and a port. The host is read again for each URL in a response's headers.
+const HOST_BYTES_MAX: usize = 260;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
@@ -120,7 +122,8 @@ pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
     };
     // Backends write it into pages and redirects.
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(byte);
-    host.filter(|host| !host.is_empty() && host.as_bytes().iter().all(is_plain)).ok_or(Refusal::Host)
+    host.filter(|host| (1..=HOST_BYTES_MAX).contains(&host.len()) && host.as_bytes().iter().all(is_plain))
+        .ok_or(Refusal::Host)
 }
 
 /// Whether the request has this header once, with this value.
@@ -307,6 +310,8 @@ mod tests {
         ] {
             assert_eq!(host_of(uri, headers), Err(Refusal::Host), "{uri} {headers:?}");
         }
+        let of_length = |bytes| host(&parts(&format!("http://{}/t", "a".repeat(bytes)), &[])).err();
+        assert_eq!([HOST_BYTES_MAX, HOST_BYTES_MAX + 1].map(of_length), [None, Some(Refusal::Host)]);
     }
 
     #[test]

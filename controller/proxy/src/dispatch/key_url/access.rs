@@ -18,8 +18,6 @@ const LOGOUT: &str = "holdfast-logout";
 const SCRIPT: &str = "holdfast-script";
 const JAR: &str = "holdfast-cookie";
 const SWITCH: &str = "holdfast-switch";
-/// A DNS name with a final dot and a port.
-const HOST_BYTES_MAX: usize = 260;
 
 /// What a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,9 +64,6 @@ pub(crate) struct Access {
 
 impl Access {
     pub(crate) fn read(parts: &Parts, host: &str, is_tls: bool) -> Result<Self, Own> {
-        if host.len() > HOST_BYTES_MAX {
-            return Err(Own::BadRequest(Refusal::Host));
-        }
         let uri = parts.uri.clone();
         if !uri.path().starts_with('/') || request::leads_above_root(uri.path()) {
             return Err(Own::BadRequest(Refusal::AboveRoot));
