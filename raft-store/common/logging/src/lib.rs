@@ -19,7 +19,7 @@ mod text;
 
 pub use format::Format;
 pub use systemd::{notify_started, store_listener, take_stored_listener};
-pub use text::{clean, clean_json};
+pub use text::{abridged, clean, clean_json};
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
@@ -36,6 +36,8 @@ use tracing_subscriber::filter::{LevelFilter, ParseError};
 
 /// Most bytes of lines that wait for the writer.
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
+/// Longest line of the log, in bytes. An error in a line may quote input of any length.
+const LINE_BYTES_MAX: usize = 16 * 1024;
 /// Longest time that a process waits for its last lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 /// The WebSocket and Docker libraries log whole messages, with tokens, passwords and backends' variables.
@@ -182,6 +184,24 @@ impl Write for Stderr {
     }
 }
 
+/// Passes the log's lines to [`Stderr`], and abridges those above [`LINE_BYTES_MAX`].
+struct BoundedLines;
+
+impl Write for BoundedLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if line.len() <= LINE_BYTES_MAX {
+            return Stderr.write(line);
+        }
+        // An abridged JSON object is not valid, so it becomes the message of a new one.
+        lines(&abridged(String::from_utf8_lossy(line).trim_end(), LINE_BYTES_MAX / 4));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// What to log: a level, or a filter in the form of `RUST_LOG`, such as `info,openraft=error`.
 #[derive(Debug, Clone)]
 pub struct Filter(String);
@@ -233,7 +253,7 @@ pub fn start(filter: &Filter, format: Format) {
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter.directives())
         .with_ansi(format::has_colours(io::stderr().is_terminal(), |name| std::env::var_os(name)))
-        .with_writer(|| Stderr)
+        .with_writer(|| BoundedLines)
         // The subscriber would report its own errors with `eprintln!`, which can panic.
         .log_internal_errors(false);
     // It fails only if there is a log already.

@@ -23,6 +23,22 @@ pub fn clean(text: &str) -> Cow<'_, str> {
     escape(text, |c| c.is_control() || is_hidden(c), |out, c| out.extend(c.escape_default()))
 }
 
+/// Keeps at most `bytes_max` bytes of the text, and says how many it has left out. It omits the middle, where an
+/// error quotes its input.
+pub fn abridged(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    if text.len() <= bytes_max {
+        return Cow::Borrowed(text);
+    }
+    let head_end = text.floor_char_boundary(bytes_max / 2);
+    let tail_start = text.ceil_char_boundary(text.len() - bytes_max / 2);
+    Cow::Owned(format!(
+        "{}[{} bytes omitted]{}",
+        &text[..head_end],
+        tail_start - head_end,
+        &text[tail_start..]
+    ))
+}
+
 /// Escapes only the hidden characters in log lines, since colours and newlines are control characters.
 pub(crate) fn clean_log(lines: &str) -> Cow<'_, str> {
     escape(lines, is_hidden, |out, c| out.extend(c.escape_default()))
@@ -58,6 +74,13 @@ fn escape(text: &str, is_unsafe: impl Fn(char) -> bool, add: impl Fn(&mut String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_text_loses_its_middle_between_characters() {
+        assert_eq!(abridged("abcdef", 6), "abcdef");
+        assert_eq!(abridged("abcdefg", 4), "ab[3 bytes omitted]fg");
+        assert_eq!(abridged("aäääb", 4), "a[6 bytes omitted]b");
+    }
 
     #[test]
     fn characters_that_mislead_the_reader_are_shown() {
