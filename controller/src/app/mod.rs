@@ -198,8 +198,13 @@ pub fn spawn_until(
 }
 
 impl App {
-    /// Starts the shared tasks. They end when `stopping` is cancelled.
-    pub fn start(store: Store, settings: Settings, stopping: CancellationToken) -> std::io::Result<Self> {
+    /// Starts the shared tasks, for a listener with this many `connections`. They end when `stopping` is cancelled.
+    pub fn start(
+        store: Store,
+        settings: Settings,
+        connections: usize,
+        stopping: CancellationToken,
+    ) -> std::io::Result<Self> {
         let wakeups = Wakeups::default();
         let closed_sessions = ClosedSessions::default();
         store.listen({
@@ -222,7 +227,13 @@ impl App {
         );
         let addresses = AddressFeed::default();
         spawn_until(&tasks, &stopping, addresses.clone().run(store.clone(), wakeups.clone()));
-        let per_client = settings.connects_per_client;
+        let open = OpenRequests::new(connections);
+        let per_client = open.per_client(settings.connects_per_client);
+        let limit = if per_client < settings.connects_per_client {
+            "a share of its open files"
+        } else {
+            "--connects-per-client"
+        };
         let leaders = SeenLeaders::new();
         spawn_until(&tasks, &stopping, leaders.clone().watch(store.clone()));
         let cut_off = CutOff::default();
@@ -251,9 +262,9 @@ impl App {
             take_over: Mutex::default(),
             take_over_plan: Mutex::default(),
             http: http_client(settings.controllers_tls.as_ref(), CONNECT_TIMEOUT, None),
-            connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
-            status_streams: ClientLimit::new(per_client, ("status streams", "--connects-per-client")),
-            key_watches: ClientLimit::new(per_client, ("watches", "--connects-per-client")),
+            connects: ClientLimit::new(per_client, ("connects in progress", limit)),
+            status_streams: ClientLimit::new(per_client, ("status streams", limit)),
+            key_watches: ClientLimit::new(per_client, ("watches", limit)),
             renewal_watches: ClientLimit::new(RENEWAL_WATCHES_MAX, ("watches with renewals", "fixed")),
             log_readers: ClientLimit::new(
                 LOG_READERS_MAX,
@@ -282,7 +293,7 @@ impl App {
             names,
             stopping,
             tasks,
-            open: OpenRequests::default(),
+            open,
             turns: Turns::default(),
             list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
             alarm_changes: Semaphore::new(ALARM_CHANGES_MAX),

@@ -143,7 +143,7 @@ pub async fn serve_on(
         }
     };
     let expected = settings.expected.clone();
-    let app = App::start(store.clone(), settings, stopping.clone())
+    let app = App::start(store.clone(), settings, limits.connections, stopping.clone())
         .map_err(|error| ServeError::Failed(format!("cannot start a thread: {error}")))?;
     spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::acme::order_certificates(app.clone()));

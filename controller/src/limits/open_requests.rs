@@ -6,7 +6,7 @@ use holdfast_state::proxies::PROXIES_PER_CONTROLLER_MAX;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most drone sockets, status streams, watches and waiting connects, each.
+/// Most drone sockets, status streams, watches and waiting connects, each, however many connections there may be.
 const OPEN_REQUESTS_MAX: usize = 10_000;
 /// Most sockets of DNS servers.
 const DNS_SOCKETS_MAX: usize = 100;
@@ -20,16 +20,26 @@ pub struct OpenRequests {
     pub dns_sockets: Slots,
 }
 
-impl Default for OpenRequests {
-    fn default() -> Self {
+impl OpenRequests {
+    /// Waiters, streams and watches each get at most a quarter of the listener's `connections`. The last quarter
+    /// is left for drones, proxies, and the holders that renew and release their keys.
+    pub fn new(connections: usize) -> Self {
+        let share = OPEN_REQUESTS_MAX.min(connections / 4);
         Self {
-            waiting_connects: Slots::new(OPEN_REQUESTS_MAX, "requests that wait for a key or a drone"),
-            status_streams: Slots::new(OPEN_REQUESTS_MAX, "status streams"),
-            key_watches: Slots::new(OPEN_REQUESTS_MAX, "watches of keys"),
+            waiting_connects: Slots::new(share, "requests that wait for a key or a drone"),
+            status_streams: Slots::new(share, "status streams"),
+            key_watches: Slots::new(share, "watches of keys"),
             drone_sockets: Slots::new(OPEN_REQUESTS_MAX, "drone sockets"),
             proxy_sockets: Slots::new(PROXIES_PER_CONTROLLER_MAX, "proxy sockets"),
             dns_sockets: Slots::new(DNS_SOCKETS_MAX, "sockets of DNS servers"),
         }
+    }
+
+    /// One client's bound on each kind. If the shares are small, it is lowered to half of a share, or to the
+    /// larger fraction that the operator has `configured`.
+    pub fn per_client(&self, configured: usize) -> usize {
+        let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
+        configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)
     }
 }
 
@@ -59,5 +69,25 @@ impl Slots {
             );
             Failure::new(ApiErrorKind::Overloaded, message)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bounds_follow_the_connections_that_the_process_has() {
+        for (connections, share, configured, per_client) in [
+            (49_152, 10_000, 5_000, 5_000),
+            (49_152, 10_000, 20_000, 20_000),
+            (688, 172, 5_000, 86),
+            (688, 172, 10_000, 172),
+            (688, 172, 2, 2),
+        ] {
+            let open = OpenRequests::new(connections);
+            let shares = [&open.waiting_connects, &open.status_streams, &open.key_watches].map(|it| it.max);
+            assert_eq!((shares, open.per_client(configured)), ([share; 3], per_client), "{connections}");
+        }
     }
 }

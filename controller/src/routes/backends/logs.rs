@@ -197,6 +197,21 @@ impl DroneReader {
         wanted: WantedText,
         tail: usize,
     ) -> Result<Response, Failure> {
+        // A reader keeps its connection for as long as it follows, like a status stream.
+        let slot = self.app.open.status_streams.take()?;
+        let response = self.open_stream(drone, wanted, tail).await?;
+        let keep_slot = move |_: &_| {
+            let _held = &slot;
+        };
+        Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(keep_slot))))
+    }
+
+    async fn open_stream(
+        self,
+        drone: &DroneRecord,
+        wanted: WantedText,
+        tail: usize,
+    ) -> Result<Response, Failure> {
         if let Some(why) = why_gone(&self.app.store.local(), drone)? {
             return Err(Failure::not_found(format!("the output is on {}, which {why}", drone.name)));
         }
