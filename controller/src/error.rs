@@ -20,6 +20,9 @@ const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
 /// `Retry-After` of an acquisition that waits for an operator's decision, in seconds.
 const OPERATOR_RETRY_AFTER_S: u64 = 10;
 
+/// Longest message in a response. The errors of libraries quote input of any length.
+const MESSAGE_BYTES_MAX: usize = 4096;
+
 /// At most 64 characters of a string from the client, for an error message or a log line.
 pub fn shortened(text: &str) -> String {
     text.chars().take(64).collect()
@@ -269,7 +272,8 @@ impl From<BackupRefused> for Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let status = self.status();
-        let body = ApiError { id: ids::error_id(), kind: self.kind, message: self.message };
+        let message = holdfast_logging::abridged(&self.message, MESSAGE_BYTES_MAX).into_owned();
+        let body = ApiError { id: ids::error_id(), kind: self.kind, message };
         if self.kind == ApiErrorKind::Other {
             tracing::error!(id = %body.id, message = %body.message, "request failed");
         } else {

@@ -91,7 +91,7 @@ pub use settings::config;
 /// What reads input from the network, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    pub use crate::http::args::parse_object;
+    pub use crate::http::json::parse_object;
     pub use crate::secrets::connection_token::{read as read_token, seal_position, unseal_position};
     pub use crate::session::frames::{Frame, read as read_frame};
     pub use crate::session::registration::check as check_drone_handshake;

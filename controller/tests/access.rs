@@ -189,8 +189,6 @@ async fn a_parameter_that_is_unknown_or_given_twice_is_refused() {
         assert_eq!((status, &answer["code"]), (StatusCode::BAD_REQUEST, &json!("InvalidRequest")), "{path}");
         assert!(answer["message"].as_str().unwrap().contains(names), "{answer}");
     }
-    // Plane ignores them.
-    assert_eq!(server.get("/ctrl/status?x=1&x=2").await.0, StatusCode::OK);
     server.stop().await;
 }
 

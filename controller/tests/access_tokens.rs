@@ -1,5 +1,6 @@
 //! `--auth tokens`: who may use what.
 
+use crate::common::openapi::{filled, operations, own_fields};
 use crate::common::{ADMIN, CLUSTER, Client, Server, TOKENS, process, wait_until};
 use holdfast_api::AccessRole;
 use holdfast_controller::config::Access;
@@ -34,13 +35,6 @@ fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
         Some(((method.parse().ok()?, path.to_owned()), roles.map(str::to_owned).collect()))
     });
     endpoints.filter(|((_, path), _)| path.starts_with("/ctrl")).collect()
-}
-
-/// A documented path with values for its parameters.
-pub fn filled(path: &str, backend: &str) -> String {
-    let path =
-        path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none").replace("{host}", "none.test");
-    path.replace("{name}", "other").replace("{id}", "99").replace("{backend}", backend)
 }
 
 #[test]
@@ -129,6 +123,7 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
     let backend = |answer: &Value| answer["backend_id"].as_str().unwrap().to_owned();
     let terminate = |answer: &Value| format!("/ctrl/b/{}/hard-terminate", backend(answer));
     let lock = json!({"name": "k", "namespace": "other", "holder": "h", "token": foreign["fencing_token"]});
+    let operations = operations(&server.ok(ADMIN, "GET /ctrl/openapi.json", Value::Null).await);
     // A new endpoint fails here until it refuses another namespace, or is known to show nothing of one.
     for ((method, path), roles) in documented() {
         let (query, body) = match path.as_str() {
@@ -161,7 +156,7 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
                 ("", json!({"name": "k", "namespace": "other", "template": "t", "ttl_ms": 1000}))
             }
             "/ctrl/key/cancel-alarm" | "/ctrl/key/revoke" => ("", json!({"name": "k", "namespace": "other"})),
-            _ => ("", lock.clone()),
+            _ => ("", own_fields(&operations, method.as_str(), &path, &lock)),
         };
         let path = filled(&path, &backend(&foreign)) + query;
         let (status, answer) =

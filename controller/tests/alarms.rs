@@ -178,7 +178,8 @@ async fn a_wrong_alarm_or_permission_is_refused_by_name() {
 
     let mut config = allowing(json!(["awake"]));
     config["executable"]["run_options"] = json!({"allow": ["alarm"], "started_by": "alarm"});
-    site.ok("POST /ctrl/connect", connect(config)).await;
+    site.refused("POST /ctrl/connect", connect(config), 400, "run_options").await;
+    site.ok("POST /ctrl/connect", connect(allowing(json!(["awake"])))).await;
     let backend = site.spawned("k").await;
     assert_eq!(backend.options, json!({"allow": ["awake"]}));
     let reply = site.query(&backend, change(1, Some(PAST))).await;

@@ -55,7 +55,9 @@ async fn only_a_template_has_egress_and_only_a_drone_that_isolates_gets_it() {
     assert!(status == 400 && refusal.to_string().contains("only in a template"), "{refusal}");
     let mut nested = process();
     nested["executable"]["run_options"] = json!({"egress": egress});
-    server.connect(&json!({"spawn_config": nested})).await;
+    let (status, refusal) = server.post("/ctrl/connect", &json!({"spawn_config": nested})).await;
+    assert!(status == 400 && refusal.to_string().contains("run_options"), "{refusal}");
+    server.connect(&json!({"spawn_config": process()})).await;
     let spawn = shared.next("Action").await;
     assert!(!spawn.to_string().contains("egress"), "{spawn}");
 

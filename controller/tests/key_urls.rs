@@ -135,7 +135,7 @@ async fn a_connect_token_revokes_what_it_has_issued_and_can_close_it_later() {
     for line in ["POST /ctrl/b/revoke", "POST /ctrl/revoke"] {
         is_refused(&site, line, json!({"backend_id": backend, "user": " ann"}), "whitespace").await;
         let closing = json!({"backend_id": backend, "user": "ann", "close_connections": true});
-        is_refused(&site, line, closing, "/ctrl/key/revoke").await;
+        is_refused(&site, line, closing, "close_connections: unknown field").await;
     }
     site.server.stop().await;
 }

@@ -208,7 +208,7 @@ async fn each_kind_of_token_works_only_on_its_own_routes() {
 
     let endpoints = holdfast_controller::endpoint_roles().into_iter();
     let ctrl: Vec<_> = endpoints
-        .map(|(method, path, _)| format!("{method} {}", crate::access_tokens::filled(path, "ba-none")))
+        .map(|(method, path, _)| format!("{method} {}", crate::common::openapi::filled(path, "ba-none")))
         .collect();
     let ctrl: Vec<_> = ctrl.iter().map(String::as_str).collect();
     assert!(ctrl.contains(&"POST /ctrl/join-tokens"));

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 /// Longest time that a test waits for one event.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-const CONTROLLER: &str = env!("CARGO_BIN_EXE_holdfast-controller");
+pub const CONTROLLER: &str = env!("CARGO_BIN_EXE_holdfast-controller");
 
 /// A process that ends with the test.
-struct Process(Child);
+pub struct Process(pub Child);
 
 impl Process {
     fn start(command: &mut Command) -> Self {
         Self(command.spawn().unwrap())
     }
 
-    fn assert_runs(&mut self, what: &str) {
+    pub fn assert_runs(&mut self, what: &str) {
         assert_eq!(self.0.try_wait().unwrap(), None, "{what}: it has ended");
     }
 
@@ -53,16 +53,16 @@ async fn wait_for(what: &str, mut done: impl AsyncFnMut() -> bool) {
 }
 
 /// A controller of a new cluster of one.
-struct Controller {
-    process: Process,
-    url: String,
+pub struct Controller {
+    pub process: Process,
+    pub url: String,
     peer: String,
-    client: reqwest::Client,
+    pub client: reqwest::Client,
 }
 
 impl Controller {
     /// Starts `command` with the flags of a controller.
-    fn start(command: Command, dir: &Path) -> Self {
+    pub fn start(command: Command, dir: &Path) -> Self {
         Self::start_at(command, dir, format!("http://{}", free_addr()), free_addr().to_string())
     }
 
@@ -93,7 +93,7 @@ impl Controller {
     }
 
     /// Forms the cluster and waits until it serves.
-    async fn form(&mut self) {
+    pub async fn form(&mut self) {
         self.wait_until_it_listens().await;
         let client = HostClient::local(Http { raw: self.client.clone() });
         client.init(&self.url, &InitCluster::new(vec![self.peer.clone()])).await.unwrap();

@@ -1,6 +1,7 @@
 //! Templates, restricted tokens, key URLs and kept keys, with one controller and scripted drones and proxies.
 
-use crate::access_tokens::{create, filled};
+use crate::access_tokens::create;
+use crate::common::openapi::{filled, operations, own_fields};
 use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, TOKENS, process, wait_until};
 use holdfast_api::AccessRole;
 use holdfast_keys::KeyReads;
@@ -159,31 +160,21 @@ async fn only_administrators_see_a_templates_secrets() {
 }
 
 #[tokio::test]
-async fn an_ignored_field_is_warned_of_hidden_and_never_tried() {
+async fn a_ttl_above_the_ceiling_is_warned_of_and_a_template_without_drones_is_never_tried() {
     let site = Site::start().await;
-    let mut body = template();
-    body["executable"]["environment"] = json!({"KEY": "hunter2"});
-    let stored = site.ok(ADMIN, "PUT /ctrl/templates/app", body.clone()).await;
-    assert!(stored["warnings"][0].as_str().unwrap().ends_with("executable.env"), "{stored}");
     assert_eq!(site.ok(ADMIN, "PUT /ctrl/templates/other", template()).await.get("warnings"), None);
     let mut patient = template();
     patient["ttl_ms"] = 3_600_000.into();
     let stored = site.ok(ADMIN, "PUT /ctrl/templates/other", patient).await;
     assert!(stored["warnings"][0].as_str().unwrap().contains("cluster max-ttl"), "{stored}");
-    let reader = create(&site.server, json!({"name": "reader", "role": "read"})).await;
-    for line in ["GET /ctrl/templates", "GET /ctrl/templates/app/versions"] {
-        assert!(!site.ok(&reader, line, Value::Null).await.to_string().contains("hunter2"), "{line}");
-    }
     let mut nowhere = template();
     nowhere["pool"] = json!("none");
-    for (route, body, named) in [
-        ("check", body.clone(), "executable.environment"),
-        ("trial", json!({"spawn_config": body}), "executable.environment"),
-        ("trial", json!({"spawn_config": nowhere}), "no connected drone"),
-    ] {
-        let (status, refused) = site.ask(ADMIN, &format!("POST /ctrl/templates/app/{route}"), body).await;
-        assert!(status == 400 && refused["message"].as_str().unwrap().contains(named), "{refused}");
-    }
+    let trial = json!({"spawn_config": nowhere});
+    let (status, refused) = site.ask(ADMIN, "POST /ctrl/templates/app/trial", trial).await;
+    assert!(
+        status == 400 && refused["message"].as_str().unwrap().contains("no connected drone"),
+        "{refused}"
+    );
     site.server.stop().await;
 }
 
@@ -219,6 +210,7 @@ async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key
 #[tokio::test]
 async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_route() {
     let site = Site::start().await;
+    let operations = operations(&site.ok(ADMIN, "GET /ctrl/openapi.json", Value::Null).await);
     for (role, templates) in [("admin", json!(["app"])), ("connect", json!([])), ("connect", json!("app"))] {
         let token = json!({"name": "web", "role": role, "templates": templates});
         assert_eq!(site.ask(ADMIN, "POST /ctrl/tokens", token).await.0, 400);
@@ -257,7 +249,10 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
                 // They hide or refuse what belongs to other templates, which `key_settings.rs` checks.
                 "/ctrl/hosts" | "/ctrl/hosts/{host}" | "/ctrl/key/env" => continue,
                 _ if method == Method::GET => (String::new(), Value::Null),
-                _ => (String::new(), json!({"name": "free", "holder": "h", "token": 1, "template": "app"})),
+                _ => {
+                    let body = json!({"name": "free", "holder": "h", "token": 1, "template": "app"});
+                    (String::new(), own_fields(&operations, method.as_str(), path, &body))
+                }
             };
             let line = format!("{method} {}{query}", filled(path, foreign["backend_id"].as_str().unwrap()));
             assert_eq!(site.ask(&web, &line, body).await.0, 403, "{line}");

@@ -37,8 +37,8 @@ BEYOND_SCHEMAS = [
     r"max_ttl_ms is \d+, and only a restore can lower it",
     r"^store must be (one of|.*, which has the key's files)|^epoch must be later than",
     r"^host (must not be or lie under the name of the cluster|begins with a label of the kind)",
-    # A PUT only warns of the fields that a check and a trial reject, and all three share one schema.
-    r"is unknown; the nearest valid field is|is ignored: it is for (containers|processes)",
+    # The schemas allow further fields, since responses share many of them and may gain fields.
+    r": unknown field|is unknown; the nearest valid field is|is for (containers|processes)|is not a field of this request",
     # These relate two fields.
     r"^(controllers|drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
@@ -127,10 +127,6 @@ def is_accepted(failure, case, response):
     return False
 
 
-def template_fields(case: schemathesis.Case) -> set[str]:
-    return set(case.operation.schema.raw_schema["components"]["schemas"]["TemplateConfig"]["properties"])
-
-
 def is_tolerated(case):
     """Whether a request breaks its schema in a way that the controller allows on purpose."""
     if case.path.startswith("/ctrl/files/object") and case.query.get("folder") in ("owners", "probes"):
@@ -140,17 +136,17 @@ def is_tolerated(case):
         # The header overrides `from`, which is then not read.
         return True
     if not isinstance(case.body, dict):
-        # Plane ignores the body of a drain. A flag without a value is true, and an empty Last-Event-ID is none.
+        # A flag without a value is true, and an empty Last-Event-ID is none.
         flags = [case.query.get(name) for name in ("follow", "renewals", "accept_loss", "stolen", "save", "code")]
         may_be_empty = [*flags, case.headers.get("Last-Event-ID")]
-        return case.path.endswith("/drain") or "" in may_be_empty
+        return "" in may_be_empty
     # OpenAPI has no format for unsigned integers, so the document says int64.
     objects = case.body["keys"] if case.path == "/ctrl/key/renew-round" and case.body.get("keys") else [case.body]
     if any(type(value) is int and 2**63 <= value < 2**64 for fields in objects if isinstance(fields, dict) for value in fields.values()):
         return True
-    # A template may have fields that are not set, whatever their names.
+    # A template may have the fields for a single backend, if they are not set.
     is_template = case.method.upper() == "PUT" or case.path.endswith(("/check", "/code/upload", "/code/fetch"))
-    if is_template and any(case.body[name] is None or case.body[name] is False for name in case.body.keys() - template_fields(case)):
+    if is_template and any(case.body[name] is None or case.body[name] is False for name in case.body.keys() & {"id", "subdomain", "use_static_token"}):
         return True
     # As in Plane, the drone checks these fields of a container. The controller passes them on.
     executable = (case.body if is_template else case.body.get("spawn_config") or {}).get("executable", {})

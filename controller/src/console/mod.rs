@@ -55,6 +55,7 @@ pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/", "getConsole", "Get the console")
             .answers_with("text/html", of_type(Type::String), "A web page.")
+            .ignores_unknown_parameters()
             .serve_openly(page),
     ]
 }

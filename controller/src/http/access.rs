@@ -32,6 +32,7 @@ use axum::{Json, Router};
 use holdfast_api::headers::remove_connection_headers;
 use holdfast_api::{AccessRole, ApiErrorKind, bulk, exec};
 use holdfast_client::ClientTls;
+use holdfast_logging::abridged;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -46,6 +47,8 @@ const ORIGINAL_PATH: &str = "x-original-path";
 const JOIN_PATHS: [&str; 2] = ["/machine/join", "/machine/check"];
 /// Not audited, since every machine sends it every few seconds, and it changes nothing.
 const REPORT_PATH: &str = "/machine/report";
+/// Most bytes of a method, path and query in the audit log. A key's longest name fits, also if it is percent-encoded.
+const TARGET_BYTES_MAX: usize = 8 * 1024;
 /// Names a request in the audit log and in its answer.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -133,6 +136,11 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
         Ok(decided) => decided,
         Err(refused) => return guard.finish(None, refused.into_response()),
     };
+    // No handler reads the body of a GET, to which some HTTP libraries add `{}` or `null`.
+    if endpoint.is_some() && parts.method == Method::GET && body.size_hint().lower() > "null".len() as u64 {
+        let refusal = Failure::invalid("body", "is not read in a GET; give its fields as query parameters");
+        return guard.finish(None, refusal.into_response());
+    }
     parts.extensions.insert(caller.clone());
     if let Rule::Tokens(known) = &guard.rule {
         parts.extensions.insert(known.clone());
@@ -187,7 +195,7 @@ impl Audited {
             audit,
             caller,
             address: from.map(|ConnectInfo(from)| from.ip().to_canonical().to_string()),
-            what: format!("{} {}", request.method, request.uri),
+            what: abridged(&format!("{} {}", request.method, request.uri), TARGET_BYTES_MAX).into_owned(),
             outcome: "unknown: the connection ended before the response".to_owned(),
             request_id: holdfast_api::request_id::of(&request.headers)
                 .map_or_else(ids::request, str::to_owned),
@@ -337,7 +345,7 @@ async fn authorise<'a>(
         caller.check_template(None)?;
     }
     if let Some(endpoint) = endpoint {
-        endpoint.check_query(request)?;
+        endpoint.parameters.check(&request.uri)?;
     }
     // No page can send a PUT without asking first, whatever its content type.
     let is_object = request.method == Method::PUT && is_object_path(path);

@@ -2,7 +2,7 @@
 
 use super::caller::Caller;
 use super::endpoints::query_pairs;
-use super::spelling::Spelling;
+use super::json::parse_object;
 use crate::app::Consistency;
 use crate::error::Failure;
 use crate::limits::client_limits::{Client, ClientLimit};
@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
-use holdfast_api::{ApiErrorKind, FieldError, message, whole_numbers};
+use holdfast_api::{ApiErrorKind, FieldError};
 use holdfast_state::entry::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -41,8 +41,6 @@ static LARGE_BODIES_OF_A_TOKEN: LazyLock<ClientLimit> =
     LazyLock::new(|| ClientLimit::new(LARGE_BODIES_MAX / 2, ("large bodies arriving", "fixed")));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of UTF-8 and of UTF-16.
-const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 
 /// The body of a request, once it was read. Passes it from the handler to the audit log.
 #[derive(Clone, Default)]
@@ -154,7 +152,7 @@ pub fn encode_cursor(position: &str) -> String {
     URL_SAFE_NO_PAD.encode(position)
 }
 
-/// The body of a POST or DELETE, with its idempotency key. Reading it refuses misspelt fields and parameters.
+/// The body of a POST or DELETE, with its idempotency key.
 pub struct Write {
     /// The body, at most [`BODY_BYTES_MAX`].
     pub body: Bytes,
@@ -182,9 +180,6 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         // Only the bodies of administrative requests are kept, for the audit log.
         let is_administrative = parts.extensions.get::<ReadBody>().is_some();
         super::authentication::check_again(&parts, is_administrative).await?;
-        if let Some(spelling) = parts.extensions.get::<Arc<Spelling>>() {
-            spelling.check(&query_pairs(&parts.uri)?, &body)?;
-        }
         let idempotency = key.map(|key| {
             let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
             // A recorded answer is for the namespace only in which the request was allowed.
@@ -207,21 +202,13 @@ impl Write {
         if matches!(self.body.trim_ascii(), b"" | b"null") { Ok(T::default()) } else { self.json() }
     }
 
-    /// As [`Self::json`], for requests that have no body in Plane. Like Plane, it ignores a non-object.
-    pub fn json_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, Failure> {
-        if self.body.trim_ascii_start().starts_with(b"{") {
-            return self.json();
-        }
-        self.ignored_body()?;
-        Ok(T::default())
-    }
+    /// Refuses a body other than `null` or `{}`.
+    pub fn no_body(&self) -> Result<(), Failure> {
+        #[derive(Default, serde::Deserialize)]
+        #[serde(expecting = "no body")]
+        struct NoFields {}
 
-    /// For requests without a body: nothing, or any JSON.
-    pub fn ignored_body(&self) -> Result<(), Failure> {
-        if self.body.iter().all(u8::is_ascii_whitespace) {
-            return Ok(());
-        }
-        parse_json::<serde::de::IgnoredAny>(&self.body).map(|_| ())
+        self.optional_json().map(|NoFields {}| ())
     }
 }
 
@@ -265,50 +252,6 @@ async fn read_body(
     }
 }
 
-/// Parses a JSON object; the error names the field.
-pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    // serde would accept an array instead of an object, and read the fields in their order.
-    if body.trim_ascii_start().starts_with(b"[") {
-        return Err(Failure::new(ApiErrorKind::InvalidRequest, "body: an object is expected, not an array"));
-    }
-    parse_json(body)
-}
-
-/// Clients also write the fields that are not set.
-pub fn is_set(value: &serde_json::Value) -> bool {
-    !matches!(value, serde_json::Value::Null | serde_json::Value::Bool(false))
-}
-
-/// Parses JSON; the error names the field.
-fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    let invalid = |problem: String| Failure::new(ApiErrorKind::InvalidRequest, problem);
-    if body.iter().all(u8::is_ascii_whitespace) {
-        return Err(invalid("body is empty, but JSON is expected".to_owned()));
-    }
-    if BYTE_ORDER_MARKS.iter().any(|mark| body.starts_with(mark)) {
-        return Err(invalid(
-            "body is not JSON: it begins with a byte-order mark; send UTF-8 without one".to_owned(),
-        ));
-    }
-    let body = whole_numbers::as_integers(body);
-    // Tracking the path allocates for every field, and only an error needs it.
-    if let Ok(value) = serde_json::from_slice(&body) {
-        return Ok(value);
-    }
-    let mut json = serde_json::Deserializer::from_slice(&body);
-    let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let path = error.path().to_string();
-        let problem = message::without_string(error.inner());
-        match (error.inner().classify(), path.as_str()) {
-            (serde_json::error::Category::Data, "." | "?") => invalid(format!("body: {problem}")),
-            (serde_json::error::Category::Data, path) => invalid(format!("{path}: {problem}")),
-            _ => invalid(format!("body is not JSON: {problem}")),
-        }
-    })?;
-    json.end().map_err(|problem| invalid(format!("body is not JSON: {problem}")))?;
-    Ok(value)
-}
-
 /// A header that identifies a request over its attempts.
 pub fn id_header(headers: &HeaderMap, name: &'static str) -> Result<Option<String>, FieldError> {
     let Some(value) = headers.get(name) else { return Ok(None) };
@@ -345,36 +288,9 @@ fn request_digest(method: &str, target: &str, namespace: Option<&str>, body: &[u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::http::ConnectRequest;
 
     fn args(pairs: &[(&str, &str)]) -> QueryArgs {
         QueryArgs(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect())
-    }
-
-    #[test]
-    fn wrong_types_name_the_field() {
-        for (body, named) in [
-            (r#"{"key":{"name":5}}"#, "key.name"),
-            (r#"{"key":{}}"#, "key"),
-            (
-                r#"{"spawn_config":{"executable":{},"lifetime_limit_seconds":"x"}}"#,
-                "spawn_config.lifetime_limit_seconds",
-            ),
-            (r#"{"wait_ms":-1}"#, "wait_ms"),
-            (r#"{"wait_ms":300.5}"#, "wait_ms: invalid type: floating point `300.5`"),
-            (r#"{"spawn_config":"{\"env\": 1}"}"#, "spawn_config: invalid type: string, expected"),
-            ("[]", "body"),
-            ("{", "body is not JSON"),
-            ("{} x", "body is not JSON"),
-            ("", "body is empty"),
-            ("\u{0}", "body is not JSON"),
-            ("\u{feff}{}", "body is not JSON: it begins with a byte-order mark"),
-        ] {
-            let failure = parse_object::<ConnectRequest>(body.as_bytes()).unwrap_err();
-            assert_eq!(failure.kind, ApiErrorKind::InvalidRequest);
-            assert!(failure.message.starts_with(named), "{body}: {}", failure.message);
-        }
-        assert!(parse_object::<ConnectRequest>(br#"{"unknown":1}"#).is_ok());
     }
 
     #[test]

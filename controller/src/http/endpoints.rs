@@ -1,12 +1,10 @@
 //! The endpoints below `/ctrl`, with the roles and query parameters that each allows.
 
-use super::spelling::Spelling;
 use crate::error::{Failure, shortened};
 use axum::extract::{MatchedPath, Query};
 use axum::http::request::Parts;
 use axum::http::{Method, Uri};
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
-use std::sync::Arc;
 
 /// The holders of which access tokens may use an endpoint. Administrators may use all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,10 +60,7 @@ pub struct Endpoint {
     pub method: Method,
     pub path: &'static str,
     pub users: Users,
-    /// The parameters that its query may have; `None` if it ignores unknown ones.
-    pub parameters: Option<Vec<&'static str>>,
-    /// Tells what an unknown parameter stands for, unless it only reads.
-    pub spelling: Option<Arc<Spelling>>,
+    pub parameters: Parameters,
     /// Whether its handler keeps a restricted token to its templates. Such a token is refused at all others but those for
     /// [`Users::All`].
     pub checks_templates: bool,
@@ -86,20 +81,23 @@ pub fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>, Failure> {
     Query::try_from_uri(uri).map(|Query(pairs)| pairs).map_err(|error| invalid(error.body_text()))
 }
 
-impl Endpoint {
+/// The query parameters of an operation. `None` if it ignores unknown ones.
+#[derive(Debug, Clone)]
+pub struct Parameters(pub Option<Vec<&'static str>>);
+
+impl Parameters {
     /// Refuses a parameter that is unknown or given twice. A misspelt filter would otherwise list everything.
-    pub fn check_query(&self, request: &Parts) -> Result<(), Failure> {
-        let Some(known) = &self.parameters else { return Ok(()) };
-        let given = query_pairs(&request.uri)?;
+    pub fn check(&self, uri: &Uri) -> Result<(), Failure> {
+        let Some(known) = &self.0 else { return Ok(()) };
+        let given = query_pairs(uri)?;
         for (at, (name, _)) in given.iter().enumerate() {
             let refused = |problem: &str| {
                 let name = shortened(name);
                 Err(Failure::new(ApiErrorKind::InvalidRequest, format!("query: {name:?} {problem}")))
             };
             if !known.contains(&name.as_str()) {
-                self.spelling.iter().try_for_each(|spelling| spelling.check(&given[at..=at], b""))?;
                 let all = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };
-                return refused(&format!("is not a parameter of {} {}: {all}", self.method, self.path));
+                return refused(&format!("is not a parameter of {}: {all}", uri.path()));
             }
             if given[..at].iter().any(|(earlier, _)| earlier == name) {
                 return refused("is given twice");

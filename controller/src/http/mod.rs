@@ -9,11 +9,11 @@ pub mod caller;
 mod cluster_name;
 pub mod endpoints;
 pub mod forwarding;
+pub mod json;
 pub mod operation;
 pub mod prefix_search;
 pub mod request_log;
 pub mod responses;
-mod spelling;
 pub mod waited;
 
 use crate::app::App;

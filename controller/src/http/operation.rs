@@ -1,13 +1,15 @@
-//! The one description of an endpoint, which each handler has beside it. The router, the checks of access, of
-//! query parameters and of spelling, and the OpenAPI document are all made from it.
+//! The one description of an endpoint, which each handler has beside it. The router, the checks of access and
+//! of query parameters, and the OpenAPI document are all made from it.
 
-use super::endpoints::{Endpoint, Users};
-use super::spelling::Spelling;
+use super::endpoints::{Endpoint, Parameters, Users};
 use crate::app::App;
+use crate::error::Failure;
+use axum::Router;
+use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::Method;
+use axum::middleware::map_request;
 use axum::routing::{MethodFilter, MethodRouter, on};
-use axum::{Extension, Router};
 use holdfast_api::http::{REPLAYED_HEADER, WAITED_HEADER};
 use holdfast_api::limits::{
     IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX,
@@ -16,7 +18,6 @@ use holdfast_api::schemas::{
     BackendId, ClusterName, DroneName, ErrorJson, Name, Namespace, TemplateName, integer, matching, of_type,
     text, words,
 };
-use serde_json::json;
 use std::sync::Arc;
 use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
@@ -86,12 +87,10 @@ pub struct Operation {
     method: Method,
     path: &'static str,
     described: path::Operation,
-    /// Called for the document alone, since a router needs only the schemas of bodies.
+    /// Called for the document alone, since a router needs no schema.
     schemas: Vec<fn() -> NamedSchemas>,
-    body_schemas: fn() -> NamedSchemas,
     query_names: Vec<&'static str>,
     ignores_unknown_parameters: bool,
-    destroys_nothing: bool,
     checks_templates: bool,
 }
 
@@ -99,12 +98,10 @@ impl Operation {
     fn new(method: Method, path: &'static str, id: &str, summary: &str) -> Self {
         let described = path::OperationBuilder::new().operation_id(Some(id)).summary(Some(summary)).build();
         Self {
-            destroys_nothing: method == Method::GET,
             method,
             path,
             described,
             schemas: Vec::new(),
-            body_schemas: Vec::new,
             query_names: Vec::new(),
             ignores_unknown_parameters: false,
             checks_templates: false,
@@ -127,20 +124,13 @@ impl Operation {
         Self::new(Method::DELETE, path, id, summary)
     }
 
-    /// For the paths that Plane has too. All others refuse a query parameter that is not described.
+    /// For sockets, which a newer program may open, and for web pages. All others refuse a query parameter that is not described.
     pub fn ignores_unknown_parameters(self) -> Self {
         Self { ignores_unknown_parameters: true, ..self }
     }
 
-    /// Lets an endpoint that deletes and replaces nothing ignore misspelt names: see [`Spelling`].
-    pub fn destroys_nothing(self) -> Self {
-        Self { destroys_nothing: true, ..self }
-    }
-
-    fn spelling(&self) -> Spelling {
-        let body = json!(self.described.request_body);
-        let schemas = (self.body_schemas)().into_iter().map(|(name, schema)| (name, json!(schema)));
-        Spelling::new(&self.query_names, &body["content"][JSON]["schema"], &schemas.collect())
+    fn parameters(&self) -> Parameters {
+        Parameters((!self.ignores_unknown_parameters).then(|| self.query_names.clone()))
     }
 
     /// See [`Endpoint::checks_templates`].
@@ -259,12 +249,12 @@ impl Operation {
 
     pub fn body<T: ToSchema>(mut self) -> Self {
         let schema = self.refer_to::<T>();
-        self.with_body::<T>(schema, Required::True)
+        self.with_body(schema, Required::True)
     }
 
     pub fn optional_body<T: ToSchema>(mut self) -> Self {
         let schema = OneOfBuilder::new().item(self.refer_to::<T>()).item(of_type(Type::Null));
-        self.with_body::<T>(schema.into(), Required::False)
+        self.with_body(schema.into(), Required::False)
     }
 
     /// Its body is bytes of this type.
@@ -281,8 +271,7 @@ impl Operation {
         self.query("accept_loss", of_type(Type::Boolean), about)
     }
 
-    fn with_body<T: ToSchema>(mut self, schema: RefOr<Schema>, required: Required) -> Self {
-        self.body_schemas = schemas_of::<T>;
+    fn with_body(mut self, schema: RefOr<Schema>, required: Required) -> Self {
         let body =
             RequestBodyBuilder::new().content(JSON, Content::new(Some(schema))).required(Some(required));
         self.described.request_body = Some(body.build().into());
@@ -349,12 +338,10 @@ impl Operation {
             method: self.method.clone(),
             path: self.path,
             users,
-            parameters: (!self.ignores_unknown_parameters).then(|| self.query_names.clone()),
-            spelling: (!self.destroys_nothing).then(|| Arc::new(self.spelling())),
+            parameters: self.parameters(),
             checks_templates: self.checks_templates,
         };
-        let route = self.common(&[400, 401, 403, 415, 500, 502, 503]).serve_openly(handler);
-        Route { endpoint: Some(endpoint), ..route }
+        self.common(&[400, 401, 403, 415, 500, 502, 503]).route(Some(endpoint), handler)
     }
 
     /// Has `handler` respond on a path that needs no role.
@@ -363,14 +350,24 @@ impl Operation {
         S: Clone + Send + Sync + 'static,
         T: 'static,
     {
+        // The guard checks the queries of all other routes, which saves them this layer.
+        let parameters = self.parameters();
+        let check = move |request: Request| {
+            let checked: Result<Request, Failure> = parameters.check(request.uri()).map(|()| request);
+            std::future::ready(checked)
+        };
+        let route = self.common(&[400]).route(None, handler);
+        Route { handler: route.handler.route_layer(map_request(check)), ..route }
+    }
+
+    fn route<S, T>(self, endpoint: Option<Endpoint>, handler: impl Handler<T, S>) -> Route<S>
+    where
+        S: Clone + Send + Sync + 'static,
+        T: 'static,
+    {
         let filter = MethodFilter::try_from(self.method.clone()).unwrap_or(MethodFilter::GET);
-        let mut handler = on(filter, handler);
-        if !self.destroys_nothing {
-            // `Write` checks it, once it has read the body.
-            handler = handler.route_layer(Extension(Arc::new(self.spelling())));
-        }
         let operation = if self.method == Method::GET { self } else { self.common(&[413, 504]) };
-        Route { operation, endpoint: None, handler }
+        Route { operation, endpoint, handler: on(filter, handler) }
     }
 }
 

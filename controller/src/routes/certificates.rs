@@ -101,7 +101,7 @@ async fn enable_acme(State(app): State<App>, write: Write) -> Result<Json<AcmeSt
 }
 
 async fn disable_acme(State(app): State<App>, write: Write) -> Updated {
-    write.ignored_body()?;
+    write.no_body()?;
     propose(&app, TlsCommand::Configure(None), write).await
 }
 
@@ -162,7 +162,7 @@ async fn install(State(app): State<App>, write: Write) -> Result<Json<Certificat
 }
 
 async fn uninstall(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
-    write.ignored_body()?;
+    write.no_body()?;
     check_text("name", &name, TEXT_BYTES_MAX)?;
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     propose(&app, TlsCommand::Uninstall { name }, write).await

@@ -201,7 +201,7 @@ async fn remove(
     write: Write,
 ) -> Updated {
     let host = normalised(&host)?;
-    write.ignored_body()?;
+    write.no_body()?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let Some(record) = view.host(&host)?.filter(|record| sees(&caller, record)) else {
         return Ok(Replayable {

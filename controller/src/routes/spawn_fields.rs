@@ -1,9 +1,9 @@
-//! Uses the schema of [`TemplateConfig`] to find the fields that no drone reads, and to hide secrets.
+//! Refuses the unknown fields of templates and executables, and hides a template's secrets.
 //!
-//! Nested unknown fields are stored, since a newer drone may know them. Most often they are misspelt.
+//! Both are stored as the JSON that was written, so deserialising a request skips none of their fields. The
+//! valid names come from the schema of [`TemplateConfig`]. Only its paths are visited, however deep the input is.
 
 use crate::error::{Failure, shortened};
-use crate::http::args::is_set;
 use crate::http::operation::schemas_of;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DockerExecutable, ProcessExecutable};
@@ -28,8 +28,8 @@ static OF_PROCESS: LazyLock<Layout> = LazyLock::new(Layout::without::<DockerExec
 static OF_CONTAINER: LazyLock<Layout> = LazyLock::new(Layout::without::<ProcessExecutable>);
 
 impl Layout {
-    fn of(config: &Value) -> &'static Self {
-        if config.pointer("/executable/command").is_some() { &OF_PROCESS } else { &OF_CONTAINER }
+    fn of(executable: &Value) -> &'static Self {
+        if executable.get("command").is_some() { &OF_PROCESS } else { &OF_CONTAINER }
     }
 
     /// The layout of the templates that do not have this kind of executable.
@@ -62,72 +62,95 @@ impl Layout {
     }
 }
 
-/// Refuses an unknown field at the top level: a misspelt limit would be missing from every backend.
-pub fn check_top_level(config: &Value) -> Result<(), Failure> {
-    let known = Layout::of(config).fields("");
-    let mut given = config.as_object().into_iter().flat_map(Map::keys);
-    let Some(name) = given.find(|name| !known.contains(name)) else { return Ok(()) };
-    let message = format!(
-        "{:?} is not a field of a template: {}; the nearest valid field is {}",
-        shortened(name),
-        known.join(", "),
-        nearest(config, "", name)
-    );
-    Err(Failure::new(ApiErrorKind::InvalidRequest, message))
+/// Clients also write the fields that are not set.
+pub fn is_set(value: &Value) -> bool {
+    !matches!(value, Value::Null | Value::Bool(false))
+}
+
+/// Refuses a template that has an unknown field at any depth.
+pub fn check_template_fields(config: &Value) -> Result<(), Failure> {
+    check_fields(&config["executable"], |pointer| config.pointer(pointer), "")
+}
+
+/// Refuses the executable of a connect if it has an unknown field at any depth.
+pub fn check_executable_fields(executable: &Value) -> Result<(), Failure> {
+    let object_at = |pointer: &str| executable.pointer(pointer.strip_prefix("/executable")?);
+    check_fields(executable, object_at, "spawn_config.")
+}
+
+/// `object_at` finds a value by its pointer in a template, and `prefix` precedes each path in the refusal. The
+/// refusal quotes no value.
+fn check_fields<'a>(
+    executable: &Value,
+    object_at: impl Fn(&str) -> Option<&'a Value>,
+    prefix: &str,
+) -> Result<(), Failure> {
+    let unknown = Layout::of(executable).objects.iter().flat_map(|(pointer, known)| {
+        // A serialised `SpawnConfig` is a valid template if its fields for a single backend are not set.
+        let is_known = move |name: &String, value: &Value| {
+            known.contains(name)
+                || pointer.is_empty()
+                    && TemplateConfig::EXCLUDED_FIELDS.contains(&name.as_str())
+                    && !is_set(value)
+        };
+        let fields = object_at(pointer).and_then(Value::as_object).into_iter().flatten();
+        fields.filter(move |(name, value)| !is_known(name, value)).map(move |(name, _)| (pointer, name))
+    });
+    let sentence = |(pointer, name): (&String, &String)| {
+        let name = shortened(name);
+        format!("{:?} {}", format!("{prefix}{}", dotted(pointer, &name)), problem(executable, pointer, &name))
+    };
+    let sentences: Vec<String> = unknown.take(NAMED_MAX).map(sentence).collect();
+    if sentences.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(ApiErrorKind::InvalidRequest, sentences.join(". ")))
+}
+
+/// Explains why the object at `pointer` cannot have the field `name`.
+fn problem(executable: &Value, pointer: &str, name: &str) -> String {
+    let has = |layout: &Layout| layout.fields(pointer).iter().any(|field| field == name);
+    if has(&OF_CONTAINER) {
+        return "is for containers, and `command` runs as a process on the drone's machine".to_owned();
+    }
+    if has(&OF_PROCESS) {
+        return "is for processes, and an executable without `command` runs as a container".to_owned();
+    }
+    match nearest(executable, pointer, name) {
+        field if pointer.is_empty() => {
+            format!("is not a field of a template; the nearest valid field is {field}")
+        }
+        field if field == name => {
+            format!("is unknown; the nearest valid field is {field}, beside `executable`")
+        }
+        field => format!("is unknown; the nearest valid field is {field}"),
+    }
 }
 
 fn dotted(pointer: &str, name: &str) -> String {
-    format!("{pointer}/{name}")[1..].replace('/', ".")
+    format!("{}.{name}", pointer.replace('/', "."))[1..].to_owned()
 }
 
 /// The valid field, at any depth, that was most likely meant by `name` in the object at `pointer`.
-fn nearest(config: &Value, pointer: &str, name: &str) -> String {
-    let name = shortened(name);
+fn nearest(executable: &Value, pointer: &str, name: &str) -> String {
     // Without an executable, the template may be meant for either kind.
-    let processes = config.pointer("/executable/image").is_none().then_some(&*OF_PROCESS);
+    let processes = executable.get("image").is_none().then_some(&*OF_PROCESS);
     let fields = processes
         .into_iter()
-        .chain([Layout::of(config)])
+        .chain([Layout::of(executable)])
         .flat_map(|layout| &layout.objects)
         .flat_map(|(at, fields)| fields.iter().map(move |field| (at, field)));
     let scored = fields.map(|(at, field)| {
         let same_object = if at == pointer { 0.1 } else { 0.0 };
-        let exact = if *field == name { 1.0 } else { 0.0 };
-        (strsim::jaro_winkler(&name, field) + same_object + exact, dotted(at, field))
+        let exact = if field == name { 1.0 } else { 0.0 };
+        (strsim::jaro_winkler(name, field) + same_object + exact, dotted(at, field))
     });
     scored.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, path)| path).unwrap_or_default()
 }
 
-/// One message for each field that is ignored. None contains a value.
-pub fn ignored(config: &Value) -> Vec<String> {
-    let unknown = Layout::of(config).objects.iter().flat_map(|(pointer, known)| {
-        let fields = config.pointer(pointer).and_then(Value::as_object).into_iter().flatten();
-        let unknown = fields.filter(move |(name, value)| is_set(value) && !known.contains(name));
-        unknown.map(move |(name, _)| (pointer.as_str(), name.as_str()))
-    });
-    let message = |(pointer, name): (&str, &str)| {
-        let has = |layout: &Layout| layout.fields(pointer).iter().any(|field| field == name);
-        let problem = if has(&OF_CONTAINER) {
-            "is ignored: it is for containers, and `command` runs as a process on the drone's machine"
-                .to_owned()
-        } else if has(&OF_PROCESS) {
-            "is ignored: it is for processes, and `image` runs as a container".to_owned()
-        } else {
-            match nearest(config, pointer, name) {
-                field if field == name => {
-                    format!("is unknown; the nearest valid field is {field}, beside `executable`")
-                }
-                field => format!("is unknown; the nearest valid field is {field}"),
-            }
-        };
-        format!("{:?} {problem}", dotted(pointer, &shortened(name)))
-    };
-    unknown.take(NAMED_MAX).map(message).collect()
-}
-
-/// Replaces secrets by `null`. The value of an unknown field may be one, such as that of `environment`.
+/// Replaces secrets by `null`. A stored template may have unknown fields, such as `environment`, whose values may be secrets.
 pub fn hide_secrets(config: &mut Value) {
-    let layout = Layout::of(config);
+    let layout = Layout::of(&config["executable"]);
     for (pointer, known) in &layout.objects {
         let fields = config.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten();
         fields.filter(|(name, _)| !known.contains(name)).for_each(|(_, value)| *value = Value::Null);
@@ -144,13 +167,14 @@ pub fn hide_secrets(config: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_api::http::SpawnConfig;
 
     fn process(field: &str, value: Value) -> Value {
         json!({"executable": {"command": ["true"], field: value}})
     }
 
     #[test]
-    fn an_ignored_field_is_named_with_what_was_meant_and_its_value_is_hidden() {
+    fn an_unknown_field_is_named_with_what_was_meant_and_its_value_is_hidden() {
         let memory = "valid field is executable.resource_limits.memory_limit_bytes";
         for (mut config, expected) in [
             (process("mounts", json!("hunter2")), "valid field is executable.mount"),
@@ -165,8 +189,8 @@ mod tests {
             (json!({"executable": {"image": "i", "cwd": "hunter2"}}), "runs as a container"),
             (json!({"live": {"http": "/", "failure": "hunter2"}}), "valid field is live.failures"),
         ] {
-            let said = ignored(&config);
-            assert!(said.len() == 1 && said[0].ends_with(expected), "{config}: {said:?}");
+            let said = check_template_fields(&config).unwrap_err().message;
+            assert!(said.ends_with(expected), "{config}: {said}");
             hide_secrets(&mut config);
             assert!(!format!("{config} {said:?}").contains("hunter2"), "{config}");
         }
@@ -194,24 +218,27 @@ mod tests {
 
     #[test]
     fn a_template_has_the_fields_of_a_spawn_config_that_are_not_for_a_single_backend() {
-        let is_known = |name: &str| check_top_level(&json!({name: 1})).is_ok();
+        let is_known = |name: &str| check_template_fields(&json!({name: 1})).is_ok();
         assert!(["executable", "files", "key_domain", "namespaces"].into_iter().all(is_known));
         assert!(!["id", "subdomain", "use_static_token", "spawn"].into_iter().any(is_known));
+        check_template_fields(&json!(SpawnConfig::default())).unwrap();
+        assert!(check_template_fields(&json!({"file": null})).is_err());
     }
 
     #[test]
     fn a_field_of_either_kind_of_executable_at_the_top_level_is_named_with_its_place() {
         for name in ["command", "cwd", "image"] {
-            assert_eq!(nearest(&json!({name: "x"}), "", name), format!("executable.{name}"));
+            assert_eq!(nearest(&Value::Null, "", name), format!("executable.{name}"));
         }
     }
 
     #[test]
-    fn known_and_unset_fields_are_neither_named_nor_hidden() {
+    fn known_fields_are_neither_named_nor_hidden() {
         let container = json!({"key_domain": "k", "labels": {"any": "x"}, "ready": {"http": "/"},
             "live": {"http": "/"}, "executable": {"image": "i", "mount": true, "resource_limits": {"cpu_period": 1000}}});
-        for config in [container, process("image", Value::Null), process("cwd", json!("/"))] {
-            assert_eq!(ignored(&config), [""; 0]);
+        for config in [container, process("cwd", json!("/"))] {
+            check_template_fields(&config).unwrap();
+            check_executable_fields(&config["executable"]).unwrap();
             let mut shown = config.clone();
             hide_secrets(&mut shown);
             assert_eq!(shown, config);

@@ -3,6 +3,8 @@
 //! The sockets are [`Frames`] of the simulated drones. Messages are literal JSON, so that a change of the API's types cannot
 //! change the contract unnoticed.
 
+pub mod openapi;
+
 use holdfast_api::LeaseConfig;
 use holdfast_controller::config::{Access, Settings};
 use holdfast_controller::serve::serve_on;

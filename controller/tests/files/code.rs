@@ -135,7 +135,7 @@ async fn code_is_no_key_to_anyone_and_goes_with_its_template() {
     ok(&server, PUT, with_code(&id)).await;
     let key = json!({"name": "shop", "namespace": CODE_NAMESPACE});
     for (path, body) in [
-        ("connect", json!({"key": key, "spawn_config": with_files(json!(true))})),
+        ("connect", json!({"key": key, "spawn_config": super::spawn_config(json!(true))})),
         ("key/acquire", json!({"name": "shop", "namespace": CODE_NAMESPACE, "holder": "h"})),
         ("key/files/copy", json!({"name": "shop", "namespace": CODE_NAMESPACE, "to": "mine"})),
         ("key/files/restore", key.clone()),

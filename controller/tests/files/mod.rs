@@ -26,8 +26,15 @@ fn save(token: u64, kind: &str) -> Value {
     json!({"id": format!("1-{token}-1"), "kind": kind, "as_of_ms": 1, "bytes": 10, "files": 1})
 }
 
+fn spawn_config(files: Value) -> Value {
+    json!({"cluster": CLUSTER, "executable": {"command": ["true"]}, "files": files})
+}
+
+/// A template with these files.
 fn with_files(files: Value) -> Value {
-    json!({"cluster": CLUSTER, "key_domain": "keys.example", "executable": {"command": ["true"]}, "files": files})
+    let mut template = spawn_config(files);
+    template["key_domain"] = json!("keys.example");
+    template
 }
 
 async fn ok(server: &Server, line: &str, body: Value) -> Value {
@@ -39,7 +46,7 @@ async fn get(server: &Server, path: &str) -> Value {
 }
 
 async fn connect(server: &Server, name: &str, files: Value, wait_ms: u64) -> (u16, Value) {
-    let request = json!({"key": key(name), "spawn_config": with_files(files), "wait_ms": wait_ms});
+    let request = json!({"key": key(name), "spawn_config": spawn_config(files), "wait_ms": wait_ms});
     server.call(ADMIN, "POST /ctrl/connect", request).await
 }
 

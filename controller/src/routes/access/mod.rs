@@ -135,7 +135,7 @@ async fn revoke(
     write: Write,
 ) -> Result<Json<DrainResult>, Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?.to_owned();
-    write.ignored_body()?;
+    write.no_body()?;
     change(&app, Command::RevokeAccessToken { name }).await?;
     Ok(Json(DrainResult { updated: true, remaining: None }))
 }

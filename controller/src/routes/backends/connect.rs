@@ -12,6 +12,7 @@ use crate::http::responses::Replayable;
 use crate::http::waited::Waited;
 use crate::limits::log_budget;
 use crate::reporting::metrics::HolderKind;
+use crate::routes::spawn_fields::check_executable_fields;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
@@ -59,8 +60,6 @@ pub fn routes() -> Vec<Route> {
                  to start. `FilesUnavailable`: the key's files are on a drone that is lost, or has not saved them within \
                  the wait. Nothing was done.",
             )
-            .ignores_unknown_parameters()
-            .destroys_nothing()
             .checks_templates()
             .serve(Users::Connectors, connect),
     ]
@@ -76,6 +75,7 @@ async fn connect(
 ) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let mut request: ConnectRequest = write.json()?;
+    request.spawn_config.iter().try_for_each(|config| check_executable_fields(&config.executable))?;
     check_numbers(&request.auth, &write)?;
     request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
     if let Some(key) = &request.key {

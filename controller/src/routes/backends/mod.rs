@@ -8,7 +8,6 @@ pub mod status_stream;
 use crate::app::{App, Consistency};
 use crate::connect::check_user;
 use crate::error::Failure;
-use crate::http::args::is_set;
 use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
@@ -100,7 +99,6 @@ pub fn routes() -> Vec<Route> {
             .of_backend()
             .answers_with(JSON, of_type(Type::Null), answer)
             .recorded()
-            .ignores_unknown_parameters()
             .checks_templates()
     };
     let revoking = |path, id, answer| {
@@ -109,7 +107,6 @@ pub fn routes() -> Vec<Route> {
             .answers_with(JSON, of_type(answer), "The tokens are invalid from the next route lookup.")
             .recorded()
             .refuses(404, NO_BACKEND)
-            .ignores_unknown_parameters()
     };
     let end = |kind| move |app, caller, id, write| terminate(app, caller, id, write, kind);
     vec![
@@ -291,7 +288,7 @@ async fn terminate(
     kind: TerminationKind,
 ) -> Result<Replayable<Json<()>>, Failure> {
     let id = backend_in_path(&id)?;
-    write.ignored_body()?;
+    write.no_body()?;
     caller.check_backend(&app, id).await?;
     let command = Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External };
     // Plane answers `null`.
@@ -307,10 +304,6 @@ async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<
     let request: RevokeRequest = write.json()?;
     check_name("backend_id", &request.backend_id)?;
     check_user(&request.user)?;
-    // Other unknown fields are ignored, as Plane does.
-    if write.json::<serde_json::Value>().is_ok_and(|body| is_set(&body["close_connections"])) {
-        return Err(Failure::invalid("close_connections", "works only with POST /ctrl/key/revoke"));
-    }
     let backend = app.read(Consistency::Linearizable).await?.view.backend(&request.backend_id)?;
     if backend.as_ref().is_some_and(|backend| backend.access.static_token.is_some()) {
         let problem =

@@ -68,8 +68,8 @@ pub fn routes() -> Vec<Route> {
 
 /// POST `/ctrl/cluster/init` at a member, which refuses it: its cluster exists already.
 async fn init(State(app): State<App>, write: Write) -> Failure {
-    match write.ignored_body() {
-        Ok(()) => app.store.refuse_init().into(),
+    match write.json::<InitCluster>() {
+        Ok(_) => app.store.refuse_init().into(),
         Err(failure) => failure,
     }
 }
@@ -105,7 +105,7 @@ async fn remove(
     query: QueryArgs,
     write: Write,
 ) -> Result<Json<MemberChangeResult>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     if query.flag("accept_loss")? {
         accept_loss(&app, id).await?;
     }

@@ -211,6 +211,7 @@ async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json
 }
 
 async fn resume(State(app): State<App>, write: Write) -> Updated {
+    write.no_body()?;
     update(&app, Command::Successor(SuccessorCommand::Resume), write).await
 }
 

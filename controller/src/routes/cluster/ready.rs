@@ -38,7 +38,6 @@ pub fn routes() -> Vec<Route> {
             .serve_openly(ready),
         Operation::get("/ctrl/status", "getStatus", "Get the version")
             .answers::<StatusResponse>("This controller's version.")
-            .ignores_unknown_parameters()
             .serve(Users::All, status),
     ]
 }

@@ -165,7 +165,6 @@ pub fn routes() -> Vec<Route> {
         .of_cluster()
         .reads()
         .answers::<ClusterState>("The state in Plane's format.")
-        .ignores_unknown_parameters()
         .serve(Users::ReadersOfAll, cluster_state),
         Operation::post(
             "/ctrl/c/{cluster}/d/{drone}/drain",
@@ -176,7 +175,6 @@ pub fn routes() -> Vec<Route> {
         .optional_body::<DrainRequest>()
         .answers::<DrainResult>(UPDATED)
         .recorded()
-        .ignores_unknown_parameters()
         .serve(Users::Admins, drain),
         Operation::post(
             "/ctrl/c/{cluster}/d/{drone}/lost",
@@ -248,7 +246,7 @@ pub async fn drain(
     write: Write,
 ) -> Updated {
     // Plane has no body here.
-    let request: DrainRequest = write.json_or_default()?;
+    let request: DrainRequest = write.optional_json()?;
     request.check()?;
     check_drone(&cluster, &drone)?;
     let draining = !request.undo;

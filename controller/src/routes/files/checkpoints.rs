@@ -50,7 +50,7 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
+    let FilesRequest { name, namespace, checkpoint, .. } = super::read_request(&write, &["checkpoint"])?;
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     match checkpoint {
@@ -103,7 +103,7 @@ async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 }
 
 async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
+    let FilesRequest { name, namespace, checkpoint, .. } = super::read_request(&write, &["checkpoint"])?;
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;

@@ -55,7 +55,7 @@ async fn status(State(app): State<App>) -> Result<Json<FilesStatus>, Failure> {
 }
 
 async fn verify(State(app): State<App>, write: Write) -> Result<Json<FilesStatus>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     app.require_level(FORMAT_LEVEL_COPY_REQUESTS).await?;
     app.copies.scrub_now().await?;
     Ok(Json(app.copies.exact_status().await?))

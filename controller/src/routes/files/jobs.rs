@@ -281,7 +281,8 @@ pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
 }
 
 async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesImport>, Failure> {
-    let FilesRequest { name, namespace, store, restart, .. } = write.json()?;
+    let FilesRequest { name, namespace, store, restart, .. } =
+        super::read_request(&write, &["store", "restart"])?;
     let key = key_of(&name, &namespace)?;
     let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
     let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
@@ -371,7 +372,7 @@ async fn take_over(
 }
 
 async fn prepare_take_over(State(app): State<App>, write: Write) -> Result<Json<TakeOverPlan>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     app.require_level(FORMAT_LEVEL_COPIES).await?;
     Ok(Json(take_over::prepare(&app).await?))
 }

@@ -9,7 +9,7 @@ pub mod objects;
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::status;
-use crate::http::args::{QueryArgs, encode_cursor};
+use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
@@ -19,7 +19,7 @@ use crate::routes::keys::named_key;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::code::{CODE_NAMESPACE, code_key, is_code_key};
-use holdfast_api::files::{FilesInfo, FilesPage, FilesStores};
+use holdfast_api::files::{FilesInfo, FilesPage, FilesRequest, FilesStores};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::of_type;
@@ -30,6 +30,22 @@ use holdfast_tables::row_keys;
 use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
+
+/// Reads the body that five routes share, and refuses those of its optional fields that this route does not `take`.
+fn read_request(write: &Write, takes: &[&str]) -> Result<FilesRequest, Failure> {
+    let request: FilesRequest = write.json()?;
+    let given = [
+        ("save", request.save.is_some()),
+        ("store", request.store.is_some()),
+        ("checkpoint", request.checkpoint.is_some()),
+        ("at", request.at.is_some()),
+        ("restart", request.restart),
+    ];
+    match given.into_iter().find(|(field, is_given)| *is_given && !takes.contains(field)) {
+        Some((field, _)) => Err(Failure::invalid(field, "is not a field of this request")),
+        None => Ok(request),
+    }
+}
 
 pub fn routes() -> Vec<Route> {
     vec![

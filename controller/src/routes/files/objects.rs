@@ -91,7 +91,6 @@ pub fn writes_object(operation: Operation) -> Operation {
         .about("An object never changes, and it is safe to repeat. No route deletes one.")
         .query("save", of_type(Type::Boolean), save)
         .octets(OCTETS)
-        .destroys_nothing()
         .refuses(404, "`NotFound`: no controller has an object that the save needs.")
         .refuses(507, "`Overloaded`: the store is full.")
 }

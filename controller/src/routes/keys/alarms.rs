@@ -30,7 +30,7 @@ pub fn routes() -> Vec<Route> {
             .about(
                 "It replaces any other alarm of the key. From its time on the key counts as kept, until its backend moves \
                  or deletes the alarm, or was started after that time and exits with 0. From format level 4 on, a backend that is \
-                 already running must read the alarm before it can move or delete it. Unknown fields are rejected.",
+                 already running must read the alarm before it can move or delete it.",
             )
             .body::<WakeKey>()
             .answers::<AlarmInfo>("The alarm is stored.")

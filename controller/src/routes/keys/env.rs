@@ -37,7 +37,7 @@ pub fn routes() -> Vec<Route> {
         Operation::post(PATH, "changeKeyEnv", "Set or remove a key's variables")
             .about(
                 "The key's next backend gets those that its template lists in `key_env`. A token that is restricted to \
-                 templates can change only those that they list. Unknown fields are rejected.",
+                 templates can change only those that they list.",
             )
             .body::<ChangeKeyEnv>()
             .answers::<DrainResult>(UPDATED)

@@ -56,7 +56,7 @@ pub fn routes() -> Vec<Route> {
         Operation::post("/ctrl/key/exec", "execInKey", "Start a command in a key's backend")
             .about(
                 "It has the backend's user, variables, files and limits, and ends with the backend. It is closed if no \
-                 request about it comes for 60 s, or its access token is revoked. Unknown fields are rejected.",
+                 request about it comes for 60 s, or its access token is revoked.",
             )
             .body::<ExecRequest>()
             .answers::<ExecStarted>("It runs. Read its output to the end, and then close it.")
@@ -236,7 +236,7 @@ async fn close(
     PathArgs(path): PathArgs<(String, String)>,
     write: Write,
 ) -> Result<Json<ExecClosed>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     pass_on(&app, &caller, query_about(path, ExecAction::Close)).await?;
     Ok(Json(ExecClosed { updated: true }))
 }

@@ -358,7 +358,7 @@ async fn set_renewal(State(app): State<App>, write: Write, allow: bool) -> Updat
 
 async fn revoke(State(app): State<App>, query: QueryArgs, write: Write) -> Updated {
     let (namespace, name) = key_in_query(&query)?;
-    write.ignored_body()?;
+    write.no_body()?;
     update(&app, Command::RevokeKey { namespace, name }, write).await
 }
 

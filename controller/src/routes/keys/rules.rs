@@ -43,7 +43,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<KeptKeyPage>("Sorted by namespace and name.")
             .serve(Users::ReadersOfAll, list),
         change("/ctrl/key/keep", "keepKey", "Start a key from a template whenever it is free")
-            .about("The current holder keeps the key until it terminates. Unknown fields are rejected.")
+            .about("The current holder keeps the key until it terminates.")
             .body::<KeepKey>()
             .refuses(404, NO_TEMPLATE)
             .serve(Users::Admins, keep),
@@ -52,7 +52,7 @@ pub fn routes() -> Vec<Route> {
             .body::<KeyName>()
             .serve(Users::Admins, unkeep),
         Operation::post("/ctrl/key/url", "createKeyUrl", "Get a key URL without starting its key")
-            .about("Nothing is stored, so it is safe to retry. Unknown fields are rejected.")
+            .about("Nothing is stored, so it is safe to retry.")
             .body::<KeyUrlRequest>()
             .answers::<KeyUrlInfo>("The URL, whether or not the key is held.")
             .refuses(404, NO_TEMPLATE)

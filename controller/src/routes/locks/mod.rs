@@ -60,7 +60,6 @@ pub fn routes() -> Vec<Route> {
             )
             .waits()
             .body::<AcquireLock>()
-            .destroys_nothing()
             .answers::<LockLease>("The caller holds the key.")
             .recorded()
             .refuses(
@@ -71,7 +70,6 @@ pub fn routes() -> Vec<Route> {
             .serve(Users::Connectors, acquire),
         Operation::post("/ctrl/key/renew", "renewKey", "Renew a key")
             .body::<HeldLock>()
-            .destroys_nothing()
             .answers::<LockLease>("New deadlines, measured from when this request was sent.")
             .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
             .refuses(STOPPED_STATUS, "`RenewalPrevented`: the key was stopped. End the work gracefully, and then release it.")

@@ -31,7 +31,6 @@ pub fn route() -> Route {
              keys that have come or gone. Keep each key in its first round: in any other it is renewed by itself.",
         )
         .body::<RenewLocks>()
-        .destroys_nothing()
         .answers::<RenewedLocks>("The outcome for each key. Deadlines are measured from when this request was sent.")
         .refuses(409, "`ChangeUnsafe`: the cluster is below format level 5. Renew each key by itself.")
         .serve(Users::Connectors, renew_round)

@@ -107,7 +107,7 @@ async fn revoke_token(
     PathArgs(name): PathArgs<String>,
     write: Write,
 ) -> Result<Json<DrainResult>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     check_name("name", &name)?;
     propose(&app, MachineCommand::RevokeJoinToken { name }).await?;
     Ok(Json(DONE))
@@ -134,7 +134,7 @@ async fn remove_machine(
     query: QueryArgs,
     write: Write,
 ) -> Result<Json<DrainResult>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     let point = app.read(Consistency::Linearizable).await?;
     let machines = scan(move || Ok(point.view.machines()?)).await?;
     let Some((digest, machine)) = machines.into_iter().find(|(_, machine)| machine.name == name) else {
@@ -146,7 +146,7 @@ async fn remove_machine(
 }
 
 async fn revoke_key_urls(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
-    write.ignored_body()?;
+    write.no_body()?;
     check_name("name", &name)?;
     update(&app, Command::Machine(Box::new(MachineCommand::RevokeKeyUrls { name })), write).await
 }

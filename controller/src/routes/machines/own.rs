@@ -150,7 +150,7 @@ async fn certificate(
 async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let (_, machine) = own(&app, &caller).await?;
     let drone = machine.drone().ok_or_else(|| lacks(MachineRole::Drone))?;
-    if write.json_or_default::<DrainRequest>()?.undo {
+    if write.optional_json::<DrainRequest>()?.undo {
         return Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can undo a drain"));
     }
     // Records of requests are shared with administrators, whose keys a machine must not be able to take.
@@ -159,7 +159,7 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
 }
 
 async fn leave(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<DrainResult>, Failure> {
-    write.ignored_body()?;
+    write.no_body()?;
     let (_, machine) = own(&app, &caller).await?;
     remove(&app, digest_of(&caller)?, &machine, Removal { accepts_loss: false, is_stolen: false }).await?;
     Ok(Json(DrainResult { updated: true, remaining: None }))

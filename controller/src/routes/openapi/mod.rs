@@ -12,7 +12,7 @@ use axum::Json;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::http::ReadyCheck;
-use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::limits::{BODY_BYTES_MAX, BODY_CONTAINERS_MAX};
 use holdfast_api::schemas::{ErrorJson, of_type, words};
 use holdfast_api::template_versions::{CheckedTemplate, TemplateVersionInfo, TrialRequest};
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
@@ -43,9 +43,9 @@ async fn openapi() -> Json<&'static OpenApi> {
 fn introduction() -> String {
     format!(
         "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
-         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
-         - A request that changes something gets 400 for a field or query parameter that is nearly one of its own, such as `name_space`, \
-         or is in the wrong place. Only `connect`, `acquire` and `renew` ignore these too.\n\
+         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. They have at most {BODY_CONTAINERS_MAX} objects and arrays, nested at most 127 deep.\n\
+         - A request with an unknown field or query parameter gets a 400 that names it, at any depth. Only `auth`, `env` and `labels` have free names.\n\
+         - A response may gain fields in a later version. Ignore those that you do not know.\n\
          - String length limits are in UTF-8 bytes. In a request, `300.0` counts as the integer 300.\n\
          - Times are milliseconds of cluster time, unless a field says otherwise.\n\
          - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` with one of the roles listed for its operation.\n\
@@ -88,7 +88,7 @@ fn describe_templates(components: &mut Components) {
     }
     if let Some(RefOr::T(Schema::Object(trial))) = components.schemas.get_mut(TrialRequest::name().as_ref()) {
         let mut config = Ref::from_schema_name(TemplateConfig::name());
-        "The new version. An unknown field is rejected at any depth.".clone_into(&mut config.description);
+        "The new version.".clone_into(&mut config.description);
         trial.properties.insert("spawn_config".to_owned(), config.into());
     }
 }

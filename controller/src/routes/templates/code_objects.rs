@@ -21,6 +21,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::code::{CODE_OBJECT_BYTES_MAX, CODE_OBJECT_PATH, code_key};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::names::check_name;
+use holdfast_api::schemas::{Name, Namespace};
 use holdfast_copies::folder_of;
 use holdfast_files::ObjectName;
 use holdfast_files::cluster::SIZE_HEADER;
@@ -28,13 +29,18 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::files::{CodeReads, FileReads};
 use std::net::SocketAddr;
 use std::sync::LazyLock;
+use utoipa::PartialSchema;
 
 /// Objects of code in memory at a time.
 static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 4));
 
 pub fn routes() -> Vec<Route> {
-    let of_code =
-        |operation: Operation| operation.of_template().ignores_unknown_parameters().refuses(503, UNAVAILABLE);
+    // The command line reaches these objects with the client of the built-in store, which names their key.
+    let of_code = |operation: Operation| {
+        let about = "Not read, since the path determines the key.";
+        let operation = operation.of_template().refuses(503, UNAVAILABLE);
+        operation.query("name", Name::schema(), about).query("namespace", Namespace::schema(), about)
+    };
     let read = Operation::get(CODE_OBJECT_PATH, "getCodeObject", "Read an object of a template's code");
     let write = Operation::put(CODE_OBJECT_PATH, "putCodeObject", "Write an object of a template's code");
     let listing = Operation::get(

@@ -9,20 +9,20 @@ pub mod versions;
 use crate::app::{App, Consistency};
 use crate::connect::PlannedSpawn;
 use crate::error::{Failure, shortened};
-use crate::http::args::is_set;
-use crate::http::args::{PathArgs, QueryArgs, Write, encode_cursor, parse_object};
+use crate::http::args::{PathArgs, QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
+use crate::http::json::{first_error, parse_object};
 use crate::http::operation::{NO_TEMPLATE, Operation, Route};
 use crate::http::responses::{Replayable, Updated, scan, update};
-use crate::routes::spawn_fields;
+use crate::routes::spawn_fields::{self, is_set};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
 use code::WantedCode;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
+use holdfast_api::message;
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
@@ -71,16 +71,18 @@ impl<'de> Visitor<'de> for Written {
 
 /// Checks the body of a PUT, and fills in the defaults.
 fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Failure> {
-    let Written(mut fields) = parse_object(body)?;
+    let Written(fields) = parse_object(body)?;
     let unset_code = if fields.contains_key("code") { WantedCode::Removed } else { WantedCode::Current };
-    // Only an error needs the text again, to name the field and its column. Serde names none inside a
-    // flattened struct.
-    let config = TemplateConfig::deserialize(&fields)
-        .or_else(|_| parse_object::<SpawnConfig>(body).and_then(|_| parse_object(body)));
-    fields.retain(|_, value| is_set(value));
     let mut source = Value::Object(fields);
-    spawn_fields::check_top_level(&source)?;
-    let config = config?;
+    spawn_fields::check_template_fields(&source)?;
+    let config = TemplateConfig::deserialize(&source).map_err(|error| {
+        // Serde names no field inside a flattened struct.
+        let named = first_error::<SpawnConfig>(body).or_else(|| first_error::<TemplateConfig>(body));
+        named.unwrap_or_else(|| Failure::invalid("the template", message::without_string(&error)))
+    })?;
+    if let Some(fields) = source.as_object_mut() {
+        fields.retain(|_, value| is_set(value));
+    }
     config.check()?;
     let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts, code } =
         config;
@@ -217,16 +219,8 @@ impl Draft {
         Ok(Self { template, spawn_config, drones, code_store, ceiling_ms })
     }
 
-    pub fn without_ignored_fields(self) -> Result<Self, Failure> {
-        match spawn_fields::ignored(&self.spawn_config).as_slice() {
-            [] => Ok(self),
-            faults => Err(Failure::new(ApiErrorKind::InvalidRequest, faults.join(". "))),
-        }
-    }
-
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = spawn_fields::ignored(&self.spawn_config);
-        warnings.extend(drones::mount_warning(&self.template, &self.drones));
+        let mut warnings = Vec::from_iter(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(code::missing_code(&self.template));
@@ -369,6 +363,6 @@ async fn list(
 /// DELETE `/ctrl/templates/{name}`. Its backends go on running.
 async fn delete(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
-    write.ignored_body()?;
+    write.no_body()?;
     update(&app, Command::DeleteTemplate { name }, write).await
 }

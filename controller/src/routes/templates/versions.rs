@@ -52,7 +52,7 @@ pub fn routes() -> Vec<Route> {
         )
         .of_template()
         .body::<TemplateConfig>()
-        .answers::<CheckedTemplate>("It is valid, and has no unknown field at any depth.")
+        .answers::<CheckedTemplate>("It is valid.")
         .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
         .refuses(409, LEVEL_1)
         .serve(Users::Admins, check),
@@ -155,7 +155,7 @@ async fn check(
     PathArgs(name): PathArgs<String>,
     write: Write,
 ) -> Result<Json<CheckedTemplate>, Failure> {
-    let draft = Draft::read(&app, &name, &write.body).await?.without_ignored_fields()?;
+    let draft = Draft::read(&app, &name, &write.body).await?;
     Ok(Json(CheckedTemplate { warnings: draft.warnings(), spawn_config: draft.spawn_config }))
 }
 
@@ -166,8 +166,7 @@ async fn start_trial(
 ) -> Result<Replayable<Json<TrialInfo>>, Failure> {
     let TrialRequest { spawn_config, key, .. } = write.json()?;
     key.iter().try_for_each(|key| key.check())?;
-    let draft =
-        Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?.without_ignored_fields()?;
+    let draft = Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?;
     app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     if let Some(reason) = never_fits(&draft.template, &draft.drones).or_else(|| draft.lacks_code_store()) {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
@@ -187,7 +186,7 @@ async fn start_trial(
 
 async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
-    write.ignored_body()?;
+    write.no_body()?;
     // It is proposed without a trial too, so that a retry gets the recorded response.
     let version =
         app.read(Consistency::Linearizable).await?.view.trial(&name)?.map_or(0, |trial| trial.version);

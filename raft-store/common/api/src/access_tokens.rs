@@ -8,7 +8,7 @@ use holdfast_types::{AccessGrant, AccessRole, FieldError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// POST `/ctrl/tokens`. An unknown field is rejected: ignoring a misspelt limit would create a token without it.
+/// POST `/ctrl/tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

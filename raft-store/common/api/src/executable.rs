@@ -14,9 +14,6 @@ const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
-/// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
-const LIMITS_OF_CONTAINERS: [&str; 4] =
-    ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];
 
 /// What a drone runs: a process if there is a `command`, and otherwise a container.
 #[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
@@ -104,7 +101,7 @@ pub struct DockerExecutable {
     /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
-    /// Not supported. It is read only so that a drone with `--backend-user` can refuse it.
+    /// Not supported. A stored template may have it, which a drone with `--backend-user` refuses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub user: Option<Value>,
@@ -192,19 +189,21 @@ fn check_limits(limits: &Value) -> Result<(), FieldError> {
     if !limits.is_object() && !limits.is_null() {
         return Err(FieldError::new(LIMITS, "must be an object"));
     }
-    if let Some(name) = LIMITS_OF_CONTAINERS.iter().find(|name| !limits[name].is_null()) {
-        let problem = format!(
-            "has {name}, which is for containers; a process takes memory_limit_bytes, cpu_percent and processes_max"
-        );
-        return Err(FieldError::new(LIMITS, problem));
-    }
-    for (name, allowed) in [
-        ("memory_limit_bytes", MEMORY_LIMIT_BYTES),
-        ("cpu_percent", CPU_PERCENT),
-        ("processes_max", PROCESSES_MAX),
-    ] {
-        let given = &limits[name];
-        if !given.is_null() && !given.as_u64().is_some_and(|limit| allowed.contains(&limit)) {
+    let given = limits.as_object().into_iter().flatten();
+    for (name, given) in given.filter(|(_, given)| !given.is_null()) {
+        let allowed = match name.as_str() {
+            "memory_limit_bytes" => MEMORY_LIMIT_BYTES,
+            "cpu_percent" => CPU_PERCENT,
+            "processes_max" => PROCESSES_MAX,
+            // The caller would rely on a limit that nothing enforces.
+            _ => {
+                let problem = format!(
+                    "has {name:.64}, but a process takes only memory_limit_bytes, cpu_percent and processes_max"
+                );
+                return Err(FieldError::new(LIMITS, problem));
+            }
+        };
+        if !given.as_u64().is_some_and(|limit| allowed.contains(&limit)) {
             let problem = format!("must have a {name} of {allowed:?}, got {:.64}", given.to_string());
             return Err(FieldError::new(LIMITS, problem));
         }
@@ -250,7 +249,7 @@ mod tests {
     #[test]
     fn a_limit_that_no_process_can_have_is_named() {
         let parse = |limits: Value| Executable::parse(&json!({"command": ["a"], "resource_limits": limits}));
-        for limits in [json!(null), json!({}), json!({"cpu_percent": 250, "cpu_period": null, "new": 1})] {
+        for limits in [json!(null), json!({}), json!({"cpu_percent": 250, "cpu_period": null})] {
             parse(limits).unwrap();
         }
         assert_eq!(parse(json!([1, 1, 1])).unwrap_err().field, LIMITS);
@@ -262,6 +261,7 @@ mod tests {
             ("processes_max", json!(-1)),
             ("processes_max", json!(u64::MAX)),
             ("cpu_period_percent", json!(50)),
+            ("memory_limit", json!(1 << 30)),
         ] {
             let refused = parse(json!({name: value})).unwrap_err();
             assert!(refused.field == LIMITS && refused.to_string().contains(name), "{refused}");

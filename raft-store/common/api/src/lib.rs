@@ -11,7 +11,7 @@
 //! Invariants:
 //!
 //! 1. JSON shapes are those of Plane 0.5.6 where Plane has them; our own fields are optional on input.
-//! 2. Unknown fields are ignored.
+//! 2. Sockets and responses may have unknown fields. The controller refuses an HTTP request that has one.
 //! 3. Every string from outside has a named bound in [`limits`] and a check that names the field.
 #![warn(missing_docs)]
 

@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 
 /// Longest HTTP body and longest drone socket message, in bytes.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
+/// Most objects and arrays in an HTTP body. Each takes hundreds of bytes once it is parsed.
+pub const BODY_CONTAINERS_MAX: usize = 16 * 1024;
 /// Longest message that a drone takes, in bytes: a spawn holds an executable from a body of [`BODY_BYTES_MAX`], and
 /// more around it.
 pub const DRONE_MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;

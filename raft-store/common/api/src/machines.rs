@@ -26,7 +26,7 @@ pub const PROBED_PORTS_MAX: usize = 4;
 /// field, so a machine fetches the settings again after its upgrade.
 pub const SETTINGS_LEVEL: u32 = 1;
 
-/// POST `/ctrl/join-tokens`. An unknown field is rejected.
+/// POST `/ctrl/join-tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

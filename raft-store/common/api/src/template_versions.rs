@@ -153,7 +153,7 @@ pub struct TrialInfo {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TrialRequest {
-    /// The new version, as in the body of a PUT. An unknown field is rejected at any depth.
+    /// The new version, as in the body of a PUT.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
     /// The key whose next start tries it; by default whichever key starts next.

@@ -21,8 +21,7 @@ pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
 /// Most `allowed_origins` of one template.
 pub const ALLOWED_ORIGINS_MAX: usize = 32;
 
-/// A `spawn_config` to store, of at most 65536 bytes. Other fields are rejected, unless they are `null` or
-/// `false`.
+/// A `spawn_config` to store, of at most 65536 bytes.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 pub struct TemplateConfig {
     /// What its backends are started with.
@@ -58,7 +57,7 @@ const _: () = assert!(TEMPLATE_BYTES_MAX == 65_536 && ALLOWED_ORIGINS_MAX == 32,
 
 impl TemplateConfig {
     /// The fields of a `spawn_config` that belong to a single backend, and so are not allowed in a template.
-    const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
+    pub const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
 
     /// The schema as one object. The derived schema refers to `spawn`'s, so it cannot forbid other fields.
     pub fn flat_schema() -> Object {
@@ -231,7 +230,7 @@ pub struct KeyUrlInfo {
     pub expires_at: u64,
 }
 
-/// POST `/ctrl/key/revoke`. An unknown field is rejected: a misspelt one would revoke the wrong tokens.
+/// POST `/ctrl/key/revoke`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

@@ -1,53 +1,25 @@
 //! `300.0` and `3e2` in a request mean 300. JSON has one type of number, and Python writes `total_seconds()` like this.
 //!
-//! The text is rewritten before serde reads it, which covers all request fields. Users' data is left alone.
+//! The text is rewritten before serde reads it, which covers all request fields. The user's data in `auth` is left alone.
 
 use holdfast_types::quantity::whole_number;
 use std::borrow::Cow;
 
-/// The numbers of an executable that Holdfast reads. They stand in its `resource_limits`.
-const LIMITS: [&str; 7] = [
-    "cpu_percent",
-    "cpu_period",
-    "cpu_period_percent",
-    "cpu_time_limit",
-    "disk_limit_bytes",
-    "memory_limit_bytes",
-    "processes_max",
-];
-/// Levels of nesting whose field names are tracked: one more than the longest path that [`is_ours`] names.
-const LEVELS: usize = 5;
-
-/// Whether the number at this path is read by Holdfast, as opposed to being passed on.
-fn is_ours(path: &[&str]) -> bool {
-    match path {
-        ["spawn_config", "executable", "resource_limits", limit]
-        | ["executable", "resource_limits", limit] => LIMITS.contains(limit),
-        ["auth" | "executable", ..] | ["spawn_config", "executable", ..] => false,
-        _ => true,
-    }
-}
-
 /// The body of a request with whole numbers written as integers. Invalid JSON stays invalid.
 pub fn as_integers(body: &[u8]) -> Cow<'_, [u8]> {
-    // The name of the current field at each level, with its quotes. In an array it is empty.
-    let (mut names, mut depth) = ([&b""[..]; LEVELS], 0_usize);
-    let (mut rewritten, mut copied) = (Vec::new(), 0);
-    let (mut at, mut last_string) = (0, &b""[..]);
-    while let Some(first) = body.get(at) {
-        let token = &body[at..at + token_len(&body[at..])];
-        match first {
-            b'"' => last_string = token,
-            b':' if (1..=LEVELS).contains(&depth) => names[depth - 1] = last_string,
-            b'{' | b'[' => {
-                if let Some(name) = names.get_mut(depth) {
-                    *name = b"";
-                }
-                depth += 1;
-            }
-            b'}' | b']' => depth = depth.saturating_sub(1),
-            b'-' | b'0'..=b'9' => {
-                if let Some(whole) = integer(token, &names[..depth.min(LEVELS)]) {
+    let mut rewritten = Vec::new();
+    let mut copied = 0;
+    let mut depth = 0_usize;
+    let mut last_string = None;
+    let mut is_in_auth = false;
+    for (at, token) in tokens(body) {
+        match token {
+            [b'"', ..] => last_string = Some(token),
+            b":" if depth == 1 => is_in_auth = last_string.take().is_some_and(is_auth),
+            b"{" | b"[" => depth += 1,
+            b"}" | b"]" => depth = depth.saturating_sub(1),
+            [b'-' | b'0'..=b'9', ..] if depth > 0 && !is_in_auth => {
+                if let Some(whole) = integer(token) {
                     rewritten.extend_from_slice(&body[copied..at]);
                     // Padded, so that the columns in error messages stay right.
                     rewritten.extend(format!("{whole:<width$}", width = token.len().min(32)).bytes());
@@ -56,13 +28,29 @@ pub fn as_integers(body: &[u8]) -> Cow<'_, [u8]> {
             }
             _ => {}
         }
-        at += token.len();
     }
     if copied == 0 {
         return Cow::Borrowed(body);
     }
     rewritten.extend_from_slice(&body[copied..]);
     Cow::Owned(rewritten)
+}
+
+/// Whether a field's name, with its quotes and any escapes, is `auth`.
+fn is_auth(name: &[u8]) -> bool {
+    name == br#""auth""#
+        || name.contains(&b'\\') && serde_json::from_slice::<String>(name).is_ok_and(|name| name == "auth")
+}
+
+/// Splits JSON into strings, numbers and single bytes, each with its offset. It does not check the syntax.
+pub fn tokens(json: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let start = at;
+        at += token_len(&json[start..]);
+        Some((start, json.get(start..at)?))
+    })
+    .fuse()
 }
 
 /// The length of the string, number or single byte with which `json` begins.
@@ -80,24 +68,14 @@ fn token_len(json: &[u8]) -> usize {
     }
 }
 
-/// What to write instead of `number`, if it is a whole number that is written as a float in a field of ours.
-fn integer(number: &[u8], names: &[&[u8]]) -> Option<i64> {
-    // No name of ours is longer, even with every character escaped. This also bounds the work per number.
-    const NAME_BYTES_MAX: usize = 256;
+/// The value of `number`, if it is a whole number that is written as a float.
+fn integer(number: &[u8]) -> Option<i64> {
     if !number.iter().any(|byte| b".eE".contains(byte)) {
         return None;
     }
     // serde_json checks the syntax, but may round the last digit; the standard library does not.
     serde_json::from_slice::<f64>(number).ok()?;
-    let whole = whole_number(str::from_utf8(number).ok()?.parse().ok()?)?;
-    let decoded = |name: &&[u8]| match name.len() {
-        1..=NAME_BYTES_MAX => serde_json::from_slice(name).ok(),
-        _ => None,
-    };
-    // No request has an array of numbers, so the items of an array, which have no name, are left alone.
-    names.last().filter(|name| !name.is_empty())?;
-    let path: Vec<String> = names.iter().map(|name| decoded(name).unwrap_or_default()).collect();
-    is_ours(&path.iter().map(String::as_str).collect::<Vec<_>>()).then_some(whole)
+    whole_number(str::from_utf8(number).ok()?.parse().ok()?)
 }
 
 #[cfg(test)]
@@ -120,8 +98,8 @@ mod tests {
                 r#"{"auth":{"a":1.0},"s":"\\","m":[{"id":1  }]}"#,
             ),
             (
-                r#"{"spawn_config":{"executable":{"resource_limits":{"cpu_percent":5.0,"new":5.0}},"ttl_ms":6e3}}"#,
-                r#"{"spawn_config":{"executable":{"resource_limits":{"cpu_percent":5  ,"new":5.0}},"ttl_ms":6000}}"#,
+                r#"{"spawn_config":{"executable":{"resource_limits":{"cpu_percent":5.0}},"ttl_ms":6e3}}"#,
+                r#"{"spawn_config":{"executable":{"resource_limits":{"cpu_percent":5  }},"ttl_ms":6000}}"#,
             ),
         ] {
             assert_eq!(rewritten(body), expected);
@@ -133,8 +111,6 @@ mod tests {
         for body in [
             r#"{"auth":{"a":1.0,"b":[2e0,{"c":{"d":{"e":{"f":{"g":3.0}}}}}],"wait_ms":1.0}}"#,
             r#"{"\u0061uth":{"a":1.0}}"#,
-            r#"{"spawn_config":{"executable":{"new":1.0,"env":{"cpu_percent":1.0}}}}"#,
-            r#"{"spawn_config":{"executable":{"resource_limits":{"cpu_percent":{"a":1.0}}}}}"#,
             r#"{"user":"\":1.0,","a":"3e2"}"#,
             r#"{"a":300.5,"b":9007199254740993.0,"c":1e400,"d":7}"#,
             r#"{"a":01.0,"b":1.,"c":1.0.0,"d":-}"#,

@@ -139,7 +139,7 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = schemas::Pool)]
     pub pool: String,
-    /// What to run. Stored as JSON, so newer drones can support forms that this controller does not know.
+    /// What to run.
     #[schema(value_type = schemas::Executable)]
     pub executable: Value,
     /// The backend is terminated this long after it was scheduled, in seconds of cluster time; 0 means immediately.

@@ -1,0 +1,149 @@
+//! Parses the JSON of a request. Each refusal names the field that is wrong or unknown. No IO.
+
+use crate::error::{Failure, shortened};
+use holdfast_api::limits::BODY_CONTAINERS_MAX;
+use holdfast_api::{ApiErrorKind, message, whole_numbers};
+use serde::de::DeserializeOwned;
+use serde_ignored::Path;
+use serde_json::error::Category;
+
+/// Of UTF-8 and of UTF-16.
+const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
+
+fn invalid(problem: impl Into<String>) -> Failure {
+    Failure::new(ApiErrorKind::InvalidRequest, problem)
+}
+
+/// Parses a JSON object, and refuses any field that `T` skips.
+///
+/// Serde reports no skipped field below a flattened struct or in a `Value`. Templates and executables are of that kind, and
+/// `routes/spawn_fields.rs` checks their fields.
+pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    check_outline(body)?;
+    let rewritten = whole_numbers::as_integers(body);
+    let mut json = serde_json::Deserializer::from_slice(&rewritten);
+    let mut unknown = None;
+    let parsed = serde_ignored::deserialize(&mut json, |path| {
+        unknown.get_or_insert_with(|| dotted(&path));
+    });
+    // A misspelt field also causes "missing field", which says less.
+    if let Some(field) = unknown {
+        return Err(invalid(format!("{field}: unknown field")));
+    }
+    parsed
+        .and_then(|value| json.end().map(|()| value))
+        .map_err(|error| first_error::<T>(body).unwrap_or_else(|| not_json(&error)))
+}
+
+/// Parses a body that has failed once more, to name the field. Tracking the path is too slow for every request.
+pub fn first_error<T: DeserializeOwned>(body: &[u8]) -> Option<Failure> {
+    let body = whole_numbers::as_integers(body);
+    let mut json = serde_json::Deserializer::from_slice(&body);
+    let error = serde_path_to_error::deserialize::<_, T>(&mut json).err()?;
+    let problem = message::without_string(error.inner());
+    Some(match (error.inner().classify(), error.path().to_string().as_str()) {
+        (Category::Data, "." | "?") => invalid(format!("body: {problem}")),
+        (Category::Data, path) => invalid(format!("{path}: {problem}")),
+        _ => not_json(error.inner()),
+    })
+}
+
+fn not_json(error: &serde_json::Error) -> Failure {
+    invalid(format!("body is not JSON: {error}"))
+}
+
+/// Refuses a body that serde would explain badly, misread, or spend too much memory on.
+fn check_outline(body: &[u8]) -> Result<(), Failure> {
+    let containers =
+        || whole_numbers::tokens(body).filter(|(_, token)| matches!(*token, b"{" | b"[")).count();
+    match body.trim_ascii_start() {
+        [] => Err(invalid("body is empty, but JSON is expected")),
+        // Serde would take the items of an array for the fields of a struct.
+        [b'[', ..] => Err(invalid("body: an object is expected, not an array")),
+        _ if BYTE_ORDER_MARKS.iter().any(|mark| body.starts_with(mark)) => {
+            Err(invalid("body is not JSON: it begins with a byte-order mark; send UTF-8 without one"))
+        }
+        _ if body.len() > BODY_CONTAINERS_MAX && containers() > BODY_CONTAINERS_MAX => {
+            Err(invalid(format!("body has more than {BODY_CONTAINERS_MAX} objects and arrays")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Writes a path as `keys[2].name`. It is no deeper than the request's type.
+fn dotted(path: &Path<'_>) -> String {
+    match path {
+        Path::Root => String::new(),
+        Path::Seq { parent, index } => format!("{}[{index}]", dotted(parent)),
+        Path::Map { parent, key } => match dotted(parent).as_str() {
+            "" => shortened(key),
+            above => format!("{above}.{}", shortened(key)),
+        },
+        Path::Some { parent } | Path::NewtypeStruct { parent } | Path::NewtypeVariant { parent } => {
+            dotted(parent)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::http::ConnectRequest;
+    use holdfast_api::lock::RenewLocks;
+
+    #[test]
+    fn wrong_types_name_the_field() {
+        for (body, named) in [
+            (r#"{"key":{"name":5}}"#, "key.name"),
+            (r#"{"key":{}}"#, "key"),
+            (
+                r#"{"spawn_config":{"executable":{},"lifetime_limit_seconds":"x"}}"#,
+                "spawn_config.lifetime_limit_seconds",
+            ),
+            (r#"{"wait_ms":-1}"#, "wait_ms"),
+            (r#"{"wait_ms":300.5}"#, "wait_ms: invalid type: floating point `300.5`"),
+            (r#"{"spawn_config":"{\"env\": 1}"}"#, "spawn_config: invalid type: string, expected"),
+            ("[]", "body"),
+            ("{", "body is not JSON"),
+            ("{} x", "body is not JSON"),
+            ("", "body is empty"),
+            ("\u{0}", "body is not JSON"),
+            ("\u{feff}{}", "body is not JSON: it begins with a byte-order mark"),
+        ] {
+            let failure = parse_object::<ConnectRequest>(body.as_bytes()).unwrap_err();
+            assert_eq!(failure.kind, ApiErrorKind::InvalidRequest);
+            assert!(failure.message.starts_with(named), "{body}: {}", failure.message);
+        }
+    }
+
+    #[test]
+    fn an_unknown_field_is_named_by_its_path_whatever_its_value() {
+        let connect =
+            |body: &str| parse_object::<ConnectRequest>(body.as_bytes()).map(drop).map_err(|it| it.message);
+        for (body, field) in [
+            (r#"{"waitMs":null}"#, "waitMs"),
+            (r#"{"key":{"name":"k","name_space":"a"}}"#, "key.name_space"),
+            (r#"{"key":{"nmae":"k"}}"#, "key.nmae"),
+            (
+                r#"{"spawn_config":{"executable":{},"live":{"http":"/","failure":1}}}"#,
+                "spawn_config.live.failure",
+            ),
+        ] {
+            assert_eq!(connect(body), Err(format!("{field}: unknown field")));
+        }
+        assert_eq!(connect(r#"{"auth":{"any":{"name":1}}}"#), Ok(()));
+        let round = br#"{"round":"r","keys":[{"name":"k","token":1,"ttl_ms":1}]}"#;
+        assert_eq!(parse_object::<RenewLocks>(round).unwrap_err().message, "keys[0].ttl_ms: unknown field");
+    }
+
+    #[test]
+    fn objects_and_arrays_are_counted_outside_of_strings() {
+        let parse = |item: &str, count: usize| {
+            let body = format!(r#"{{"auth":{{"a":[{}]}}}}"#, vec![item; count].join(","));
+            parse_object::<ConnectRequest>(body.as_bytes()).map(drop).map_err(|failure| failure.message)
+        };
+        assert_eq!(parse("{}", BODY_CONTAINERS_MAX - 3), Ok(()));
+        assert_eq!(parse(r#""{[""#, BODY_CONTAINERS_MAX), Ok(()));
+        assert!(parse("{}", BODY_CONTAINERS_MAX - 2).unwrap_err().starts_with("body has more than"));
+    }
+}
