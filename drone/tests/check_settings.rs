@@ -125,15 +125,12 @@ async fn a_setting_with_which_the_next_drone_would_not_work_fails_the_check() {
         (("HOLDFAST_FILES_STORE", "ftp://secret@store"), "--files-store"),
         (("HOLDFAST_METRICS_LISTEN", taken.as_str()), "--metrics-listen"),
         (("HOLDFAST_LABELS", long_label.as_str()), "labels"),
-        (
-            ("HOLDFAST_BACKEND_USR", "secret"),
-            "the closest one is HOLDFAST_BACKEND_USER: correct or remove it",
-        ),
+        (("HOLDFAST_BACKEND_USR", "secret"), "rename it to HOLDFAST_BACKEND_USER"),
     ] {
         unit.fails(change, reason).await;
     }
     let stderr = unit.passes(&[("HOLDFAST_TLS_CRT", "secret"), ("HOLDFAST_LISTEN", "x")]).await;
-    assert!(stderr.contains("warning: HOLDFAST_TLS_CRT") && !stderr.contains("HOLDFAST_LISTEN"), "{stderr}");
+    assert!(!stderr.contains("HOLDFAST_"), "{stderr}");
     unit.end_backend().await;
 }
 
@@ -183,7 +180,7 @@ async fn one_controller_of_the_same_cluster_must_accept_the_drone() {
 #[tokio::test]
 async fn the_next_drone_adopts_the_backends_with_settings_that_have_passed() {
     let mut unit = Unit::start("ba-check-adopted").await;
-    // A stray variable gets a warning, and does not keep a drone from starting.
+    // A stray variable does not keep a drone from starting.
     let changes = [("HOLDFAST_IP", "127.0.0.2"), ("HOLDFAST_POOL", "other"), ("HOLDFAST_NONSENSE", "1")];
     unit.passes(&changes).await;
     unit.drone.signal(Signal::SIGHUP);

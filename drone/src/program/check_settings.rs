@@ -17,7 +17,6 @@ use crate::program::run::{
 };
 use crate::runtime::docker::{check_engine, check_engine_isolates};
 use crate::runtime::mount_base;
-use clap::CommandFactory;
 use futures::future::join_all;
 use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};
 use holdfast_api::offer::check_labels;
@@ -25,7 +24,7 @@ use holdfast_files::Members;
 use holdfast_guard::probe;
 use holdfast_link::discovery::try_as_drone;
 use holdfast_logging::line;
-use holdfast_settings::{report, unknown_variables};
+use holdfast_settings::report;
 use nix::unistd::{AccessFlags, access};
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -68,9 +67,7 @@ pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> 
 }
 
 async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<i32>) -> Vec<String> {
-    let misspelt = unknown_variables(&Config::command()).into_iter().filter(|unknown| unknown.is_near_miss);
-    let mut problems: Vec<String> =
-        misspelt.map(|unknown| format!("{unknown}: correct or remove it")).collect();
+    let mut problems = Vec::new();
     let data_dir = config.data_dir.canonicalize().unwrap_or_else(|_| config.data_dir.clone());
     let last = LastSettings::find(&data_dir, pid);
     let backends = journals(&data_dir);

@@ -7,29 +7,35 @@
 //! order of precedence follows from its own rules, and `--help` shows the defaults that this very call would use.
 
 mod controllers;
-mod unknown;
+mod near_misses;
+mod toml_text;
 mod values;
 
 pub use controllers::ControllerAccess;
-pub use unknown::{UnknownVariable, unknown_variables};
+pub use toml_text::{TomlError, parse_toml};
 pub use values::{checked, duration_ms, duration_text, lease, listen_addr, number, size_bytes, size_text};
 
 use clap::builder::{BoolishValueParser, OsStr, Resettable, Str};
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Command, CommandFactory, Error, FromArgMatches};
-use holdfast_logging::Filter;
+use holdfast_logging::{Filter, abridged};
 use holdfast_types::quantity::whole_number;
 use holdfast_types::written::read_text;
 use holdfast_types::{Build, FieldError};
+use near_misses::near_misses;
 use std::any::TypeId;
 use std::error::Error as _;
 use std::ffi::OsString;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use toml::{Table, Value};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+use toml_text::KEY_BYTES_MAX;
 
+/// Begins the name of every setting's variable.
+const PREFIX: &str = "HOLDFAST";
 /// The variable that sets the log filter of many Rust programs. A flag may declare such a second variable (`env = "RUST_LOG"`).
 /// It counts if neither the command line, nor our own variable, nor the file has a value.
 const RUST_LOG: &str = "RUST_LOG";
@@ -37,10 +43,12 @@ const RUST_LOG: &str = "RUST_LOG";
 const SECRET: (&str, &str) = ("access_token", "token");
 /// Largest settings file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// How much of a wrong value, or of an error that contains one, is shown.
+const QUOTE_BYTES_MAX: usize = 1024;
 
 /// Reads the settings of a program from its arguments (the first one is the program), from the environment, and from the
 /// file that `--config` or else the variable `config_variable` names. `--help` and `--version` are errors too, as in clap.
-/// Warns of [`unknown_variables`].
+/// A variable whose name is a near miss of a setting's is an error.
 pub fn read<P: CommandFactory + FromArgMatches>(
     config_variable: &str,
     args: impl IntoIterator<Item = impl Into<OsString>>,
@@ -58,43 +66,53 @@ pub fn read_adapted<P: CommandFactory + FromArgMatches>(
 ) -> Result<P, Error> {
     // An empty variable counts as absent: this is how a service manager's or a container's file unsets one.
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
-    // `env` cannot be listed, and need not be the environment of this process.
-    for unknown in unknown_variables(&P::command()).iter().filter(|unknown| env(&unknown.name).is_some()) {
-        holdfast_logging::line(&format!("warning: {unknown}"));
-    }
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let file = config_flag(&args).or_else(|| env(config_variable));
-    let mut command = file
-        .as_deref()
-        .map_or(Ok(Table::new()), |file| read_table(Path::new(file)))
-        .and_then(|table| with_defaults(command::<P>(config_variable), table, &env, "HOLDFAST", ""))
+    let refuse = |problem: String| match adapt(command::<P>(config_variable)).try_get_matches_from(&args) {
+        // Help and the version are available also with broken settings.
+        Err(help) if !help.use_stderr() => help,
+        _ => usage_error(&problem),
+    };
+    let described = command::<P>(config_variable);
+    // `env` cannot be listed, and need not be the environment of this process.
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let misspelt = near_misses(&described, config_variable, names.filter(|name| env(name).is_some()));
+    if !misspelt.is_empty() {
+        return Err(refuse(misspelt.join("\n")));
+    }
+    let file = config_flag(&args).or_else(|| env(config_variable)).map(PathBuf::from);
+    let text = file.as_ref().map_or(Ok(String::new()), |file| {
+        File::open(file).and_then(|file| read_text(file, FILE_BYTES_MAX)).map_err(|error| error.to_string())
+    });
+    let mut command = text
+        .and_then(|text| with_defaults(described, parse_table(&text)?, &env, PREFIX, ""))
         .map(&adapt)
         .map_err(|problem| {
-            let file = file.unwrap_or_default();
-            match adapt(command::<P>(config_variable)).try_get_matches_from(&args) {
-                // Help is available also with a broken file.
-                Err(help) if !help.use_stderr() => help,
-                _ => usage_error(&format!("settings file {}: {problem}", Path::new(&file).display())),
-            }
+            refuse(format!("settings file {}: {problem}", file.unwrap_or_default().display()))
         })?;
-    let matches = command.try_get_matches_from_mut(args).and_then(|matches| {
+    let matches = command.try_get_matches_from_mut(&args).and_then(|matches| {
         let (id, name) = SECRET;
         let has_secret = command.get_arguments().any(|arg| arg.get_id() == id);
         if has_secret && matches.value_source(id) == Some(ValueSource::CommandLine) {
             return Err(usage_error(&format!(
                 "{name} must not be given on the command line, which every user can read: use --{name}-file or {}",
-                variable("HOLDFAST", name)
+                variable(PREFIX, name)
             )));
         }
         Ok(matches)
     });
-    matches.and_then(|mut matches| P::from_arg_matches_mut(&mut matches)).map_err(|error| {
-        // Our own checks name the flag and the value themselves.
-        match error.source().and_then(|source| source.downcast_ref::<FieldError>()) {
-            Some(wrong) => usage_error(wrong),
-            None => error,
-        }
-    })
+    matches.and_then(|mut matches| P::from_arg_matches_mut(&mut matches)).map_err(with_bounded_value)
+}
+
+fn with_bounded_value(mut error: Error) -> Error {
+    // Our own checks name the flag and the value themselves.
+    if let Some(wrong) = error.source().and_then(|source| source.downcast_ref::<FieldError>()) {
+        return usage_error(&abridged(&wrong.to_string(), QUOTE_BYTES_MAX));
+    }
+    if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) {
+        let value = abridged(value, QUOTE_BYTES_MAX).into_owned();
+        error.insert(ContextKind::InvalidValue, ContextValue::String(value));
+    }
+    error
 }
 
 /// An environment in which `HOLDFAST_CONFIG` stands in for `config_variable`. Deprecated: it names one file for all programs.
@@ -122,7 +140,7 @@ pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     let mut help = format!(
         "Each flag can also be set by an environment variable (--{flag} by {}; an empty one is ignored)\n\
          and in a TOML file ({flag} = \"...\"). The command line takes precedence, then the environment, then the file.",
-        variable("HOLDFAST", flag)
+        variable(PREFIX, flag)
     );
     if let Some(own) = command.get_after_help() {
         help.push_str(&format!("\n\n{own}"));
@@ -176,22 +194,21 @@ fn config_flag(args: &[OsString]) -> Option<OsString> {
     None
 }
 
-fn read_table(file: &Path) -> Result<Table, String> {
-    let text = File::open(file).and_then(|file| read_text(file, FILE_BYTES_MAX));
-    let text = text.map_err(|error| error.to_string())?;
-    text.parse().map_err(|error: toml::de::Error| {
-        // The error's own text quotes the line, which may hold an access token.
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        let index = before.filter(|byte| *byte == b'\n').count();
+fn parse_table(text: &str) -> Result<DeTable<'_>, String> {
+    // Without a file, no parser's thread is started.
+    if text.is_empty() {
+        return Ok(DeTable::new());
+    }
+    parse_toml(text).map_err(|TomlError { line, cause }| {
         // Text that was copied from a web page or a word processor looks right, but is not TOML.
-        let hint = match text.lines().nth(index).unwrap_or_default() {
+        let hint = match text.lines().nth(line - 1).unwrap_or_default() {
             line if line.contains(['“', '”', '‘', '’']) => "; the line has curly quotes",
             line if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
                 "; the line has a non-ASCII space"
             }
             _ => "",
         };
-        format!("line {}: {}{hint}", index + 1, error.message())
+        format!("line {line}: {cause}{hint}")
     })
 }
 
@@ -199,7 +216,7 @@ fn read_table(file: &Path) -> Result<Table, String> {
 /// `prefix` begins the names of its variables, and `path` its names in the file.
 fn with_defaults(
     command: Command,
-    mut file: Table,
+    mut file: DeTable<'_>,
     env: &impl Fn(&str) -> Option<OsString>,
     prefix: &str,
     path: &str,
@@ -242,8 +259,8 @@ fn with_defaults(
     let names: Vec<String> = command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
     for name in names {
         let table = match take(&mut file, &name) {
-            None => Table::new(),
-            Some(Value::Table(table)) => table,
+            None => DeTable::new(),
+            Some(DeValue::Table(table)) => table,
             Some(_) => return Err(format!("{path}{name} must be a table")),
         };
         command = command.mut_subcommand(&name, |sub| {
@@ -257,7 +274,9 @@ fn with_defaults(
     }
     match (problem, file.keys().next()) {
         (Some(problem), _) => Err(problem),
-        (None, Some(unknown)) => Err(format!("{path}{unknown} is not a setting")),
+        (None, Some(unknown)) => {
+            Err(format!("{path}{} is not a setting", abridged(unknown.get_ref(), KEY_BYTES_MAX)))
+        }
         (None, None) => Ok(command),
     }
 }
@@ -280,27 +299,31 @@ fn variable(prefix: &str, name: &str) -> String {
 }
 
 /// In TOML a name may also be written with underscores.
-fn take(table: &mut Table, name: &str) -> Option<Value> {
-    table.remove(name).or_else(|| table.remove(&name.replace('-', "_")))
+fn take<'a>(table: &mut DeTable<'a>, name: &str) -> Option<DeValue<'a>> {
+    table.remove(name).or_else(|| table.remove(name.replace('-', "_").as_str())).map(Spanned::into_inner)
 }
 
 /// The value as it would be written on the command line, or what is wrong with it.
-fn texts(value: &Value, arg: &Arg) -> Result<Vec<OsString>, String> {
+fn texts(value: &DeValue<'_>, arg: &Arg) -> Result<Vec<OsString>, String> {
     let text = match value {
-        Value::String(text) => text.clone(),
-        Value::Integer(number) => number.to_string(),
-        Value::Boolean(truth) => truth.to_string(),
-        Value::Float(float) => {
+        DeValue::String(text) => text.to_string(),
+        DeValue::Integer(number) => {
+            i64::from_str_radix(number.as_str(), number.radix()).map_err(|_| "is out of range")?.to_string()
+        }
+        DeValue::Boolean(truth) => truth.to_string(),
+        DeValue::Float(float) => {
             // `pool = 1.0` must not name the pool "1".
             let parsed = arg.get_value_parser().type_id();
             if parsed == TypeId::of::<String>() || parsed == TypeId::of::<PathBuf>() {
                 return Err("must be a string: put it in quotes".to_owned());
             }
+            let float: f64 = float.as_str().parse().map_err(|_| "is not a number")?;
             let wrong = || format!("must be a whole number, or a string with a unit, got {float:?}");
-            whole_number(*float).ok_or_else(wrong)?.to_string()
+            whole_number(float).ok_or_else(wrong)?.to_string()
         }
-        Value::Array(values) => {
-            let all = values.iter().map(|value| texts(value, arg)).collect::<Result<Vec<_>, _>>()?;
+        DeValue::Array(values) => {
+            let all =
+                values.iter().map(|value| texts(value.get_ref(), arg)).collect::<Result<Vec<_>, _>>()?;
             return Ok(all.concat());
         }
         _ => return Err("must be a string, a number, a boolean, or an array of them".to_owned()),
@@ -427,6 +450,22 @@ mod tests {
         ] {
             let error = parse(&["--data-dir=d"], &[], file).unwrap_err();
             assert!(error.contains(message) && !error.contains("hf-secret"), "{file}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_deep_or_long_mistake_in_the_file_gets_a_short_error() {
+        let long = "x".repeat(100_000);
+        let deep = format!("{{{}a = ", "a.".repeat(78)).repeat(78);
+        for (file, message) in [
+            (format!("url = {deep}1{}", "}".repeat(78)), "line 1: it is nested more than 16 levels deep"),
+            (format!("{long} = 1"), "is not a setting"),
+            (format!("{long} = 1\n{long} = 1"), "duplicate key"),
+            (format!("pause = '{long}'"), "not a duration"),
+            (format!("[list]\nrows = '{long}'"), "--rows"),
+        ] {
+            let error = parse(&["--data-dir=d", "list"], &[], &file).unwrap_err();
+            assert!(error.contains(message) && error.len() < 2 * QUOTE_BYTES_MAX, "{error}");
         }
     }
 
