@@ -7,7 +7,8 @@ use crate::policy::RequestOptions;
 use crate::targets::normal_url;
 use crate::token_file::TokenFile;
 use crate::transport::{
-    Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key, with_causes,
+    Attempts, Body, Call, Destination, Reply, Transport, Wait, error_excerpt, random_idempotency_key,
+    with_causes,
 };
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
@@ -554,7 +555,7 @@ impl Client {
                 let parts = [field, "next_cursor"].map(|name| page.remove(name).unwrap_or_default());
                 serde_json::from_value(Value::Array(parts.into())).map_err(|error| ClientError::BadResponse {
                     url: reply.url,
-                    detail: format!("{error} in its {field}"),
+                    detail: format!("{} in its {field}", error_excerpt(&error)),
                 })
             }
         })

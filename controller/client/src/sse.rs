@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 /// Longest line, and longest data of one event, in bytes.
 const EVENT_BYTES_MAX: usize = 64 * 1024;
+/// Longest id, in bytes. Every later event gets a copy of it.
+const ID_BYTES_MAX: usize = 256;
 
 /// One event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +21,8 @@ pub(crate) struct Event {
 pub(crate) enum SseError {
     #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
     TooLong,
+    #[error("an event's id is longer than {ID_BYTES_MAX} bytes")]
+    IdTooLong,
     #[error("an event is not valid UTF-8")]
     NotUtf8,
 }
@@ -74,6 +78,7 @@ impl Parser {
         let (field, value) = line.split_once(':').unwrap_or((&line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
+            "id" if value.len() > ID_BYTES_MAX => return Err(SseError::IdTooLong),
             "id" if !value.contains('\0') => self.id = Some(value.to_owned()),
             "data" => match &mut self.data {
                 Some(data) if data.len() + value.len() >= EVENT_BYTES_MAX => return Err(SseError::TooLong),
@@ -136,6 +141,8 @@ mod tests {
         let line = format!("data: {}\n", "x".repeat(EVENT_BYTES_MAX / 2));
         assert_eq!(parser.push(line.as_bytes()), Ok(()));
         assert_eq!(parser.push(line.as_bytes()), Err(SseError::TooLong));
+        let id = format!("id: {}\n", "1".repeat(ID_BYTES_MAX + 1));
+        assert_eq!(Parser::default().push(id.as_bytes()), Err(SseError::IdTooLong));
         assert_eq!(Parser::default().push(b"data: \xff\n"), Err(SseError::NotUtf8));
     }
 }

@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
-use crate::transport::{Call, MISDIRECTED_STATUS, Wait, with_causes};
+use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt, with_causes};
 use crate::watch::KeyWatch;
 use futures::future::join_all;
 use futures::{Stream, stream};
@@ -70,7 +70,7 @@ impl Events {
     }
 
     fn bad(&self, error: &dyn std::error::Error) -> ClientError {
-        ClientError::BadResponse { url: self.url.clone(), detail: error.to_string() }
+        ClientError::BadResponse { url: self.url.clone(), detail: error_excerpt(error) }
     }
 }
 

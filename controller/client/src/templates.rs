@@ -36,7 +36,7 @@ impl Client {
         self.change_once(Call { method: Method::PUT, ..self.post(path(name)?, spawn_config)? }).await
     }
 
-    /// Checks a template without storing it. An unknown field is refused at any depth.
+    /// Checks a template without storing it.
     pub async fn check_template(
         &self,
         name: &str,

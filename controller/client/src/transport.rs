@@ -161,7 +161,7 @@ impl Reply {
         let body: &[u8] = if body.is_empty() { b"null" } else { body };
         decode(body).map_err(|error| ClientError::BadResponse {
             url: self.url.clone(),
-            detail: format!("{error} in {:?}", excerpt(body)),
+            detail: format!("{} in {:?}", error_excerpt(&error), excerpt(body)),
         })
     }
 }
@@ -630,6 +630,11 @@ fn member_urls(info: &ClusterInfo) -> Vec<String> {
 
 fn header(response: &Response, name: &str) -> Option<String> {
     response.headers().get(name)?.to_str().ok().map(str::to_owned)
+}
+
+/// An error of serde quotes a wrong string in full.
+pub(crate) fn error_excerpt(error: &dyn std::error::Error) -> String {
+    excerpt(error.to_string().as_bytes())
 }
 
 fn excerpt(body: &[u8]) -> String {

@@ -84,7 +84,7 @@ export interface HoldOptions extends Cancellable {
  * fails or freezes. A request that does not succeed throws `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
  *
  * It stays with the cluster that responds first. It moves only to a restore of that cluster, or when all its
- * `urls` have responded for one other for 2 s. An unknown option gets a warning, by `process.emitWarning`.
+ * `urls` have responded for one other for 2 s. An unknown option is a `TypeError`, and nothing is sent.
  */
 export class Client {
   /** `urls` are those of any controllers; by default those of the variable `HOLDFAST_CONTROLLER`, separated by commas. */

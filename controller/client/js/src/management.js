@@ -235,7 +235,8 @@ export class Management {
         /** @type {IteratorResult<Uint8Array>} */
         const next = await chunks.next().finally(unwatch);
         if (next.done) break;
-        yield* lines.push(decoder.decode(next.value.filter((byte) => byte !== 0xff), { stream: true }));
+        const text = decoder.decode(next.value.filter((byte) => byte !== 0xff), { stream: true });
+        for (const line of lines.push(text)) yield line;
       }
       if (lines.rest) throw new Error("its last line is incomplete");
     } catch (error) {
