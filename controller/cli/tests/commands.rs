@@ -47,6 +47,36 @@ pub(crate) const BACKEND: &str = r#"{"id":"ba-1","key":{"name":"room","namespace
     "drone":"dr-a","status":"ready","address":"127.0.0.1:4000","fencing_token":7,"created_at":1000,"status_at":2000}"#;
 
 #[tokio::test]
+async fn a_misspelt_variable_stops_a_command_but_not_its_help() {
+    let controller = Fake::start(|_, _| json(r#"{"keys":[]}"#)).await;
+    let with = |name, value, args| command(&controller.url, args).env(name, value).output();
+    let refused = with("HOLDFAST_TOKN", "hunter2", &["keys", "list"]).await.unwrap();
+    assert_fails(&refused, 2, "HOLDFAST_TOKN is not a setting: rename it to HOLDFAST_TOKEN, or unset it");
+    assert!(!stderr(&refused).contains("hunter2") && controller.asked().is_empty(), "{refused:?}");
+    for (name, value, args) in [
+        ("HOLDFAST_TOKN", "hunter2", &["--version"][..]),
+        ("HOLDFAST_TOKN", "", &["keys", "list"]),
+        ("HOLDFAST_COLOUR", "red", &["keys", "list"]),
+    ] {
+        let output = with(name, value, args).await.unwrap();
+        assert!(output.status.success() && !stderr(&output).contains(name), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_deep_or_long_response_that_is_wrong_gets_a_short_error() {
+    let long = value!({"keys": "x".repeat(100_000), "token": "x".repeat(100_000)}).to_string();
+    for body in [long, r#"{"keys":"#.repeat(100_000)] {
+        let controller = Fake::start(move |_, _| json(&body)).await;
+        for args in [&["keys", "list"][..], &["lock", "acquire", "k"]] {
+            let output = run(&controller.url, args).await;
+            assert!(output.status.code().is_some_and(|code| code > 0), "{args:?}: {}", output.status);
+            assert!(output.stderr.len() < 1000, "{args:?}: {} bytes", output.stderr.len());
+        }
+    }
+}
+
+#[tokio::test]
 async fn each_kind_of_failure_has_its_exit_code() {
     let refusing = Fake::start(|_, _| refusal(ApiErrorKind::KeyHeld)).await;
     let connect = ["connect", "--key", "k", "--tag", "t", "--", "sleep", "1"];

@@ -5,9 +5,10 @@ use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::address::check_host_port;
+use holdfast_api::written::read_text;
 use holdfast_tls::authority::{Authority, Issued};
 use serde_json::json;
-use std::fs::{DirBuilder, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -23,6 +24,8 @@ const AUTHORITY_VALID_DAYS: u32 = 10 * 365;
 const PUBLIC: u32 = 0o644;
 /// Mode of keys.
 const SECRET: u32 = 0o600;
+/// Largest file with the key of an existing CA.
+const KEY_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -75,7 +78,7 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
         .create(dir)
         .map_err(|error| CliError::io(format!("making {}", dir.display()), error))?;
     let ca = Files::new(dir, "ca");
-    let authority = match std::fs::read_to_string(&ca.key) {
+    let authority = match File::open(&ca.key).and_then(|file| read_text(file, KEY_BYTES_MAX)) {
         Ok(key) => Authority::open(&key).map_err(made)?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let (authority, own) =

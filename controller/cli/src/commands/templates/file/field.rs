@@ -33,7 +33,7 @@ pub(super) struct Problem {
     pub(super) text: String,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PathStep {
     Name(String),
     Index(usize),

@@ -5,7 +5,7 @@
 //! ```text
 //! spawn_config.ttl_ms must be at least 6000, got 1000
 //! files: invalid type: string, expected u64 at line 1 column 84
-//! "live.failure" is unknown; ... . "executable.image" is ignored: ...
+//! "live.failure" is unknown; ... . "executable.image" is for containers, ...
 //! ```
 
 use super::field::{FieldPath, PathStep, Problem, is_top_level};

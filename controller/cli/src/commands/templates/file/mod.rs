@@ -14,10 +14,14 @@ use holdfast_api::ApiErrorKind::{InvalidRequest, NoClusterProvided};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::written::read_text;
 use holdfast_client::ClientError;
+use holdfast_logging::abridged;
 use serde_json::{Map, Value};
 use std::fs::File;
 use std::path::Path;
 use syntax::Source;
+
+/// Longest message about a file. It may quote a name or a quantity, which can have any length.
+const MESSAGE_BYTES_MAX: usize = 512;
 
 /// A template as the user wrote it.
 pub(super) struct TemplateFile {
@@ -48,7 +52,7 @@ impl TemplateFile {
     }
 
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, CliError> {
-        let source = Source::new(text);
+        let mut source = Source::new(text);
         let config = source.parse().map_err(|error| CliError::Usage(at(name, error.line, &error.text)))?;
         let mut file = Self { name: name.to_owned(), source, config };
         // The exit code is that of a value which the controller refuses.
@@ -91,9 +95,10 @@ impl TemplateFile {
             let fields = FieldPath::resolve(table, &self.config).children(&self.config);
             // A single word, such as `pool`, is a likely label.
             let settings = fields.into_iter().filter(move |field| {
-                self.source.is_below_header(field)
-                    && field.usual_table().is_some()
+                field.usual_table().is_some()
                     && (table != "labels" || field.name().contains('_'))
+                    // Last, because it scans the text.
+                    && self.source.is_below_header(field)
             });
             settings.map(move |field| Problem { text: format!("{field} {text}"), field })
         });
@@ -104,12 +109,6 @@ impl TemplateFile {
         let name = field.name();
         let table = field.parent();
         let advice = match field.usual_table() {
-            None if text.contains("must have a command") => match field.children(&self.config).as_slice() {
-                [] => String::new(),
-                fields => {
-                    format!("; it has only {}", Vec::from_iter(fields.iter().map(FieldPath::name)).join(", "))
-                }
-            },
             None => String::new(),
             Some(usual) if self.source.is_below_header(field) => {
                 let place = if usual.is_empty() { "above the first table" } else { "below [executable]" };
@@ -127,7 +126,7 @@ impl TemplateFile {
 
 fn at(file: &str, line: Option<usize>, text: &str) -> String {
     let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
-    clean(&format!("{file}{line}: {text}"))
+    clean(&format!("{file}{line}: {}", abridged(text, MESSAGE_BYTES_MAX)))
 }
 
 #[cfg(test)]
@@ -143,12 +142,42 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_and_a_misspelt_command_are_named() {
+    fn a_directory_is_named() {
         let said = TemplateFile::read(Path::new("/")).err().unwrap().to_string();
         assert!(said.ends_with("with --code /"), "{said}");
-        let said =
-            located("[executable]\ncomand = ['a']", "spawn_config.executable must have a command (process)");
-        assert!(said.ends_with("; it has only comand"), "{said}");
+    }
+
+    #[test]
+    fn a_deep_or_long_mistake_gets_a_short_error() {
+        let long = "x".repeat(100_000);
+        let deep = format!("{{{}a = ", "a.".repeat(78)).repeat(78);
+        for (text, cause) in [
+            (
+                format!("a = {deep}1{}", "}".repeat(78)),
+                "line 1: invalid TOML: it is nested more than 16 levels",
+            ),
+            ("{\"a\":".repeat(100_000), "line 1: invalid JSON: recursion limit"),
+            (format!("{long} = 1\n{long} = 1"), "duplicate key"),
+            (format!("{long} = inf"), "cannot be inf"),
+            (format!("ttl_ms = '{long}'"), "not a duration"),
+            ("ttl_ms = 99999999999999999999".to_owned(), "ttl_ms is out of range"),
+        ] {
+            let said = refused(&text);
+            assert!(said.contains(cause) && said.len() < 2 * MESSAGE_BYTES_MAX, "{said}");
+        }
+    }
+
+    /// With a scan of the text for each variable, this takes minutes.
+    #[test]
+    fn a_file_of_many_variables_is_checked_in_linear_time() {
+        let variables = String::from_iter((0..50_000).map(|number| format!("V{number} = '1'\n")));
+        let began = std::time::Instant::now();
+        let file =
+            TemplateFile::parse("app", &format!("[executable.env]\n{variables}ttl_ms = '6s'")).unwrap();
+        assert!(
+            file.swallowed_settings().concat().starts_with("app, line 50002: executable.env.ttl_ms is read")
+        );
+        assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
     }
 
     #[test]

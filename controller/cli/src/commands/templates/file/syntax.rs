@@ -1,10 +1,12 @@
 //! Parses a template's text as TOML or JSON, and finds the line of a field in it.
 
 use super::field::{FieldPath, PathStep};
+use holdfast_settings::{TomlError, parse_toml};
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-use toml::de::{DeTable, DeValue};
+use toml::Spanned;
+use toml::de::DeValue;
 
 /// Why a text is not a template. It never quotes the line, which may hold a secret.
 pub(super) struct SyntaxError {
@@ -16,6 +18,24 @@ pub(super) struct SyntaxError {
 pub(super) struct Source {
     text: String,
     is_json: bool,
+    /// Empty for JSON, and until the text is parsed.
+    toml_offsets: Offsets,
+}
+
+/// Where each field of a table, or each item of a list, begins in the text.
+#[derive(Default)]
+struct Offsets(BTreeMap<PathStep, (usize, Offsets)>);
+
+impl Offsets {
+    fn find(&self, field: &FieldPath) -> Option<usize> {
+        let mut table = self;
+        let offsets = field.0.iter().map_while(|step| {
+            let (offset, inner) = table.0.get(step)?;
+            table = inner;
+            Some(*offset)
+        });
+        offsets.last()
+    }
 }
 
 impl Source {
@@ -25,11 +45,11 @@ impl Source {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         // No TOML begins with a brace or a slash. The slash is that of a comment, which gets its own advice.
         let is_json = lines.next().is_some_and(|line| line.starts_with(['{', '/']));
-        Self { text, is_json }
+        Self { text, is_json, toml_offsets: Offsets::default() }
     }
 
     /// Returns an object.
-    pub(super) fn parse(&self) -> Result<Value, SyntaxError> {
+    pub(super) fn parse(&mut self) -> Result<Value, SyntaxError> {
         let whole = |text: &str| Err(SyntaxError { line: None, text: text.to_owned() });
         if self.text.trim().is_empty() {
             return whole("it is empty; `holdfast templates new` prints a template");
@@ -41,15 +61,12 @@ impl Source {
                 Err(self.invalid(error.line(), without_position(&error.to_string())))
             }
             Err(_) => {
-                let table = self.text.parse().map_err(|error: toml::de::Error| {
-                    let span = error.span().unwrap_or_default();
-                    let cause = match (error.message(), self.text.get(span.clone())) {
-                        ("duplicate key", Some(key)) => format!("duplicate key `{key}`"),
-                        (cause, _) => cause.to_owned(),
-                    };
-                    self.invalid(self.line_at(span.start), &cause)
-                })?;
-                self.to_json(toml::Value::Table(table), &mut FieldPath::default())
+                let table =
+                    parse_toml(&self.text).map_err(|TomlError { line, cause }| self.invalid(line, &cause))?;
+                let root = Spanned::new(0..0, DeValue::Table(table));
+                let (config, offsets) = self.to_json(&root, &mut FieldPath::default())?;
+                self.toml_offsets = offsets;
+                Ok(config)
             }
         }
     }
@@ -72,39 +89,54 @@ impl Source {
         SyntaxError { line: Some(line), text: format!("invalid {format}: {cause}{hint}") }
     }
 
-    /// `path` is that of `value`. The parser has limited the depth.
-    fn to_json(&self, value: toml::Value, path: &mut FieldPath) -> Result<Value, SyntaxError> {
-        let mut inner = |step, value| {
-            path.0.push(step);
-            let converted = self.to_json(value, path);
-            path.0.pop();
-            converted
+    /// `path` is that of `value`. [`parse_toml`] has limited the depth.
+    fn to_json(
+        &self,
+        value: &Spanned<DeValue<'_>>,
+        path: &mut FieldPath,
+    ) -> Result<(Value, Offsets), SyntaxError> {
+        let refuse = |path: &FieldPath, problem: &str| SyntaxError {
+            line: Some(self.line_at(value.span().start)),
+            text: format!("{path} {problem}; if it is text, put it in quotes"),
         };
-        match value {
-            toml::Value::String(text) => Ok(text.into()),
-            toml::Value::Integer(number) => Ok(number.into()),
-            toml::Value::Float(number) if number.is_finite() => Ok(number.into()),
-            toml::Value::Boolean(flag) => Ok(flag.into()),
-            toml::Value::Array(items) => items
-                .into_iter()
+        let mut offsets = Offsets::default();
+        let mut inner = |step, value: &Spanned<DeValue<'_>>| {
+            path.0.push(step);
+            let (converted, below) = self.to_json(value, path)?;
+            offsets.0.extend(path.0.pop().map(|step| (step, (value.span().start, below))));
+            Ok(converted)
+        };
+        let converted = match value.get_ref() {
+            DeValue::String(text) => text.as_ref().into(),
+            DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
+                .map_err(|_| refuse(path, "is out of range"))?
+                .into(),
+            DeValue::Float(number) => match number.as_str().parse::<f64>() {
+                Ok(number) if number.is_finite() => number.into(),
+                _ => return Err(refuse(path, "cannot be inf or nan")),
+            },
+            DeValue::Boolean(flag) => (*flag).into(),
+            DeValue::Datetime(_) => return Err(refuse(path, "cannot be a date or a time")),
+            DeValue::Array(items) => items
+                .iter()
                 .enumerate()
                 .map(|(index, item)| inner(PathStep::Index(index), item))
-                .collect(),
-            toml::Value::Table(fields) => fields
-                .into_iter()
-                .map(|(name, value)| Ok((name.clone(), inner(PathStep::Name(name), value)?)))
-                .collect(),
-            toml::Value::Float(_) | toml::Value::Datetime(_) => Err(SyntaxError {
-                line: self.line(path),
-                text: format!("{path} cannot be a date, a time, inf or nan; if it is text, put it in quotes"),
-            }),
-        }
+                .collect::<Result<_, SyntaxError>>()?,
+            DeValue::Table(fields) => fields
+                .iter()
+                .map(|(name, value)| {
+                    let name = name.get_ref().to_string();
+                    Ok((name.clone(), inner(PathStep::Name(name), value)?))
+                })
+                .collect::<Result<_, SyntaxError>>()?,
+        };
+        Ok((converted, offsets))
     }
 
     /// The line of a field, or else that of the innermost table above it that the text has.
     pub(super) fn line(&self, field: &FieldPath) -> Option<usize> {
         let offset =
-            if self.is_json { json_offset(&self.text, field) } else { toml_offset(&self.text, field) };
+            if self.is_json { json_offset(&self.text, field) } else { self.toml_offsets.find(field) };
         offset.map(|offset| self.line_at(offset))
     }
 
@@ -129,20 +161,8 @@ pub(super) fn without_position(message: &str) -> &str {
     message.rsplit_once(" at line ").filter(|(_, rest)| is_position(rest)).map_or(message, |(cause, _)| cause)
 }
 
-fn toml_offset(text: &str, field: &FieldPath) -> Option<usize> {
-    let root = DeValue::Table(DeTable::parse(text).ok()?.into_inner());
-    let mut value = &root;
-    let offsets = field.0.iter().map_while(|step| {
-        let inner = match step {
-            PathStep::Name(name) => value.get(name.as_str()),
-            PathStep::Index(index) => value.get(*index),
-        }?;
-        value = inner.get_ref();
-        Some(inner.span().start)
-    });
-    offsets.last()
-}
-
+/// serde_json gives no positions, so this reads each table on the path once more. Only the few fields that a
+/// controller's message names are looked up.
 fn json_offset(text: &str, field: &FieldPath) -> Option<usize> {
     let mut json = text;
     let offsets = field.0.iter().map_while(|step| {
