@@ -11,6 +11,7 @@
 
 mod by_key;
 mod commands;
+mod consent;
 mod dev;
 mod drill;
 mod files;

@@ -118,6 +118,25 @@ async fn a_refusal_names_the_line_of_the_file_and_not_that_of_the_request() {
 }
 
 #[tokio::test]
+async fn a_rollback_does_not_send_the_unknown_fields_of_a_stored_version() {
+    let placement =
+        value!({"executable": {"command": ["true"]}, "code": "1-1-1", "cluster": "c", "pool": "p"});
+    let mut stored = placement.clone();
+    stored["executable"]["image"] = value!("ignored");
+    stored["live"] = value!({"http": "/", "failure": 1});
+    let history = value!({"current": 2, "versions": [
+        {"version": 2, "state": "released", "spawn_config": {}},
+        {"version": 1, "state": "released", "spawn_config": stored}]});
+    let controller = Fake::start(move |number, _| match number {
+        0 => json(&history.to_string()),
+        _ => refusal(ApiErrorKind::Forbidden),
+    })
+    .await;
+    holdfast(&controller, "templates rollback t").await;
+    assert_eq!(last_request(&controller), ("POST /ctrl/templates/t/code/fetch".to_owned(), placement));
+}
+
+#[tokio::test]
 async fn keys_url_prints_only_the_url() {
     let controller = Fake::start(|_, _| json(r#"{"key_url":"https://k/?t","expires_at":1}"#)).await;
     let line = r#"keys url k --template t --ttl 1m --namespace n --tag g --user u --auth {"a":1}"#;
@@ -151,7 +170,7 @@ async fn each_change_reaches_its_route() {
             "POST /ctrl/key/revoke",
             value!({"name": "k", "namespace": "", "close_connections": true}),
         ),
-        ("templates delete t", "DELETE /ctrl/templates/t", Value::Null),
+        ("templates delete t --yes", "DELETE /ctrl/templates/t", Value::Null),
     ] {
         assert!(holdfast(&controller, line).await.status.success(), "{line}");
         let change = controller.asked().into_iter().rfind(|asked| !asked.line.starts_with("GET")).unwrap();

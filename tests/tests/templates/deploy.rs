@@ -157,17 +157,17 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
 }
 
 #[tokio::test]
-async fn rollbacks_warn_of_a_version_that_has_never_worked_and_do_not_return_to_it() {
+async fn rollbacks_ask_about_a_version_that_has_never_worked_and_do_not_return_to_it() {
     let site = Site::start().await;
     site.tokens("old").await;
     let old = site.cluster.client().template(TEMPLATE).await.unwrap().version;
     for version in ["never started", "new"] {
         site.admin.put(&site.version(version), json!({})).await;
     }
-    let said = site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    let said = site.holdfast(&["templates", "rollback", TEMPLATE], 2).await;
     assert!(said.contains("no backend has ever worked") && said.contains(&format!("`--to {old}`")), "{said}");
-    let said = site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
-    assert!(!said.contains("no backend has ever worked"), "{said}");
+    site.holdfast(&["templates", "rollback", TEMPLATE, "--yes"], 0).await;
+    site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
     site.tokens("old").await;
     // The backends run the original, which proves its copy.
     let history = site.cluster.client().template_versions(TEMPLATE).await.unwrap();

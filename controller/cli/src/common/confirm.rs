@@ -2,6 +2,8 @@
 
 use crate::common::error::CliError;
 use crate::common::output::Out;
+use holdfast_api::ApiErrorKind;
+use holdfast_client::ClientError;
 use std::io::IsTerminal;
 
 /// States the risk and asks the question. Without a terminal it fails, with a sentence that begins "Add --yes" and ends with `when`.
@@ -19,13 +21,15 @@ pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Resu
     }
 }
 
-/// States the risk, and on a terminal asks the question. A script goes on, as it did in the versions that did not know the risk.
-pub(crate) fn warn_first(risk: &str, question: &str, out: &Out) -> Result<(), CliError> {
-    if std::io::stdin().is_terminal() {
-        return confirm(risk, question, "", out);
+/// Turns the refusal of a read that looks for a risk into `None`, if there is nothing to read or the caller may not
+/// read it. Any other error must end the command, which would otherwise skip its question.
+pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match read {
+        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
+            Ok(None)
+        }
+        read => read.map(Some),
     }
-    out.note(&format!("warning: {risk}"));
-    Ok(())
 }
 
 /// Asks for one of `rows` rows that are numbered from 1, and returns its position, counted from 0.

@@ -2,11 +2,11 @@
 
 mod acme;
 mod certificate;
-pub(crate) mod risks;
+mod risks;
 
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, certificates, sharing, warn_first};
+use crate::common::{Cell, CliError, Out, certificates, confirm, sharing};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -41,6 +41,9 @@ Example:
         /// need a key URL's token
         #[arg(long)]
         public: bool,
+        /// Do not ask before changing who gets in, or which template or tag the key's visitors get
+        #[arg(long)]
+        yes: bool,
     },
     /// List the host names of keys, and the state of their certificates
     List {
@@ -64,16 +67,16 @@ Example:
 
 pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Result<(), CliError> {
     match command {
-        HostsCommand::Add { host, key: name, namespace, template, tag, public } => {
+        HostsCommand::Add { host, key: name, namespace, template, tag, public, yes } => {
             let who = if public { "everyone" } else { "holders of a token from `holdfast keys url --host`" };
             let text = format!("{} leads to {}, for {who}", clean(&host), key(&namespace, &name));
             let request = KeyHost::new(host, name, template)
                 .with_namespace(namespace)
                 .with_tag(tag)
                 .with_public(public);
-            let risks = risks::of_adding(client, &request).await;
+            let risks = if yes { Vec::new() } else { risks::of_adding(client, &request).await? };
             if !risks.is_empty() {
-                warn_first(&risks.join("\n"), "Change it?", out)?;
+                confirm(&risks.join("\n"), "Change it?", "to change it", out)?;
             }
             client.add_host(&request).await?;
             if let Some(warning) = sharing::warning(&sharing::drones(client).await) {

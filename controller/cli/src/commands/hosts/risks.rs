@@ -1,42 +1,41 @@
 //! What a change of host names would do to a site that is live.
 
-use crate::common::format::{clean, first_few, key};
-use crate::common::{CliError, Out, warn_first};
-use futures::{StreamExt, TryStreamExt};
+use crate::common::format::{clean, key};
+use crate::common::if_readable;
+use futures::TryStreamExt;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_api::templates::TemplateConfig;
-use holdfast_client::{Client, KeyFilter};
-use serde_json::Value;
+use holdfast_client::{Client, ClientError, KeyFilter};
 use std::future::ready;
 use std::pin::pin;
 
 /// The sentences to show before `wanted` is added. What the caller may not read is not checked.
-pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Vec<String> {
+pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Result<Vec<String>, ClientError> {
     let KeyHost { name, namespace, .. } = wanted;
-    let held = client.get_key(name, namespace).await.ok().and_then(|held| held.template);
+    let held = if_readable(client.get_key(name, namespace).await)?.and_then(|held| held.template);
     let template = match held {
         Some(template) => Some(template),
-        None => client.files(name, namespace).await.ok().and_then(|files| files.template),
+        None => if_readable(client.files(name, namespace).await)?.and_then(|files| files.template),
     };
-    judge(wanted, present(client, wanted).await.as_ref(), template.as_deref())
+    Ok(judge(wanted, present(client, wanted).await?.as_ref(), template.as_deref()))
 }
 
 /// The name as the key has it now.
-async fn present(client: &Client, wanted: &KeyHost) -> Option<KeyHost> {
+async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, ClientError> {
     let host = wanted.host.trim_end_matches('.').to_ascii_lowercase();
     let namespace = Some(wanted.namespace.clone());
     // Listing a namespace's names is slow, and most names are new.
     let filter =
         KeyFilter { namespace: namespace.clone(), prefix: Some(wanted.name.clone()), page_rows: Some(1) };
-    if let Ok(first) = pin!(client.list_all_keys(filter)).try_next().await
+    if let Some(first) = if_readable(pin!(client.list_all_keys(filter)).try_next().await)?
         && first.is_none_or(|known| known.name != wanted.name || !known.hosts.contains(&host))
     {
-        return None;
+        return Ok(None);
     }
     let hosts =
         client.list_hosts(namespace, Some(LIST_LIMIT_MAX)).try_skip_while(|it| ready(Ok(it.host < host)));
-    pin!(hosts).next().await?.ok().filter(|it| it.host == host && it.name == wanted.name)
+    let first = if_readable(pin!(hosts).try_next().await)?.flatten();
+    Ok(first.filter(|it| it.host == host && it.name == wanted.name))
 }
 
 /// `template` is the one whose backend holds the key, or has had its files last.
@@ -66,35 +65,6 @@ fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) ->
         ));
     }
     risks
-}
-
-/// The host names that start this template.
-pub(crate) async fn hosts_of_template(client: &Client, template: &str) -> Vec<KeyHost> {
-    let hosts = client.list_hosts(None, Some(LIST_LIMIT_MAX)).try_filter(|it| ready(it.template == template));
-    hosts.try_collect().await.unwrap_or_default()
-}
-
-/// Says first if the `namespaces` of a template's next version leave out that of one of its host names.
-pub(crate) async fn warn_of_excluded_hosts(
-    client: &Client,
-    template: &str,
-    namespaces: Option<&Value>,
-    out: &Out,
-) -> Result<(), CliError> {
-    let Some(namespaces) = namespaces.and_then(Value::as_array) else { return Ok(()) };
-    let Ok(current) = client.template(template).await else { return Ok(()) };
-    let current = TemplateConfig::of_shown(&current.spawn_config);
-    let serves = |namespace: &str| namespaces.iter().any(|it| it == namespace);
-    let mut hosts = hosts_of_template(client, template).await;
-    hosts.retain(|it| current.serves(&it.namespace) && !serves(&it.namespace));
-    if hosts.is_empty() {
-        return Ok(());
-    }
-    let hosts = first_few(&Vec::from_iter(hosts.iter().map(|it| clean(&it.host))));
-    let risk = format!(
-        "The new `namespaces` of {template} leave out those of these sites, which go offline: {hosts}."
-    );
-    warn_first(&risk, "Store it?", out)
 }
 
 #[cfg(test)]

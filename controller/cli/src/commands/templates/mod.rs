@@ -7,13 +7,13 @@ mod history;
 mod new;
 mod prefetch;
 mod retry;
+mod risks;
 mod roll;
 
 use crate::commands::files::store::Access;
-use crate::commands::hosts::risks::{hosts_of_template, warn_of_excluded_hosts};
-use crate::common::format::{clean, count, first_few, or_dash};
+use crate::common::format::{count, or_dash};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, warn_first};
+use crate::common::{Cell, CliError, Out};
 use clap::Subcommand;
 use code::CodeArgs;
 use deploy::{DeployArgs, RollbackArgs};
@@ -50,6 +50,9 @@ pub(crate) enum TemplatesCommand {
         file: PathBuf,
         #[command(flatten)]
         code: CodeArgs,
+        /// Do not ask before storing `namespaces` that take a host name offline
+        #[arg(long)]
+        yes: bool,
     },
     /// Try a new version on one key, then restart every running backend with it; goes back if it fails
     #[command(after_help = "Example, for a directory ./app with a server.js that listens on $PORT:
@@ -95,6 +98,9 @@ pub(crate) enum TemplatesCommand {
         /// Name of the template
         #[arg(value_parser = checked("template", check_name))]
         name: String,
+        /// Do not ask before taking its host names offline and deleting its alarms
+        #[arg(long)]
+        yes: bool,
     },
     /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
     #[command(hide = true)]
@@ -109,14 +115,16 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     match command {
         TemplatesCommand::New { command } => new::run(&command, out),
-        TemplatesCommand::Put { name, file, code } => {
+        TemplatesCommand::Put { name, file, code, yes } => {
             let client = &client()?;
             let file = TemplateFile::read(&file)?;
             let mut config = file.fields();
+            if !yes {
+                risks::confirm_version(client, &name, &config, out).await?;
+            }
             code.upload_into(&mut config, client, access, &name, out)
                 .await
                 .map_err(|error| file.explain(error))?;
-            warn_of_excluded_hosts(client, &name, config.get("namespaces"), out).await?;
             let stored = client.store_template(&name, &config).await.map_err(|error| file.explain(error))?;
             file.warn(&stored.warnings, out);
             let mut text = format!("{name} is stored as version {}", stored.template.version);
@@ -145,14 +153,10 @@ pub(crate) async fn run(
             out.note(&format!("{name}, version {}:", template.version));
             out.json(&template.spawn_config)
         }
-        TemplatesCommand::Delete { name } => {
+        TemplatesCommand::Delete { name, yes } => {
             let client = client()?;
-            let hosts =
-                Vec::from_iter(hosts_of_template(&client, &name).await.iter().map(|it| clean(&it.host)));
-            if !hosts.is_empty() {
-                let risk =
-                    format!("Without the template {name}, these sites go offline: {}.", first_few(&hosts));
-                warn_first(&risk, "Delete it?", out)?;
+            if !yes {
+                risks::confirm_deletion(&client, &name, out).await?;
             }
             client.delete_template(&name).await?;
             out.result(&json!({ "name": name }), &format!("{name} is deleted"))

@@ -6,7 +6,7 @@ use crate::rollout::RETRY;
 use holdfast_api::code::CodeFetch;
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -28,9 +28,10 @@ pub(super) async fn run(
     }
     let spinner = progress::spinner("the drones are fetching the code");
     let began = Instant::now();
+    let request = placement(config);
     let mut downloads = Downloads::default();
     let (last, waited_ms) = loop {
-        let fetch = client.fetch_code(name, config).await?;
+        let fetch = client.fetch_code(name, &request).await?;
         let now_ms = began.elapsed().as_millis() as u64;
         if !downloads.is_worth_waiting(&fetch, now_ms) || now_ms >= timeout_ms {
             break (fetch, now_ms);
@@ -56,6 +57,19 @@ pub(super) async fn run(
         }
     }
     Ok(())
+}
+
+/// Returns the fields that select the code and the drones. A stored version may also have unknown fields, for which
+/// the controller would refuse the request, and so a rollback.
+fn placement(config: &Value) -> Value {
+    let kind = if config["executable"].get("command").is_some() { "command" } else { "image" };
+    let mut request = json!({"executable": {kind: config["executable"][kind]}});
+    for name in ["code", "cluster", "pool", "labels", "egress"] {
+        if let Some(value) = config.get(name) {
+            request[name] = value.clone();
+        }
+    }
+    request
 }
 
 #[derive(Default)]

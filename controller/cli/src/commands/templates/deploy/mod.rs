@@ -8,11 +8,10 @@ mod trial;
 
 use super::code::{CODE_FIELD, CodeArgs};
 use super::file::TemplateFile;
-use super::prefetch;
+use super::{prefetch, risks};
 use crate::commands::files::store::Access;
-use crate::commands::hosts::risks::warn_of_excluded_hosts;
 use crate::common::format::named;
-use crate::common::{CliError, Out, warn_first};
+use crate::common::{CliError, Out, confirm};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::many_keys::Watching;
 use crate::rollout::{Restarter, StartTimeout};
@@ -48,6 +47,9 @@ pub(crate) struct DeployArgs {
     /// Namespace of --try-key
     #[arg(long, default_value = "", hide_default_value = true, requires = "try_key")]
     namespace: String,
+    /// Do not ask before storing `namespaces` that take a host name offline
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     timeout: StartTimeout,
 }
@@ -62,6 +64,9 @@ pub(crate) struct RollbackArgs {
     /// Go back to that version even if it has failed or was never released
     #[arg(long, requires = "to")]
     force: bool,
+    /// Do not ask before going back to a version that has never worked
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     timeout: StartTimeout,
 }
@@ -72,14 +77,16 @@ pub(crate) async fn run(
     args: DeployArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let DeployArgs { name, file, code, force, when_idle, try_key, namespace, timeout } = args;
+    let DeployArgs { name, file, code, force, when_idle, try_key, namespace, yes, timeout } = args;
     let file = TemplateFile::read(&file)?;
     let mut written = file.fields();
+    if !yes {
+        risks::confirm_version(client, &name, &written, out).await?;
+    }
     code.upload_into(&mut written, client, access, &name, out).await.map_err(|error| file.explain(error))?;
     let checked = client.check_template(&name, &written).await.map_err(|error| file.explain(error))?;
     file.warn(&checked.warnings, out);
     let config = checked.spawn_config;
-    warn_of_excluded_hosts(client, &name, config.get("namespaces"), out).await?;
     prefetch::run(client, &name, &config, timeout.timeout_ms, out).await?;
     let report = |version: u64, state: &str, text: &str| {
         let result = json!({ "name": name, "version": version, "state": state });
@@ -225,8 +232,8 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
     }
     let previous = previous_versions(&history);
     if let Some(target) = args.to.or(previous.first().map(|it| it.version)) {
-        if let Some(risk) = unproven_risk(&previous).filter(|_| args.to.is_none()) {
-            warn_first(&risk, &format!("Go back to version {target}?"), out)?;
+        if let Some(risk) = unproven_risk(&previous).filter(|_| args.to.is_none() && !args.yes) {
+            confirm(&risk, &format!("Go back to version {target}?"), "to go back to it", out)?;
         }
         if let Some(code) = TemplateConfig::of_shown(history.spawn_config(target)).code {
             out.note(&format!("going back to version {target}, which has the code {code}"));
