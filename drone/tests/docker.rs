@@ -253,6 +253,7 @@ async fn what_is_not_possible_is_refused_and_the_field_named() {
         (json!({"image": ground.image, "mount": "out/ssl"}), "executable.mount leads over"),
         (json!({"image": ground.image, "resource_limits": {"cpu_period": 1}}), "resource_limits.cpu_period"),
         (json!({"image": ground.image, "resource_limits": {"memory_limit_bytes": 1}}), "emory limit"),
+        (json!({"image": ground.image, "resource_limits": {"memory_limit": 1}}), "has memory_limit,"),
         (json!({"command": ["true"]}), "executable.command"),
     ]
     .into_iter()

@@ -106,17 +106,39 @@ async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
 }
 
 #[tokio::test]
-async fn a_disk_limit_that_the_engine_ignores_is_logged_and_the_backend_runs() {
-    let Some(engine) = Engine::start() else { return };
-    let Some(ground) = Ground::on(&engine.socket()) else { return };
-    let proxy = ground.proxy();
-    proxy.set(Mode::ContainerdStore);
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone_at(&fake, &proxy.path);
-    let mut conn = fake.conn().await;
-    let limited = json!({"resource_limits": {"disk_limit_bytes": 100_000_000}});
-    ready(&mut conn, "ba-disk-limit", ground.executable(json!({}), limited)).await;
-    until("the warning", || ground.log().contains("disk_limit_bytes is not enforced")).await;
+async fn a_limit_that_the_engine_ignores_refuses_the_start() {
+    let Some(ground) = Ground::new() else { return };
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
+    for (mode, limit, value) in [
+        (Mode::ContainerdStore, "disk_limit_bytes", 100_000_000),
+        (Mode::Discards("Memory"), "memory_limit_bytes", 100_000_000),
+        (Mode::Discards("CpuQuota"), "cpu_period_percent", 50),
+        (Mode::Discards("CpuPeriod"), "cpu_period", 50_000),
+    ] {
+        proxy.set(mode);
+        let backend = format!("ba-{}", limit.replace('_', "-"));
+        let limited = ground.executable(json!({}), json!({"resource_limits": {limit: value}}));
+        spawn(&mut conn, &backend, limited, key("room", "")).await;
+        let ended = terminated(&mut conn, &backend).await;
+        assert!(format!("{ended:?}").contains(&format!("{limit} cannot be enforced")), "{ended:?}");
+        assert_eq!(alive(&backend), 0);
+    }
+    // The backend has not asked for the drone's own precautions.
+    proxy.set(Mode::Discards("PidsLimit"));
+    let limited = json!({"resource_limits": {"cpu_period_percent": 90}});
+    ready(&mut conn, "ba-no-pids", ground.executable(json!({}), limited)).await;
+    until("the refused container is removed", || !ground.exists("ba-cpu-period")).await;
+}
+
+#[tokio::test]
+async fn a_running_drone_follows_an_engine_that_is_replaced() {
+    let Some(ground) = Ground::new() else { return };
+    let (_fake, proxy, _drone, mut conn) = ground.connected_through_proxy().await;
+    proxy.set(Mode::Replaced);
+    ready(&mut conn, "ba-replaced", ground.executable(json!({}), json!({}))).await;
+    conn.act("end", "ba-replaced", terminate(TerminationKind::Hard));
+    terminated(&mut conn, "ba-replaced").await;
+    until("the drone notices", || ground.log().contains("the container engine is Podman Engine 9")).await;
 }
 
 /// Gives the engine an image without files that was made in that year.

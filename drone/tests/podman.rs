@@ -85,7 +85,9 @@ async fn podman_cannot_start_an_ended_container_again() {
     let mut conn = fake.conn().await;
     let (own, adopted) = ("ba-podman-own", "ba-podman-adopted");
     for backend in [own, adopted] {
-        waiting(&mut conn, backend, json!({"image": IMAGE, "pull_policy": "Never"})).await;
+        let limits = json!({"memory_limit_bytes": 256 << 20, "cpu_period": 50_000, "cpu_period_percent": 90});
+        let executable = json!({"image": IMAGE, "pull_policy": "Never", "resource_limits": limits});
+        waiting(&mut conn, backend, executable).await;
         populated(backend, 1).await;
     }
     conn.act("end", own, terminate(TerminationKind::Hard));

@@ -151,8 +151,23 @@ async fn a_backend_whose_limits_cannot_be_enforced_is_not_started() {
     let (exit_code, message) = end(&mut conn).await;
     assert_eq!(exit_code, None);
     assert!(
-        message.unwrap().starts_with("resource_limits cannot be enforced on this drone: /sys/fs/cgroup/")
+        message
+            .unwrap()
+            .starts_with("resource_limits.processes_max cannot be enforced on this drone: /sys/fs/cgroup/")
     );
     spawn(&mut conn, "ba-unlimited", "true", json!({})).await;
+    assert_eq!(end(&mut conn).await, (Some(0), None));
+}
+
+#[tokio::test]
+async fn a_backend_with_an_unknown_limit_is_not_started() {
+    let (_fake, _dir, _drone, mut conn) = connected(long_lease()).await;
+    let name = format!("memory_limit{}", "x".repeat(10_000));
+    spawn(&mut conn, "ba-unknown-limit", "true", json!({name: 1})).await;
+    let (exit_code, message) = end(&mut conn).await;
+    assert_eq!(exit_code, None);
+    let message = message.unwrap();
+    assert!(message.contains("memory_limitxx") && message.contains("processes_max"), "{message}");
+    spawn(&mut conn, "ba-null-limit", "true", json!({"later": null})).await;
     assert_eq!(end(&mut conn).await, (Some(0), None));
 }

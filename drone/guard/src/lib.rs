@@ -88,8 +88,8 @@ pub use main_loop::main;
 pub use network::{HeldNamespace, NamespacePath};
 pub use pid_namespace::{INIT_NAME, LAST_PID_FILE};
 pub use resource_limits::{
-    ISOLATED_PROCESSES_DEFAULT, ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of,
-    own_memory_cgroups, prepare_groups, remove_groups,
+    ISOLATED_PROCESSES_DEFAULT, ResourceLimits, SWAP_NOT_COUNTED, lift_cpu_limit, machine_has_swap,
+    machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups, remove_groups,
 };
 pub use sandbox::{ACCOUNT_NAME, Account, Sandbox, TERMINALS, ipc_limits, probe_sandbox, scratch_bytes};
 pub use stop::{STOP_MAX, Stopper};

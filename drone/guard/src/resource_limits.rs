@@ -19,6 +19,9 @@ const CPU_PERCENT_US: u64 = 1_000;
 const TASKS_PERCENT: u64 = 75;
 /// The processes and threads that an isolated backend can have, unless it names a limit.
 pub const ISOLATED_PROCESSES_DEFAULT: u64 = 4_096;
+/// Why a memory limit, which includes swap, cannot be enforced.
+pub const SWAP_NOT_COUNTED: &str =
+    "the machine has swap, which its kernel does not count; turn swap off, or boot with swapaccount=1";
 /// An empty cgroup that is older than this is not waiting for its backend.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Controller::Cpu];
@@ -128,9 +131,13 @@ impl ResourceLimits {
             }
             match hierarchies.find(controller).and_then(|found| self.make_group(&found, groups.tasks_max)) {
                 Err(e) if is_required => {
-                    return Err(io::Error::other(format!(
-                        "resource_limits cannot be enforced on this drone: {e}"
-                    )));
+                    let name = match controller {
+                        Controller::Memory => "memory_limit_bytes",
+                        Controller::Cpu => "cpu_percent",
+                        Controller::Pids | Controller::Freezer => "processes_max",
+                    };
+                    let problem = format!("resource_limits.{name} cannot be enforced on this drone: {e}");
+                    return Err(io::Error::other(problem));
                 }
                 file => groups.entrances.push(Entrance { controller, is_required, file }),
             }
@@ -188,7 +195,10 @@ impl ResourceLimits {
 fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
     let set = |file: &str, value: u64| write(&dir.join(file), &value.to_string());
     // A kernel that does not count swap has no such file.
-    let set_swap = |file, value| if_there(set(file, value)).map(drop);
+    let set_swap = |file, value| match if_there(set(file, value))? {
+        None if machine_has_swap() => Err(io::Error::other(SWAP_NOT_COUNTED)),
+        _ => Ok(()),
+    };
     match (hierarchy.controller, hierarchy.is_v2) {
         (Controller::Memory, false) => {
             set("memory.limit_in_bytes", value)?;
@@ -203,6 +213,11 @@ fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
         (Controller::Pids, _) => set("pids.max", value),
         (Controller::Freezer, _) => Ok(()),
     }
+}
+
+/// Whether any swap area is in use. A kernel without swap has no such list.
+pub fn machine_has_swap() -> bool {
+    fs::read_to_string("/proc/swaps").is_ok_and(|areas| areas.lines().count() > 1)
 }
 
 fn number(file: impl AsRef<Path>) -> Option<u64> {

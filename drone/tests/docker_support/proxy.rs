@@ -21,6 +21,10 @@ pub enum Mode {
     HoldPrunes,
     /// The engine seems to have the containerd image store: it says so, and ignores disk limits.
     ContainerdStore,
+    /// The engine never sees this field of a request, as if it discarded that limit.
+    Discards(&'static str),
+    /// The engine was replaced by Podman, which refuses every API version that the earlier one had.
+    Replaced,
     /// Every connection is cut.
     Cut,
 }
@@ -74,13 +78,31 @@ async fn connection(
     if is_start {
         starts.send_modify(|starts| *starts += 1);
     }
-    let has_containerd_store = *mode.borrow() == Mode::ContainerdStore;
-    if has_containerd_store && String::from_utf8_lossy(&first[..line_end]).contains("/info") {
-        let info = r#"{"DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]}"#;
-        let _ =
-            client.write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{info}").as_bytes()).await;
+    let first_mode = *mode.borrow();
+    let line = String::from_utf8_lossy(&first[..line_end]);
+    let own_response = match first_mode {
+        Mode::ContainerdStore if line.contains("/info") => {
+            Some(("200 OK", r#"{"DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]}"#))
+        }
+        Mode::Replaced if line.contains(" /v1.") => {
+            Some(("400 Bad Request", r#"{"message": "client version is too old"}"#))
+        }
+        Mode::Replaced if line.contains(" /version ") => {
+            Some(("200 OK", r#"{"Components": [{"Name": "Podman Engine", "Version": "9"}]}"#))
+        }
+        _ => None,
+    };
+    if let Some((status, body)) = own_response {
+        let _ = client
+            .write_all(format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{body}").as_bytes())
+            .await;
         return;
     }
+    let discarded = match first_mode {
+        Mode::ContainerdStore => Some("StorageOpt"),
+        Mode::Discards(field) => Some(field),
+        _ => None,
+    };
     let Ok(engine) = UnixStream::connect(&engine).await else { return };
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_engine, mut to_engine) = engine.into_split();
@@ -95,9 +117,9 @@ async fn connection(
                 _ => true,
             };
             there_mode.wait_for(passes).await.ok()?;
-            if has_containerd_store {
+            if let Some(field) = discarded {
                 // An unknown field of the same length.
-                bytes = String::from_utf8_lossy(&bytes).replace("StorageOpt", "IgnoredOpt").into_bytes();
+                bytes = String::from_utf8_lossy(&bytes).replace(field, &"x".repeat(field.len())).into_bytes();
             }
             to_engine.write_all(&bytes).await.ok()?;
             bytes.resize(64 * 1024, 0);

@@ -3,7 +3,7 @@
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
-use super::{DockerConfig, init, isolated, macvlan, network};
+use super::{DockerConfig, enforcement, init, isolated, macvlan, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
 use crate::isolation::{Attached, Isolation};
 use crate::runtime::{BackendSpec, ENV_CODE_DIR, own_ip, permit};
@@ -20,8 +20,8 @@ use futures::StreamExt;
 use holdfast_api::FieldError;
 use holdfast_api::code::CODE_DIR;
 use holdfast_api::drone::CONTAINER_PORT;
-use holdfast_guard::machine_tasks_max;
 use holdfast_guard::precedence::BACKEND_OOM_SCORE_ADJ;
+use holdfast_guard::{machine_has_swap, machine_tasks_max};
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
@@ -91,17 +91,17 @@ pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
 }
 
-/// Makes sure that the engine has the network, and warns if it will ignore the disk limit.
+/// Makes sure that the engine has the network, and that it will not ignore the disk limit.
 pub(super) async fn check_engine(
     docker: &Docker,
-    backend: &str,
     fields: &ContainerFields,
     isolate: bool,
 ) -> Result<(), CreateError> {
     if fields.limits.disk_bytes.is_some()
         && has_containerd_store(&ask("describe itself", ENGINE_MAX, docker.info()).await?)
     {
-        warn!(%backend, "{DISK_LIMIT} is not enforced: the engine's containerd image store ignores disk limits");
+        let why = "its engine's containerd image store ignores disk limits";
+        return Err(enforcement::refusal(DISK_LIMIT, why).into());
     }
     let Some(name) = &fields.network else { return Ok(()) };
     if isolate {
@@ -271,21 +271,23 @@ pub(super) async fn container(
         isolated::apply(&mut body, attached);
     }
     let options = CreateContainerOptionsBuilder::new().name(&owner.container_name(&spec.id)).build();
+    let asked = body.host_config.clone().unwrap_or_default();
     let created = ask("create the container", ENGINE_MAX, docker.create_container(Some(options), body)).await;
-    match created {
-        Ok(created) => {
-            // Such as a limit that the kernel lacks, and that the engine has therefore discarded.
-            for warning in created.warnings {
-                warn!(backend = spec.id, "the engine warns: {warning}");
-            }
-            Ok(created.id)
-        }
-        Err(e) if fields.limits.disk_bytes.is_some() && e.to_string().contains("storage-opt") => {
-            let problem = format!("is not possible with this drone's engine: {e}");
-            Err(FieldError::new(DISK_LIMIT, problem).into())
-        }
-        Err(e) => Err(e),
+    let created = created.map_err(|e| match fields.limits.disk_bytes {
+        Some(_) if e.to_string().contains("storage-opt") => enforcement::refusal(DISK_LIMIT, e).into(),
+        _ => e,
+    })?;
+    for warning in &created.warnings {
+        warn!(backend = spec.id, "the engine warns: {warning}");
     }
+    let is_isolated = shown.attached.is_some();
+    if is_isolated || fields.limits != Limits::default() {
+        let inspected = ask("inspect the container", ENGINE_MAX, docker.inspect_container(&created.id, None));
+        let applied = inspected.await?.host_config.unwrap_or_default();
+        // The sweep removes a refused container, which cannot start without its permit.
+        enforcement::check(&asked, &applied, is_isolated, machine_has_swap())?;
+    }
+    Ok(created.id)
 }
 
 /// Configures a container's log: the operator's driver, or else a share of the drone's output budget.

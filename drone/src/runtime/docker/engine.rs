@@ -2,9 +2,9 @@
 //! engine that is away must not keep a drone from adopting what runs.
 
 use super::preflight::{self, PreflightError};
+use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::SystemVersion;
-use bollard::{API_DEFAULT_VERSION, Docker};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) const ENGINE_MAX: Duration = Duration::from_secs(60);
 /// Time between two attempts to reach the engine.
 pub(super) const REACH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known of the engine by now.
+/// What was last seen of the engine, which may be upgraded or replaced at any time.
 #[derive(Debug, Clone, Default)]
 struct Access {
     client: Option<Docker>,
@@ -29,7 +29,7 @@ struct Access {
     visible: Option<Result<(), String>>,
 }
 
-/// The engine, shared by all backends. One task [reaches](Engine::reach) and [checks](Engine::check) it.
+/// The engine, shared by all backends. One task [identifies](Engine::identify) and [checks](Engine::check) it.
 #[derive(Debug, Clone)]
 pub(super) struct Engine {
     socket: PathBuf,
@@ -84,42 +84,41 @@ impl Engine {
         }
     }
 
-    /// Reaches the engine, for as long as that takes, and agrees with it on a version.
+    /// Reaches the engine, for as long as that takes.
     pub(super) async fn reach(&self) {
-        let address = format!("unix://{}", self.socket.display());
-        loop {
-            let reached = async {
-                let docker = Docker::connect_with_unix(&address, ENGINE_MAX.as_secs(), API_DEFAULT_VERSION)?;
-                let docker = docker.negotiate_version().await?;
-                Ok::<_, EngineError>((other_engine(&docker.version().await?), docker))
-            };
-            match reached.await {
-                Ok((other, client)) => {
-                    info!(socket = %self.socket.display(), "reached the container engine");
-                    if let Some(name) = &other {
-                        warn!(
-                            "the container engine is {name}, not Docker: it may ignore limits and isolation, and files \
-                             may not be copied from its containers"
-                        );
-                    }
-                    self.access.send_modify(|access| {
-                        (access.client, access.is_docker) = (Some(client), other.is_none());
-                    });
-                    return;
-                }
-                Err(e) => warn!("--docker-socket {}: {e}; trying again", self.socket.display()),
-            }
+        while let Err(e) = self.identify().await {
+            warn!("--docker-socket {}: {e}; trying again", self.socket.display());
             sleep(REACH_INTERVAL).await;
         }
+        info!(socket = %self.socket.display(), "reached the container engine");
     }
 
-    /// Checks that the engine's processes are visible, unless they were before. False if that stays unknown.
+    /// Asks the engine whether it is Docker.
+    pub(super) async fn identify(&self) -> Result<(), EngineError> {
+        // This client names no API version, like a guard. After an upgrade or a rollback, the engine may
+        // refuse a version that was negotiated before.
+        let client = Docker::connect_with_host(&format!("unix://{}", self.socket.display()))?;
+        let client = client.with_timeout(ENGINE_MAX);
+        let other = other_engine(&client.version().await?);
+        self.access.send_modify(|access| {
+            if let Some(name) = other.as_ref().filter(|_| access.is_docker || access.client.is_none()) {
+                warn!(
+                    "the container engine is {name}, not Docker: it may ignore isolation, and files may not be \
+                     copied from its containers"
+                );
+            }
+            access.client = Some(client);
+            access.is_docker = other.is_none();
+        });
+        Ok(())
+    }
+
+    /// Checks that the engine's processes are visible. While it is away, the last result stands. Returns
+    /// false if the check should be repeated soon.
     pub(super) async fn check(&self) -> bool {
-        if self.shows_processes() {
-            return true;
-        }
         let visible = match preflight::check(&self.socket).await {
             Ok(()) => Ok(()),
+            Err(PreflightError::Unreachable { .. }) if self.shows_processes() => return true,
             Err(e @ PreflightError::Unreachable { .. }) => {
                 warn!("{e}; trying again");
                 return false;
@@ -161,8 +160,8 @@ mod tests {
         assert!(engine.client().is_none() && !engine.shows_processes());
         assert!(engine.usable().now_or_never().is_none() && engine.reached().now_or_never().is_none());
         assert!(!engine.check().await, "an engine that is away says nothing about its processes");
-        let _listener = UnixListener::bind(&socket).unwrap();
-        let client = Docker::connect_with_unix(&socket.to_string_lossy(), 1, API_DEFAULT_VERSION).unwrap();
+        let listener = UnixListener::bind(&socket).unwrap();
+        let client = Docker::connect_with_host(&format!("unix://{}", socket.display())).unwrap();
         engine.access.send_modify(|access| access.client = Some(client));
         assert!(engine.reached().now_or_never().is_some());
         assert!(engine.usable().now_or_never().is_none());
@@ -170,5 +169,7 @@ mod tests {
         assert!(engine.usable().await.is_err() && !engine.shows_processes());
         assert!(engine.check().await, "it is checked again");
         assert!(engine.usable().await.is_ok() && engine.shows_processes());
+        drop(listener);
+        assert!(engine.check().await && engine.shows_processes(), "the result outlasts a restart");
     }
 }

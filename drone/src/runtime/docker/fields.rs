@@ -7,8 +7,10 @@ use holdfast_api::FieldError;
 use holdfast_api::http::DockerExecutable;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-use tracing::warn;
 
+/// The limits that this drone applies. A stored template or a newer controller may name others.
+const LIMIT_NAMES: [&str; 5] =
+    ["cpu_period", "cpu_period_percent", "cpu_time_limit", "memory_limit_bytes", "disk_limit_bytes"];
 /// Period of the CPU quota where none is given, in microseconds: the kernel's.
 const CPU_PERIOD_US_DEFAULT: i64 = 100_000;
 /// Periods that the kernel takes, in microseconds.
@@ -140,12 +142,10 @@ fn limits(value: &Value) -> Result<Limits, FieldError> {
         Value::Object(limits) => limits,
         _ => return Err(FieldError::new("executable.resource_limits", "must be an object")),
     };
-    for name in limits.keys() {
-        let known =
-            ["cpu_period", "cpu_period_percent", "cpu_time_limit", "memory_limit_bytes", "disk_limit_bytes"];
-        if !known.contains(&name.as_str()) {
-            warn!("executable.resource_limits.{name} is unknown: there is no such limit");
-        }
+    let mut given = limits.iter().filter(|(_, value)| !value.is_null());
+    if let Some((name, _)) = given.find(|(name, _)| !LIMIT_NAMES.contains(&name.as_str())) {
+        let problem = format!("has {name:.64}, but a container takes only {}", LIMIT_NAMES.join(", "));
+        return Err(FieldError::new("executable.resource_limits", problem));
     }
     let cpu_period_us = positive(limits, "executable.resource_limits.cpu_period")?;
     if cpu_period_us.is_some_and(|period| !CPU_PERIOD_US.contains(&period)) {
@@ -222,7 +222,7 @@ mod tests {
             "env": {"A": "1"},
             "resource_limits": {
                 "cpu_period": 50_000, "cpu_period_percent": 150, "cpu_time_limit": 60,
-                "memory_limit_bytes": 100_000_000, "disk_limit_bytes": null,
+                "memory_limit_bytes": 100_000_000, "disk_limit_bytes": null, "later": null,
             },
             "mount": "data",
             "network_name": "team",
@@ -272,6 +272,7 @@ mod tests {
             (json!({"env": {"A=B": "1"}}), "executable.env"),
             (json!({"env": {"A": "1\u{0}"}}), "executable.env"),
             (json!({"resource_limits": [1]}), "executable.resource_limits"),
+            (json!({"resource_limits": {"cpu_percent": 50}}), "executable.resource_limits"),
             (json!({"resource_limits": {"cpu_period": 10}}), "executable.resource_limits.cpu_period"),
             (json!({"resource_limits": {"cpu_period": "1s"}}), "executable.resource_limits.cpu_period"),
             (

@@ -22,6 +22,7 @@
 mod account;
 mod create;
 mod end;
+mod enforcement;
 mod engine;
 mod exec;
 mod exec_stream;
@@ -182,7 +183,8 @@ impl DockerRuntime {
         Ok(runtime)
     }
 
-    /// Connects to the engine, without a timeout, and then periodically ends containers that have no guard.
+    /// Connects to the engine, without a timeout, and then periodically examines it again and ends containers
+    /// that have no guard.
     async fn look_after_engine(self) {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {
@@ -195,6 +197,8 @@ impl DockerRuntime {
                 warn!("containers without a guard may be left: {e}");
             }
             tokio::time::sleep(if checked { prune::INTERVAL } else { REACH_INTERVAL }).await;
+            // The sweep and the drone's condition report an engine that is away.
+            let _ = self.engine.identify().await;
         }
     }
 
@@ -392,7 +396,7 @@ impl DockerRuntime {
         }
         let mount = mount::directory(base, &fields.mount, &spec.key, user).await?;
         let docker = create::usable(&self.engine).await?;
-        create::check_engine(&docker, &spec.id, &fields, self.config.isolate).await?;
+        create::check_engine(&docker, &fields, self.config.isolate).await?;
         create::image(&docker, &fields).await?;
         tell(observations, Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
