@@ -88,19 +88,22 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        let path = if self.for_key { key_path(self.uri.path()) } else { without_token(self.uri.path()) };
         tracing::info!(
             target: "holdfast_proxy::access",
             id = self.id.to_str().unwrap_or_default(),
             peer = %self.peer,
             method = %beginning(self.method.as_str(), METHOD_BYTES_MAX),
-            path = beginning(path, PATH_BYTES_MAX),
+            path = logged_path(self.uri.path(), self.for_key),
             status = self.status.map_or(CLIENT_GONE, |status| status.as_u16()),
             backend = self.backend.as_deref().unwrap_or("-"),
             bytes = self.bytes,
             ms = self.begun.elapsed().as_millis(),
         );
     }
+}
+
+fn logged_path(path: &str, is_for_key: bool) -> &str {
+    beginning(if is_for_key { key_path(path) } else { without_token(path) }, PATH_BYTES_MAX)
 }
 
 fn beginning(text: &str, bytes_max: usize) -> &str {
@@ -144,6 +147,12 @@ mod tests {
         assert_eq!(key_path("/api/kernels"), "/api/kernels");
         assert_eq!(key_path("/a/%3Fholdfast-token=secret"), "/a/%3F");
         assert_eq!(key_path(&format!("//{}/a", "secret".repeat(6))), "/a");
+    }
+
+    #[test]
+    fn only_the_beginning_of_a_long_path_is_logged() {
+        let path = format!("/a/{}", "ä".repeat(30_000));
+        assert_eq!([false, true].map(|is_for_key| logged_path(&path, is_for_key).len()), [1023; 2]);
     }
 
     #[test]
