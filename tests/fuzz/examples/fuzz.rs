@@ -19,14 +19,17 @@ fn write_seeds(target: &Target) {
     let Some(dir) = std::env::var_os("FUZZ_SEEDS") else { return };
     for (number, seed) in (target.seeds)().into_iter().enumerate() {
         assert!(
-            (target.run)(&seed),
+            target.accepts(&seed),
             "seed {number} is refused, so it leads nowhere: {}",
             seed.escape_ascii()
         );
         std::fs::write(Path::new(&dir).join(format!("seed-{number}")), seed).expect("writing a seed");
     }
+    for (number, (input, _)) in target.extremes().into_iter().enumerate() {
+        std::fs::write(Path::new(&dir).join(format!("extreme-{number}")), input).expect("writing a seed");
+    }
 }
 
 libfuzzer_sys::fuzz_target!(init: write_seeds(&TARGET), |input: &[u8]| {
-    (TARGET.run)(input);
+    TARGET.accepts(input);
 });

@@ -11,7 +11,9 @@
 
 use crate::Seeds;
 use bincode::Encode;
-use holdfast_files::{Exclude, FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Progress, Store, remove_tree};
+use holdfast_files::{
+    DEPTH_MAX, Exclude, FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Progress, Store, remove_tree,
+};
 use holdfast_types::files::{Generation, Save, SaveFormat, SaveId, SaveKind};
 use std::fs;
 use std::path::Path;
@@ -21,7 +23,10 @@ use tokio::runtime::{Builder, Runtime};
 const SEPARATOR: &[u8] = b"\n--\n";
 const DATA_HASH: &[u8; 16] = b"HASH-OF-THE-DATA";
 const BLOCK_BYTES: usize = 64 << 10;
-const ID: SaveId = SaveId { generation: Generation { epoch: 1, token: 1 }, sequence: 1 };
+pub const ID: SaveId = SaveId { generation: Generation { epoch: 1, token: 1 }, sequence: 1 };
+
+pub static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_current_thread().enable_all().build().unwrap());
 
 /// The hash, the length, the slot, the offset and the stored length.
 type Chunk = ([u8; 16], usize, u32, usize, usize);
@@ -90,6 +95,20 @@ fn store(dir: &Path, manifest: &[u8]) -> KeyStore {
     Store::open_with(&format!("file://{}", dir.display()), []).unwrap().key("space", "key")
 }
 
+pub fn new_save(id: SaveId, parent: Option<SaveId>) -> NewSave {
+    NewSave {
+        id,
+        kind: SaveKind::End,
+        parent,
+        donor: None,
+        logged_head: None,
+        reuses: true,
+        format: SaveFormat::V2,
+        now_ms: 2,
+        keep_ms: KEEP_MS_DEFAULT,
+    }
+}
+
 /// A download creates nothing beside its directory. What it accepts can be exported, and can be the parent of
 /// a save that is whole.
 async fn is_restored(root: &Path, manifest: &[u8]) -> bool {
@@ -102,17 +121,7 @@ async fn is_restored(root: &Path, manifest: &[u8]) -> bool {
         return false;
     }
     key.export(ID, std::io::sink(), &progress).await.unwrap();
-    let new = NewSave {
-        id: SaveId { sequence: 2, ..ID },
-        kind: SaveKind::End,
-        parent: Some(ID),
-        donor: None,
-        logged_head: None,
-        reuses: true,
-        format: SaveFormat::V2,
-        now_ms: 2,
-        keep_ms: KEEP_MS_DEFAULT,
-    };
+    let new = new_save(SaveId { sequence: 2, ..ID }, Some(ID));
     // Without root, the modes may forbid reading.
     if let Ok(child) = key.save(&dir, &Exclude::default(), None, new, &progress).await {
         let downloaded = key.download(child.id, &root.join("child"), &progress).await;
@@ -122,8 +131,6 @@ async fn is_restored(root: &Path, manifest: &[u8]) -> bool {
 }
 
 pub fn run(input: &[u8]) -> bool {
-    static RUNTIME: LazyLock<Runtime> =
-        LazyLock::new(|| Builder::new_current_thread().enable_all().build().unwrap());
     let Some(manifest) = manifest(input) else { return false };
     let root = tempfile::tempdir_in("/dev/shm").unwrap();
     let is_restored = RUNTIME.block_on(is_restored(root.path(), &manifest));
@@ -131,13 +138,39 @@ pub fn run(input: &[u8]) -> bool {
     is_restored
 }
 
+fn node(id: u64, kind: u32, mode: u32, size: usize, target: &str) -> Vec<u8> {
+    encode((id, 0u32, kind, mode, 0u32, 0u32, 1_700_000_000i64, 5u32, size, target))
+}
+
+fn name(id: u64, number: u32, parent: u64, name: &str) -> Vec<u8> {
+    encode((id, 1u32, number, parent, name))
+}
+
+/// Listings of directories alone: chains, one wide directory, a long name, and a chain in which each
+/// directory has two names, so that its paths double with each level.
+pub fn extremes() -> Vec<(Vec<u8>, bool)> {
+    let listing = |count: usize, names: &dyn Fn(u64) -> Vec<Vec<u8>>| {
+        let directory = |id| std::iter::once(node(id, 0, 0o700, 0, "")).chain(names(id));
+        let mut items = vec![node(0, 0, 0o700, 0, "")];
+        items.extend((1..=count as u64).flat_map(directory));
+        let mut parts = vec![Vec::new(); 3];
+        parts.extend(items.chunks(200).map(|leaf| leaf.concat()));
+        parts.join(SEPARATOR)
+    };
+    let chain = |id| vec![name(id, 0, id - 1, "d")];
+    vec![
+        (listing(DEPTH_MAX, &chain), true),
+        (listing(DEPTH_MAX + 1, &chain), false),
+        (listing(2_000, &chain), false),
+        (listing(2_000, &|id| vec![name(id, 0, 0, &id.to_string())]), true),
+        (listing(1, &|id| vec![name(id, 0, 0, &"n".repeat(10_000))]), false),
+        (listing(100, &|id| vec![name(id, 0, id - 1, "a"), name(id, 1, id - 1, "b")]), false),
+    ]
+}
+
 /// A listing with every type of item and every kind of node, in one leaf and in several, with plain and with
 /// compressed data.
 pub fn seeds() -> Seeds {
-    let node = |id: u64, kind: u32, mode: u32, size: usize, target: &str| {
-        encode((id, 0u32, kind, mode, 0u32, 0u32, 1_700_000_000i64, 5u32, size, target))
-    };
-    let name = |id: u64, number: u32, parent: u64, name: &str| encode((id, 1u32, number, parent, name));
     let text = b"compress".repeat(512);
     let mut seeds = Vec::new();
     for (len, data) in [(4, b"data".to_vec()), (text.len(), compress(&text))] {
