@@ -95,6 +95,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "api",
             "backup",
             "controller",
+            "drone",
             "files",
             "guard",
             "keys",
