@@ -137,11 +137,11 @@ static void track(int fd, int created, int truncated, const char *path) {
     if (fd < 0 || fd >= FDS) return;
     struct stat st;
     if (fstat(fd, &st)) return;
+    fds[fd].ino = st.st_ino;
     if (S_ISDIR(st.st_mode)) {
         fds[fd].path = strdup(path);
         fds[fd].kind = 2;
     } else if (S_ISREG(st.st_mode)) {
-        fds[fd].ino = st.st_ino;
         fds[fd].kind = 1;
         if (created) record_path(CREATE, st.st_ino, 0, path);
         else if (truncated) record(TRUNCATE, st.st_ino, 0, 0, 0, 0, 0);
@@ -189,7 +189,7 @@ static struct tracked *of(int fd, int kind) {
     if (fd < 0 || fd >= FDS || fds[fd].kind != kind) return 0;
     int saved = errno;
     struct stat st;
-    int same = !fstat(fd, &st) && (kind == 1 ? S_ISREG(st.st_mode) && st.st_ino == fds[fd].ino : S_ISDIR(st.st_mode));
+    int same = !fstat(fd, &st) && st.st_ino == fds[fd].ino && (kind == 1 ? S_ISREG(st.st_mode) : S_ISDIR(st.st_mode));
     errno = saved;
     if (same) return &fds[fd];
     fds[fd].kind = 0;
