@@ -306,8 +306,7 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         election_timeout_max: ms(timing.lease()),
         max_payload_entries: 1024,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
-        // A follower that is further behind than a snapshot's worth gets a snapshot.
-        replication_lag_threshold: config.snapshot_every * 2,
+        // A follower that needs an entry older than these gets a snapshot.
         max_in_snapshot_log_to_keep: config.snapshot_every / 2,
         purge_batch_size: 256,
         install_snapshot_timeout: 600_000,

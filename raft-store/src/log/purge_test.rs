@@ -110,6 +110,38 @@ async fn a_read_that_a_purge_overtakes_returns_no_purged_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_read_for_replication_is_never_empty_and_never_skips_an_entry() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open(&dir, || Ok(()));
+    append_all(&mut log, 1, 0..10).await;
+    purge_and_wait(&mut log, id(7)).await;
+    for (start, end) in [(0, 5), (7, 10), (10, 12)] {
+        let error = log.limited_get_log_entries(start, end).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("lacks entry {start}")), "{error}");
+    }
+    assert_eq!(log.limited_get_log_entries(8, 10).await.unwrap().len(), 2);
+}
+
+#[test]
+fn a_truncation_does_not_overtake_a_read_from_disk() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
+    runtime.unwrap().block_on(async {
+        let dir = TempDir::new().unwrap();
+        let mut log = open(&dir, || Ok(()));
+        append_all(&mut log, 1, 0..10).await;
+        let mut log = reopen(&dir, log);
+        let mut reader = log.clone();
+        // The read waits for the only blocking thread until the truncation has had time to finish.
+        tokio::task::spawn_blocking(|| std::thread::sleep(std::time::Duration::from_millis(200)));
+        let (read, truncated) =
+            tokio::join!(biased; reader.limited_get_log_entries(5, 10), log.truncate_after(Some(id(4))));
+        truncated.unwrap();
+        assert_eq!(read.unwrap().len(), 5);
+        assert_eq!(ids(&mut log).await.len(), 5);
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_install_that_a_crash_interrupted_is_finished() {
     let dir = TempDir::new().unwrap();
     let mut log = open(&dir, || Ok(()));

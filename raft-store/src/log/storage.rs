@@ -69,12 +69,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let entries = self.read_aside(start, end, READ_ENTRIES_MAX, READ_BYTES_MAX).await?;
-        // Never a gap: what was purged meanwhile is for a snapshot to bring.
-        Ok(if entries.first().is_some_and(|first| first.log_id.index == start) {
-            entries
-        } else {
-            Vec::new()
-        })
+        // openraft forbids an empty result, and purges no entry that a stream may still read.
+        if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
+            return Err(io_error(format!("the log lacks entry {start}, which replication needs")));
+        }
+        Ok(entries)
     }
 }
 
@@ -163,6 +162,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
+        let _no_reads = self.shared.truncation.write().await;
         {
             let mut tail = self.shared.tail();
             // Committed entries are applied, or about to be. openraft never asks to remove them, because it compares

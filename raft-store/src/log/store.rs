@@ -82,6 +82,7 @@ impl LogStore {
             before_purge,
             purger: Mutex::default(),
             timer: IoTimer::default(),
+            truncation: Arc::default(),
         });
         let this = Self { shared: shared.clone() };
         this.refresh_last_stamp()?;
@@ -254,7 +255,12 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        let reading = tokio::task::spawn_blocking(move || this.read(start, end, entries_max, bytes_max));
+        // A read that begins during a truncation is of committed entries, and needs no guard.
+        let guard = self.shared.truncation.clone().try_read_owned();
+        let reading = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            this.read(start, end, entries_max, bytes_max)
+        });
         reading.await.map_err(io_error)?
     }
 

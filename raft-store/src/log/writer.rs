@@ -80,6 +80,9 @@ pub struct LogInner {
     /// The newest purge that is in progress.
     pub purger: Mutex<Option<std::thread::JoinHandle<()>>>,
     pub timer: IoTimer,
+    /// Shared by reads from disk, and exclusive for a truncation. openraft truncates without waiting for the reads
+    /// of a deposed leader's streams, which would find their entries gone.
+    pub truncation: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl LogInner {

@@ -216,9 +216,10 @@ impl RaftLogReader<Simulated> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let entries = self.0.seen.lock().read(start, end.min(start + READ_ENTRIES_MAX));
-        // Never a gap: what was purged meanwhile is for a snapshot to bring.
-        let follows = entries.first().is_some_and(|first| first.log_id.index == start);
-        Ok(if follows { entries } else { Vec::new() })
+        if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
+            return Err(io::Error::other(format!("the log lacks entry {start}, which replication needs")));
+        }
+        Ok(entries)
     }
 }
 
