@@ -4,6 +4,8 @@ use instant_acme::{Error, Problem};
 use std::time::Duration;
 
 const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
+/// Most characters that are quoted of a problem's type, and of its details.
+const QUOTED_CHARS_MAX: usize = 1024;
 
 /// The texts are shown to operators. They may quote the CA, so bound them before storing them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +41,11 @@ fn kind_of(problem: &Problem) -> &str {
 pub(crate) fn describe(problem: &Problem) -> String {
     let nested = problem.subproblems.iter().filter_map(|nested| nested.detail.as_deref());
     let details: Vec<_> = problem.detail.as_deref().into_iter().chain(nested).collect();
-    format!("the CA reports {}: {}", kind_of(problem), details.join("; "))
+    format!(
+        "the CA reports {:.QUOTED_CHARS_MAX$}: {:.QUOTED_CHARS_MAX$}",
+        kind_of(problem),
+        details.join("; ")
+    )
 }
 
 impl AcmeError {
@@ -80,5 +86,17 @@ impl From<Error> for AcmeError {
             )),
             other => Self::Refused(format!("the exchange with the CA failed: {other}")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_problem_is_quoted_in_part() {
+        let long = "x".repeat(100_000);
+        let problem = serde_json::from_value(serde_json::json!({"type": long, "detail": long})).unwrap();
+        assert!(describe(&problem).len() < 3 * QUOTED_CHARS_MAX);
     }
 }

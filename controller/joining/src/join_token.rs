@@ -9,6 +9,8 @@ const PREFIX: &str = "hfjoin1.";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 const PEM_LINE_BYTES: usize = 48;
+/// Most addresses in a token. `holdfast join` connects to all of them at once.
+const ADDRESSES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
@@ -42,6 +44,9 @@ impl JoinToken {
         let parts = text.split('.').map(|part| BASE64URL_NOPAD.decode(part.as_bytes()).ok());
         let [addresses, fingerprint, secret] = <[_; 3]>::try_from(parts.collect::<Option<Vec<_>>>()?).ok()?;
         let addresses: Vec<_> = String::from_utf8(addresses).ok()?.split(',').map(str::to_owned).collect();
+        if addresses.len() > ADDRESSES_MAX {
+            return None;
+        }
         addresses.iter().try_for_each(|address| check_host_port("address", address)).ok()?;
         Some(Self { addresses, fingerprint: fingerprint.try_into().ok()?, secret: secret.try_into().ok()? })
     }
@@ -91,6 +96,13 @@ mod tests {
             assert!(error.contains("must begin") || error.contains("incomplete"), "{error}");
             assert!(!error.contains(&token.secret()[..8]), "{error}");
         }
+    }
+
+    #[test]
+    fn a_token_with_too_many_addresses_is_refused() {
+        let token = |count| JoinToken::new(vec!["a:1".into(); count], &ca().certificate).unwrap().reveal();
+        assert!(JoinToken::parse(&token(ADDRESSES_MAX)).is_ok());
+        assert!(JoinToken::parse(&token(ADDRESSES_MAX + 1)).is_err());
     }
 
     #[test]

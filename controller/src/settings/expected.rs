@@ -13,8 +13,13 @@ impl Members {
     /// Reads `1=HOST:PORT,2=HOST:PORT`.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let wrong = |problem: String| FieldError::new("initial-cluster", problem);
+        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+        let count = parts.clone().count();
+        if !(1..=MEMBERS_MAX).contains(&count) {
+            return Err(wrong(format!("must have 1 to {MEMBERS_MAX} members, got {count}")));
+        }
         let mut members = BTreeMap::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        for part in parts {
             let member =
                 part.split_once('=').and_then(|(id, addr)| Some((id.trim().parse().ok()?, addr.trim())));
             let Some((id, addr)) = member.filter(|(id, _)| CHOSEN_IDS.contains(id)) else {
@@ -24,9 +29,6 @@ impl Members {
             if members.values().any(|other| other == addr) || members.insert(id, addr.to_owned()).is_some() {
                 return Err(wrong(format!("must name each id and address once, got {part:?} again")));
             }
-        }
-        if !(1..=MEMBERS_MAX).contains(&members.len()) {
-            return Err(wrong(format!("must have 1 to {MEMBERS_MAX} members, got {}", members.len())));
         }
         Ok(Self(members))
     }

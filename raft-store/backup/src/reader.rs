@@ -133,7 +133,7 @@ impl<R: Read> Reader<R> {
         let Header { format_level: level, program, .. } = &header;
         if *level != format0::LEVEL {
             check_level(*level, || {
-                format!("the backup was made at format level {level} by holdfast {program}")
+                format!("the backup was made at format level {level} by holdfast {program:.64}")
             })
             .map_err(|error| BackupError::Newer(error.to_string()))?;
         }
@@ -214,7 +214,7 @@ impl<R: Read> Reader<R> {
             let name = self.header.tables.get(&head[0]).map_or("without a name", String::as_str);
             let program = &self.header.program;
             return Err(BackupError::Newer(format!(
-                "the backup has rows of the table {name}, which this program does not know: it was made by holdfast {program}"
+                "the backup has rows of the table {name:.64}, which this program does not know: it was made by holdfast {program:.64}"
             )));
         };
         let key_bytes = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;

@@ -29,6 +29,10 @@ const LAST_BYTE_FACTOR: u32 = 0x6b90_83d9;
 const RESTARTS_FLAGS: u32 = 0xf000_0000;
 /// Largest block of a description that is read, in bytes: an index or a filter of a table of many GiB.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
+/// Most blocks that a metaindex lists, and their longest name in bytes. RocksDB writes about five short ones. Names
+/// share prefixes and blocks may overlap, so the cost would otherwise be quadratic.
+const BLOCKS_MAX: usize = 64;
+const NAME_BYTES_MAX: usize = 256;
 
 fn checksum(content: &[u8], last_byte: u8) -> u32 {
     (xxh3_64(content) as u32) ^ u32::from(last_byte).wrapping_mul(LAST_BYTE_FACTOR)
@@ -71,6 +75,9 @@ pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
         let own = usize::try_from(own).ok()?;
         let value = usize::try_from(value).ok()?;
         key.extend_from_slice(rows.get(..own)?);
+        if found.len() == BLOCKS_MAX || key.len() > NAME_BYTES_MAX {
+            return None;
+        }
         let mut handle = rows.get(own..own.checked_add(value)?)?;
         rows = rows.get(own + value..)?;
         let extent = (varint(&mut handle)?, varint(&mut handle)?);
@@ -188,6 +195,18 @@ mod tests {
         db.flush().unwrap();
         let file = db.live_files().unwrap().remove(0);
         dir.join(file.name.trim_start_matches('/'))
+    }
+
+    #[test]
+    fn a_metaindex_with_too_many_blocks_or_a_long_name_is_refused() {
+        // Each row keeps up to 16,383 bytes of the name before it, and appends to that.
+        let metaindex = |rows: usize, appended: u8| {
+            let row = [&[0xff, 0x7f, appended, 2][..], &vec![b'x'; appended.into()], &[0, 0]].concat();
+            listed(&[row.repeat(rows), vec![0; 4]].concat())
+        };
+        assert_eq!(metaindex(BLOCKS_MAX, 1).unwrap().len(), BLOCKS_MAX);
+        assert_eq!(metaindex(BLOCKS_MAX + 1, 1), None);
+        assert_eq!(metaindex(3, 100), None);
     }
 
     #[test]

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 /// Files of one snapshot.
 const SNAPSHOT_FILES_MAX: usize = 100_000;
+/// Longest name of a file, in bytes.
+const NAME_BYTES_MAX: usize = 255;
 
 /// One transfer at a time. A newer connection takes over from one that may be dead.
 #[derive(Default)]
@@ -178,6 +180,7 @@ pub fn read_header(frame: &[u8]) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
         return Err(io::Error::other(format!("a snapshot of {} files", header.files.len())));
     }
     if let Some((name, _)) = header.files.iter().find(|(name, _)| !is_plain_file_name(name)) {
+        let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
         return Err(io::Error::other(format!("a snapshot holds a file named {name:?}")));
     }
     Ok((header, meta))
@@ -195,5 +198,25 @@ async fn next_frame(frames: &mut Frames, cancelled: &CancellationToken) -> io::R
 }
 
 fn is_plain_file_name(name: &str) -> bool {
-    !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\\', '\0'])
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name != "."
+        && name != ".."
+        && !name.contains(['/', '\\', '\0'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::encoding::WireVote;
+
+    #[test]
+    fn a_long_file_name_is_refused_and_quoted_in_part() {
+        let read = |name_bytes| {
+            let vote = WireVote { term: 1, node: 1, committed: true };
+            let files = vec![("x".repeat(name_bytes), 0)];
+            read_header(&encode(&SnapshotHeader { vote, meta: (&SnapshotMeta::default()).into(), files }))
+        };
+        read(NAME_BYTES_MAX).unwrap();
+        assert!(read(1 << 20).unwrap_err().to_string().len() < 300);
+    }
 }

@@ -98,7 +98,7 @@ impl Contacts {
             return;
         };
         // Logged once: the numbers in it change all the time.
-        if refusals.insert(id, format!("it does not accept a snapshot: {why}")).is_none() {
+        if refusals.insert(id, format!("it does not accept a snapshot: {why:.1024}")).is_none() {
             tracing::error!(member = id, %why, "a member takes no snapshot");
         }
     }

@@ -6,6 +6,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
+/// Longest URL and version of a peer, in bytes. Every response has the leader's URL in a header.
+const TEXT_BYTES_MAX: usize = 512;
+
 #[derive(Default)]
 pub struct Directory {
     introduced: Mutex<BTreeMap<u64, (String, Versions)>>,
@@ -13,8 +16,11 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Records the URL of a peer's HTTP API, and its versions.
+    /// Records the URL of a peer's HTTP API, and its versions. Ignores both if one is too long.
     pub fn learn(&self, id: u64, url: &str, versions: &Versions) {
+        if url.len().max(versions.program.len()) > TEXT_BYTES_MAX {
+            return;
+        }
         let mut introduced = self.introduced.lock();
         let room = introduced.len() < PEERS_KNOWN_MAX || introduced.contains_key(&id);
         let is_known = introduced.get(&id).is_some_and(|known| known.0 == url && known.1 == *versions);
@@ -37,5 +43,18 @@ impl Directory {
     /// Changes whenever something new is learnt of a member.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_that_is_too_long_is_ignored() {
+        let directory = Directory::default();
+        directory.learn(1, "http://a", &Versions::own());
+        directory.learn(1, &"a".repeat(TEXT_BYTES_MAX + 1), &Versions::own());
+        assert_eq!(directory.url_of(1).as_deref(), Some("http://a"));
     }
 }

@@ -69,7 +69,7 @@ impl Versions {
 impl fmt::Display for Versions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { program, format_level_min: min, format_level_max: max, .. } = self;
-        write!(f, "holdfast {program}, which supports format levels {min} to {max}")
+        write!(f, "holdfast {program:.64}, which supports format levels {min} to {max}")
     }
 }
 
@@ -156,7 +156,7 @@ pub enum Refusal {
     /// The receiver is no member: its disk is new.
     #[error("it is waiting to be named by \"holdfast cluster init\" or \"holdfast cluster add\" (disk {0})")]
     Waiting(DiskIdentity),
-    #[error("it belongs to cluster {0}")]
+    #[error("it belongs to cluster {0:.64}")]
     OtherCluster(String),
     #[error("it is member {id} with disk {identity}")]
     OtherReceiver { id: u64, identity: DiskIdentity },
@@ -170,7 +170,7 @@ pub enum Refusal {
          rolled back"
     )]
     SetBack(u64),
-    #[error("{0}")]
+    #[error("{0:.1024}")]
     Other(String),
 }
 
