@@ -12,7 +12,7 @@ use crate::wire::SizeClass::Small;
 use crate::wire::{Reply, Request};
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_files::{COPY_MARKER, Folder};
+use holdfast_files::{COPY_MARKER, DirectoryUse, Folder, check_directory};
 use holdfast_state::files::{CopyReads, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_tables::codec::FORMAT_LEVEL_COPIES;
@@ -134,6 +134,10 @@ fn open_directory(
     };
     if let Some(why) = opening.refusal() {
         return Err(io::Error::other(why));
+    }
+    // A directory that has saves must serve them even if its disk has become read-only.
+    if opening.marker.is_none() {
+        check_directory(&disk.root, &[DirectoryUse::BuiltInStore]).map_err(io::Error::other)?;
     }
     let lock = disk.open()?;
     if read_marker(disk)? != opening.marker || disk.mount_point() != opening.mount_point {

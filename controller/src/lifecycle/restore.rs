@@ -6,6 +6,7 @@ use crate::settings::expected::Members;
 use clap::Parser;
 use holdfast_api::lease::parse_duration_ms;
 use holdfast_api::{FieldError, LeaseConfig};
+use holdfast_files::{DirectoryError, DirectoryUse, check_directory};
 use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 use serde_json::json;
 use std::path::PathBuf;
@@ -61,6 +62,9 @@ pub enum Failed {
     /// The backup or the data directory is not usable.
     #[error(transparent)]
     Restore(#[from] RestoreError),
+    /// A controller could not run on the file system of the data directory.
+    #[error("--data-dir is not usable: {0}")]
+    DataDir(#[from] DirectoryError),
 }
 
 impl Failed {
@@ -111,6 +115,7 @@ impl RestoreFlags {
             admin_digest: admin_secret.as_deref().map(access_secrets::digest),
             keeps_admins: self.keep_admin_tokens,
         };
+        check_directory(&options.data_dir, &[DirectoryUse::Controller])?;
         let restored = restore(&options).await?;
         Ok(if self.json { as_json(&options, &restored) } else { as_text(&options, &restored) })
     }

@@ -26,6 +26,7 @@ use holdfast_api::drone::MOUNT_BASE_LABEL;
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
 use holdfast_api::{DroneCondition, Labels, Offer};
+use holdfast_files::{DirectoryUse, check_directory};
 use holdfast_guard::open_files::{self, OpenFiles};
 use holdfast_guard::{
     Credentials, ISOLATED_PROCESSES_DEFAULT, ResourceLimits, own_memory_cgroups, precedence, prepare_groups,
@@ -73,6 +74,11 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
 
 /// The error says which setting cannot be used.
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
+    // Only at the first start: later the drone must adopt its backends even if the disk is full or read-only.
+    if !config.data_dir.join("backends").exists() {
+        check_directory(&config.data_dir, &[DirectoryUse::Drone])
+            .map_err(|error| format!("--data-dir is not usable: {error}"))?;
+    }
     let data_dir = DataDir::open(&config.data_dir).map_err(|e| e.to_string())?;
     let data_dir = data_dir.with_output_bytes_max(config.output_bytes_max);
     // Whether it is to be hidden from backends, and whether that is possible.

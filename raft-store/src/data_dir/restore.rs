@@ -172,9 +172,11 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
     }
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        // The command line sets the content of a mount point aside inside it.
-        let is_set_aside = name.to_string_lossy().starts_with("left-");
-        if !is_set_aside && !NOTHING.iter().any(|nothing| name == *nothing) {
+        // The command line sets the content of a mount point aside inside it, and a check of the file system that
+        // was killed leaves its scratch directory.
+        let is_ignored =
+            ["left-", ".holdfast-check-"].iter().any(|it| name.to_string_lossy().starts_with(it));
+        if !is_ignored && !NOTHING.iter().any(|nothing| name == *nothing) {
             return Err(RestoreError::DataDir(format!(
                 "{} is not empty (it contains {}): a restore only writes to a new data directory",
                 dir.display(),

@@ -99,6 +99,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     };
     let machine = Machine::new(&request, Some(ca.clone()));
     let mut problems = checks::local_problems(&layout, given, &machine, is_resumed).await;
+    problems.extend(checks::loopback_problem(machine.address, source));
     if machine.has(MachineRole::Drone) {
         problems.extend(terms.files_store.as_deref().and_then(|url| checks::store_problem(&layout, url)));
         if terms.isolates_backends {

@@ -1,7 +1,10 @@
 //! What `init` and `join` find out about this machine before they change it.
 
 use super::args::MachineArgs;
-use super::layout::{BACKEND_USER, CLUSTER_DATA, CONTROLLER_USER, Layout, PROXY_USER, SETTINGS, own_entries};
+use super::layout::{
+    BACKEND_USER, CLUSTER_DATA, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, DRONE_DATA, Layout,
+    PROXY_USER, SETTINGS, own_entries,
+};
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::can_hold;
@@ -10,6 +13,7 @@ use crate::common::{CliError, Out, beside_this};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
+use holdfast_files::{DirectoryUse, check_directory};
 use nix::unistd::Uid;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -133,7 +137,7 @@ pub(crate) async fn local_problems(
         problems.push(format!("--labels must have fewer than {LABELS_MAX} labels"));
     }
     problems.extend(port_problems(args, machine, is_resumed));
-    problems.extend(disk_problem(&layout.data));
+    problems.extend(disk_problem(&layout.data).or_else(|| file_system_problem(&layout.data, machine)));
     if machine.has(MachineRole::Drone) && args.runtime == "docker" {
         let engine = std::os::unix::net::UnixStream::connect(DOCKER_SOCKET);
         problems.extend(
@@ -246,6 +250,25 @@ fn disk_problem(data: &Path) -> Option<String> {
     }
 }
 
+/// Checks each directory by itself, because it may be a mount point.
+fn file_system_problem(data: &Path, machine: &Machine) -> Option<String> {
+    let directories = [
+        (MachineRole::Controller, CONTROLLER_DATA, DirectoryUse::Controller),
+        (MachineRole::Controller, CONTROLLER_FILES, DirectoryUse::BuiltInStore),
+        (MachineRole::Drone, DRONE_DATA, DirectoryUse::Drone),
+    ];
+    let mut used = directories.into_iter().filter(|(role, ..)| machine.has(*role));
+    let error = used.find_map(|(_, name, purpose)| check_directory(&data.join(name), &[purpose]).err())?;
+    Some(format!("{error}; use another file system, such as ext4 or XFS"))
+}
+
+/// Refuses a loopback `address` for a machine that reaches its cluster from another address, `source`.
+pub(crate) fn loopback_problem(address: IpAddr, source: IpAddr) -> Option<String> {
+    (address.is_loopback() && !source.is_loopback()).then(|| {
+        format!("other machines cannot reach the loopback address {address}; choose another --address, such as {source}")
+    })
+}
+
 /// The directory of a `file://` store.
 pub(crate) fn store_directory(url: &str) -> Option<PathBuf> {
     if !url.starts_with("file://") {
@@ -294,4 +317,18 @@ pub(crate) fn backup_problem(layout: &Layout, url: &str) -> Option<String> {
             user.uid
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cluster_on_loopback_is_joined_with_a_loopback_address() {
+        let problem =
+            |address: &str, source: &str| loopback_problem(address.parse().unwrap(), source.parse().unwrap());
+        assert!(problem("127.0.1.1", "10.0.0.2").unwrap().ends_with("such as 10.0.0.2"));
+        assert_eq!(problem("127.0.0.2", "127.0.0.1"), None);
+        assert_eq!(problem("10.0.0.3", "10.0.0.2"), None);
+    }
 }

@@ -17,6 +17,7 @@ use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_api::{Build, ControllerUrl};
 use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_files::{DirectoryUse, check_directory};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -247,7 +248,12 @@ fn disk(dir: &Path) -> Vec<Diagnosis> {
         }
         Err(error) => Grade::Fail.of("disk space", format!("{}: {error}", dir.display())),
     };
-    vec![syncs, free]
+    let uses = [DirectoryUse::Controller, DirectoryUse::BuiltInStore, DirectoryUse::Drone];
+    let operations = match check_directory(dir, &uses) {
+        Ok(()) => Grade::Ok.of("file system", "it has renames, syncs, locks, hard links and sockets"),
+        Err(error) => Grade::Fail.of("file system", error.to_string()),
+    };
+    vec![operations, syncs, free]
 }
 
 /// How long it takes to write a page durably, for some pages in a row.
