@@ -106,7 +106,15 @@ pub use system::raft_thread::disk_waits;
 /// The disk of a data directory, whether its replica runs or not.
 pub mod disk {
     pub use crate::data_dir::leftovers::remove_leftovers;
-    pub use crate::system::disk_space::{DISK_RESERVE_BYTES_DEFAULT, free_bytes, has_room, is_out_of_space};
+    pub use crate::data_dir::lock::has_log;
+    pub use crate::system::disk_space::{
+        DISK_RESERVE_BYTES_DEFAULT, check_writable, free_bytes, is_read_only, is_write_refused,
+    };
+}
+
+/// The hosts of peer addresses and URLs.
+pub mod address {
+    pub use crate::identity::address::{host, is_local_host, url_host};
 }
 
 /// How the process shares its open files with the replica.

@@ -13,6 +13,7 @@ use crate::replica::Replica;
 use crate::rocksdb::open_files;
 use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
+use crate::system::disk_space::is_write_refused;
 use crate::transport::contradiction::{contradicts, snapshot_contradicts};
 use crate::transport::early_election::witness;
 use crate::transport::empty_append_delay::Hurries;
@@ -342,7 +343,12 @@ impl PeerServer {
             Ok(reply) => reply,
             Err(error) => {
                 tracing::warn!(from, %error, "a snapshot did not arrive whole");
-                SnapshotReply::Failed(error.to_string())
+                let why = error.to_string();
+                if is_write_refused(&why) {
+                    // Otherwise the leader would send it again at once, for as long as the disk refuses it.
+                    self.replica.life.fail(format!("a snapshot cannot be stored: {why}"));
+                }
+                SnapshotReply::Failed(why)
             }
         };
         frames.send(Bytes::from(encode(&reply))).await

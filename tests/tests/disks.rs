@@ -1,5 +1,8 @@
 //! Slow, full and failing disks under real controllers.
 
+mod file_systems;
+mod refused_writes;
+
 use crate::support::{mount_or_skip, not_ready_reason};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;

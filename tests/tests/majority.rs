@@ -141,6 +141,26 @@ async fn status_says_that_all_addresses_have_changed_and_moves_end_it() {
     assert_eq!(cluster.info().await.cluster_id, cluster_id);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loopback_address_is_refused_beside_a_controller_on_another_machine() {
+    let mut hosts = Hosts::make(3, 0);
+    hosts.members[0].process.set_flag("--peer-listen", "0.0.0.0:7200");
+    hosts.members[2].process.set_flag("--advertise-url", "http://127.0.1.1:7100");
+    hosts.start(&[0, 1, 2]);
+    join_all((0..3).map(|at| hosts.wait_answers(at))).await;
+    let first = &hosts.members[0];
+    let second = hosts.members[1].peer_addr();
+    let mixed = format!("127.0.0.1:7200,{second}");
+    first.cli(&["cluster", "init", "--members", &mixed]).await.refused(&["127.0.0.1:7200", "cannot reach"]);
+
+    first.cli(&["cluster", "init", "--members", "127.0.0.1:7200"]).await.ok();
+    first.cli(&["cluster", "add", &second]).await.refused(&["127.0.0.1:7200", "cluster move"]);
+    first.cli(&["cluster", "move", "1", &first.peer_addr()]).await.ok();
+    let third = hosts.members[2].peer_addr();
+    first.cli(&["cluster", "add", &third]).await.refused(&["it advertises http://127.0.1.1:7100"]);
+    assert_eq!(hosts.add(0, 1).await, 2);
+}
+
 /// Each controller listens on all addresses of its host, so a loopback address leads to a controller on every host.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_only_the_leader_reaches_is_refused() {

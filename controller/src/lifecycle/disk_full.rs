@@ -1,6 +1,7 @@
-//! Waits for disk space after a write has failed for want of it.
+//! Waits for a disk that has refused a write: it lacks bytes or inodes, a quota or the file size limit is reached, or
+//! it is read-only.
 //!
-//! Such a write ends the replica, because no one knows what is on disk. Once there is space, the program starts again
+//! Such a write ends the replica, because no one knows what is on disk. Once a trial write succeeds, the program starts again
 //! from what was synced, by `exec` under the same process id. That releases everything that RocksDB and the runtime
 //! held, locks included, since every descriptor is close-on-exec. Until then this process answers on its address why it
 //! does not serve.
@@ -11,48 +12,54 @@ use crate::routes::cluster::metrics::Scrape;
 use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
 use axum::Router;
-use holdfast_raft_store::disk::{free_bytes, has_room, remove_leftovers};
+use holdfast_api::backoff::Backoff;
+use holdfast_raft_store::disk::{
+    check_writable, free_bytes, has_log, is_read_only, is_write_refused, remove_leftovers,
+};
+use parking_lot::Mutex;
 use std::future::Future;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// How often free space is checked.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// Pauses between trial writes.
+const TRIAL_PAUSES: Backoff = Backoff::from_ms(250, 2_000);
+/// The shortest wait before each restart in a row. A trial can succeed although the replica's larger writes fail.
+const RESTART_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
+/// A replica that has run this long begins with the shortest pause again.
+const RECOVERED_AFTER: Duration = Duration::from_secs(60);
+/// Carries the number of restarts in a row across `exec`. It is no setting.
+const RESTARTS_VARIABLE: &str = "_HOLDFAST_DISK_RESTARTS";
 
-/// Waits until there is space, and returns true; or until `stop` resolves, and returns false.
-pub async fn wait(settings: &Settings, reason: &str, stop: impl Future<Output = ()>) -> bool {
-    tracing::error!(%reason, dir = %settings.store.data_dir.display(), "waiting for disk space");
-    holdfast_logging::notify_started("waiting for disk space");
-    let dir = settings.store.data_dir.clone();
-    let reserve = settings.store.disk_reserve_bytes;
-    let space = async {
-        let mut has_leftovers = true;
-        loop {
-            // An unfinished snapshot may take the space that this replica needs. It can't be deleted while the ended
-            // replica still holds the directory, which takes a moment.
-            if has_leftovers {
-                match remove_leftovers_in(&dir).await {
-                    Ok(()) => has_leftovers = false,
-                    Err(error) => tracing::debug!(%error, "unfinished snapshots are not deleted yet"),
-                }
-            }
-            match has_room(&dir, reserve) {
-                Ok(true) => return,
-                Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "the free disk space can't be read"),
-            }
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
-    };
+/// Returns true if waiting may end the failure. A first start on a read-only file system is a wrong setting.
+pub fn can_wait(settings: &Settings, failure: &str) -> bool {
+    is_write_refused(failure) && (has_log(&settings.store.data_dir) || !is_read_only(failure))
+}
+
+/// Returns how many restarts in a row have preceded the failure of a replica that has run for `uptime`.
+pub fn recent_restarts(uptime: Duration) -> u32 {
+    let inherited = std::env::var(RESTARTS_VARIABLE).ok().and_then(|count| count.parse().ok());
+    inherited.filter(|_| uptime < RECOVERED_AFTER).unwrap_or(0)
+}
+
+/// Waits until the disk accepts writes, and returns true; or until `stop` resolves, and returns false.
+pub async fn wait(settings: &Settings, failure: &str, restarts: u32, stop: impl Future<Output = ()>) -> bool {
+    let pause = RESTART_PAUSES.pause(restarts);
+    let dir = settings.store.data_dir.display();
+    tracing::error!(reason = %failure, %dir, ?pause, "waiting until the disk accepts writes");
+    holdfast_logging::notify_started("waiting until the disk accepts writes");
+    let reason = Arc::new(Mutex::new(failure.to_owned()));
+    let space = until_writable(settings, pause, |cause| {
+        tracing::warn!(cause, "the disk still refuses writes");
+        *reason.lock() = format!("{failure}; the disk still refuses writes: {cause}");
+    });
     let served = async {
         match TcpListener::bind(settings.listen).await {
             Ok(listener) => {
                 let never = CancellationToken::new();
-                let router = access::guard(router(settings, reason), Arc::default(), settings, None);
+                let router = access::guard(router(settings, reason.clone()), Arc::default(), settings, None);
                 let tls = settings.tls.api.clone();
                 listener::serve(listener, tls, router, Limits::of_process(), never).await;
             }
@@ -70,12 +77,38 @@ pub async fn wait(settings: &Settings, reason: &str, stop: impl Future<Output = 
     }
 }
 
-async fn remove_leftovers_in(dir: &Path) -> std::io::Result<()> {
-    let dir = dir.to_owned();
-    tokio::task::spawn_blocking(move || remove_leftovers(&dir)).await.map_err(std::io::Error::other)?
+/// Returns after `first_pause`, once a trial write succeeds. Reports each change of the cause of failure.
+async fn until_writable(settings: &Settings, first_pause: Duration, report: impl Fn(&str)) {
+    let dir = &settings.store.data_dir;
+    let reserve = settings.store.disk_reserve_bytes;
+    let had_log = has_log(dir);
+    let mut pauses = TRIAL_PAUSES;
+    let mut reported = String::new();
+    tokio::time::sleep(first_pause).await;
+    loop {
+        let dir = dir.clone();
+        let trial = tokio::task::spawn_blocking(move || {
+            // The disk may be unmounted for a repair. Its mount point must not become a new data directory.
+            if had_log && !has_log(&dir) {
+                return Err("the data directory has lost its files; mount its disk".to_owned());
+            }
+            // An unfinished snapshot may take the space that this replica needs. It can't be deleted while the ended
+            // replica still holds the directory, which takes a moment.
+            if let Err(error) = remove_leftovers(&dir) {
+                tracing::debug!(%error, "unfinished snapshots are not deleted yet");
+            }
+            check_writable(&dir, reserve)
+        });
+        let Err(cause) = trial.await.unwrap_or_else(|error| Err(error.to_string())) else { return };
+        if cause != reported {
+            report(&cause);
+            reported = cause;
+        }
+        tokio::time::sleep(pauses.next_pause()).await;
+    }
 }
 
-fn router(settings: &Settings, reason: &str) -> Router {
+fn router(settings: &Settings, reason: Arc<Mutex<String>>) -> Router {
     let dir = settings.store.data_dir.clone();
     let reserve = settings.store.disk_reserve_bytes;
     let metrics = move |scrape: &mut Scrape, reason: &str| {
@@ -86,16 +119,18 @@ fn router(settings: &Settings, reason: &str) -> Router {
         }
         scrape.gauge("disk_reserve_bytes", "Bytes to keep free", reserve);
     };
-    let reason = reason.to_owned();
-    not_serving::router(move || reason.clone(), metrics)
+    not_serving::router(move || reason.lock().clone(), metrics)
 }
 
 /// Executes this program again with the same arguments. Returns only if that fails.
-pub fn restart() -> std::io::Error {
-    tracing::info!("there is disk space again; restarting");
+pub fn restart(restarts: u32) -> std::io::Error {
+    tracing::info!("the disk accepts writes again; restarting");
     holdfast_logging::flush();
     match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Ok(program) => std::process::Command::new(program)
+            .args(std::env::args_os().skip(1))
+            .env(RESTARTS_VARIABLE, restarts.saturating_add(1).to_string())
+            .exec(),
         Err(error) => error,
     }
 }

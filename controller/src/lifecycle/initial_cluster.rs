@@ -49,15 +49,16 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
         format_level_max: None,
         admin_digest,
     };
-    let mut silent = None;
+    let mut logged = None;
     tokio::time::sleep(LISTEN_FIRST).await;
     while !waiting.is_expected() {
         match waiting.init(&request).await {
             Ok(_) | Err(InitError::AlreadyInitialised { .. }) => return Ok(()),
             Err(InitError::Busy) => {}
             Err(InitError::NoAnswer { addr, why }) => {
-                if silent.replace(addr.clone()).as_ref() != Some(&addr) {
-                    tracing::info!("--initial-cluster: waiting for {addr}: {why}");
+                let line = format!("--initial-cluster: waiting for {addr}: {why}");
+                if logged.replace(line.clone()).as_ref() != Some(&line) {
+                    tracing::info!("{line}");
                 }
             }
             // Above all, a member that belongs to a cluster: this controller has lost its disk.

@@ -1,4 +1,4 @@
-//! The life of the process: restore, wait for a cluster, serve, wait for disk space.
+//! The life of the process: restore, wait for a cluster, serve, wait for a disk that refuses writes.
 
 pub mod disk_full;
 pub mod initial_cluster;

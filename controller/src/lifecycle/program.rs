@@ -12,6 +12,7 @@ use holdfast_api::Build;
 use holdfast_raft_store::OpenError;
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code of wrong use.
@@ -83,11 +84,15 @@ fn create_private_files() {
 
 /// Ignores SIGHUP, so that a closing terminal does not end a replica. The program that `disk_full::restart` executes inherits
 /// that. With TLS the signal is received later, and certificates are read again.
-fn ignore_hangup() {
+///
+/// Also ignores SIGXFSZ, so that a write beyond the file size limit fails instead of ending the process.
+fn ignore_signals() {
     use nix::sys::signal::{SigHandler, Signal, signal};
-    // SAFETY: no handler is installed, so none of our code runs when the signal comes.
-    if let Err(error) = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) } {
-        print_error(&format_args!("SIGHUP cannot be ignored: {error}"));
+    for ignored in [Signal::SIGHUP, Signal::SIGXFSZ] {
+        // SAFETY: no handler is installed, so none of our code runs when the signal comes.
+        if let Err(error) = unsafe { signal(ignored, SigHandler::SigIgn) } {
+            print_error(&format_args!("{ignored} cannot be ignored: {error}"));
+        }
     }
 }
 
@@ -110,7 +115,7 @@ async fn stop() {
 
 /// Runs `holdfast-controller` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
-    ignore_hangup();
+    ignore_signals();
     if let [_, first, data_dir] = &Vec::from_iter(std::env::args_os())[..]
         && first == "export"
     {
@@ -146,13 +151,14 @@ pub fn run_program() -> ExitCode {
     }
     // One listener for both phases: a new one would miss a signal sent while a failed replica closed.
     let stop = stop().shared();
+    let started = Instant::now();
     let served = runtime.block_on(serve(settings.clone(), stop.clone()));
     match served {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is_out_of_space() => {
-            print_error(&error);
-            if runtime.block_on(disk_full::wait(&settings, &error.to_string(), stop)) {
-                let error = disk_full::restart();
+        Err(error) if disk_full::can_wait(&settings, &error.to_string()) => {
+            let restarts = disk_full::recent_restarts(started.elapsed());
+            if runtime.block_on(disk_full::wait(&settings, &error.to_string(), restarts, stop)) {
+                let error = disk_full::restart(restarts);
                 return fail(&format_args!("cannot restart: {error}"));
             }
             ExitCode::SUCCESS

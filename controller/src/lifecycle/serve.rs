@@ -8,8 +8,8 @@ use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
 use futures::future::OptionFuture;
 use holdfast_api::FieldError;
+use holdfast_files::{DirectoryError, DirectoryUse, check_directory};
 use holdfast_logging::notify_started;
-use holdfast_raft_store::disk::is_out_of_space;
 use holdfast_raft_store::{OpenError, Opened, Store};
 use std::future::Future;
 use std::net::SocketAddr;
@@ -32,6 +32,9 @@ pub enum ServeError {
     /// The replica can't be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The file system of the data directory refuses an operation that the replica needs.
+    #[error("--data-dir is not usable: {0}")]
+    DataDir(#[from] DirectoryError),
     /// The data directory is not what a flag says.
     #[error("--{0}")]
     Unexpected(#[from] FieldError),
@@ -47,17 +50,6 @@ pub enum ServeError {
     Failed(String),
 }
 
-impl ServeError {
-    /// Whether there was too little disk space. [`crate::lifecycle::disk_full`] waits for more.
-    pub fn is_out_of_space(&self) -> bool {
-        match self {
-            Self::Failed(why) => is_out_of_space(why),
-            Self::Open(OpenError::Storage { error, .. }) => is_out_of_space(error),
-            _ => false,
-        }
-    }
-}
-
 /// Serves until `stop`. Then hands over leadership, drains requests and drones, and closes the store.
 pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
     // Bind first, so that nothing is opened if the address is in use. Listen only when ready to respond, so
@@ -65,6 +57,8 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
     let listen = settings.listen;
     let cannot_listen = |error| ServeError::Listen { addr: listen, error };
     let socket = bound(listen).map_err(cannot_listen)?;
+    // At every start, since the directory may have moved to another file system.
+    check_directory(&settings.store.data_dir, &[DirectoryUse::Controller])?;
     let mut stop = std::pin::pin!(stop);
     let (listener, store) = match Store::open(settings.store.clone()).await? {
         Opened::Member(store) => {
@@ -98,7 +92,7 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
             notify_started("waiting for \"holdfast cluster init\" or \"holdfast cluster add\"");
             let is_member = waiting::wait(&waiting, &settings, waiting_listener, &mut stop).await;
             waiting.close().await;
-            if !is_member {
+            if !is_member.map_err(ServeError::Failed)? {
                 return Ok(());
             }
             let store = Store::open_member(settings.store.clone()).await?;

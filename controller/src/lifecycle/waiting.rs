@@ -28,13 +28,14 @@ use tokio_util::sync::CancellationToken;
 /// How long requests in flight may take to finish once this controller is a member.
 const FINISH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Returns true once this controller is a member of a cluster, or false if `stop` resolves first.
+/// Returns true once this controller is a member of a cluster, or false if `stop` resolves first. An error
+/// says why its disk has failed.
 pub async fn wait(
     waiting: &Waiting,
     settings: &Settings,
     listener: TcpListener,
     stop: impl Future<Output = ()>,
-) -> bool {
+) -> Result<bool, String> {
     let finish = CancellationToken::new();
     let (router, endpoints) = router(&waiting.downgrade());
     let router = access::guard(router, endpoints, settings, None);
@@ -43,10 +44,11 @@ pub async fn wait(
         std::pin::pin!(listener::serve(listener, tls, router, Limits::of_process(), finish.clone()));
     let named = tokio::select! {
         // The server ends only after `finish`.
-        () = &mut server => return false,
-        () = waiting.named() => true,
-        () = stop => false,
-        () = ask_until_admitted(settings) => false,
+        () = &mut server => return Ok(false),
+        () = waiting.named() => Ok(true),
+        reason = waiting.failed() => Err(reason),
+        () = stop => Ok(false),
+        () = ask_until_admitted(settings) => Ok(false),
         never = initial_cluster::form(waiting, settings) => match never {},
     };
     finish.cancel();

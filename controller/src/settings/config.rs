@@ -1,9 +1,10 @@
 //! The flags of `holdfast-controller`, and the settings that follow from them.
 
 use crate::server::tls::{Tls, TlsFlags};
+use crate::settings::addresses::{ListenFlag, advertise_url, check_specified};
 use crate::settings::expected::{Expected, Members};
 use clap::{Parser, ValueEnum};
-use holdfast_api::address::{advertised_url, check_host_port};
+use holdfast_api::address::check_host_port;
 use holdfast_api::key_url::check_key_domain;
 use holdfast_api::names::check_cluster;
 use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
@@ -11,11 +12,10 @@ use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_copies::ReplicaSettings;
 use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
 use holdfast_logging::{Filter, Format};
-use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
+use holdfast_raft_store::disk::{DISK_RESERVE_BYTES_DEFAULT, has_log};
 use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
 use holdfast_settings::{
-    ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
-    with_shared_config,
+    ControllerAccess, checked, duration_ms, duration_text, number, size_bytes, size_text, with_shared_config,
 };
 use holdfast_state::backends::TERMINATED_KEEP_MS_DEFAULT;
 use reqwest::Url;
@@ -70,16 +70,16 @@ pub struct Flags {
     )]
     files_scrub_every_ms: u64,
     /// Address to serve HTTP on
-    #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("listen"))]
-    listen: SocketAddr,
+    #[arg(long, value_name = "HOST:PORT", value_parser = ListenFlag::parser("listen"))]
+    listen: ListenFlag,
     /// Additional address that serves only /pub, for clients on the internet
-    #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("pub-listen"))]
-    pub_listen: Option<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = ListenFlag::parser("pub-listen"))]
+    pub_listen: Option<ListenFlag>,
     /// Address to listen on for the other controllers
-    #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("peer-listen"))]
-    peer_listen: SocketAddr,
+    #[arg(long, value_name = "HOST:PORT", value_parser = ListenFlag::parser("peer-listen"))]
+    peer_listen: ListenFlag,
     /// URL at which clients, drones and the other controllers reach this one [default: http(s):// and --listen]
-    #[arg(long, value_name = "URL", value_parser = |url: &str| advertised_url("advertise-url", url))]
+    #[arg(long, value_name = "URL", value_parser = advertise_url)]
     advertise_url: Option<String>,
     /// Address at which the other controllers reach --peer-listen; --join sends it to them [default: --peer-listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
@@ -372,14 +372,22 @@ impl Flags {
 
     /// Fills in what follows from other flags, and checks that they fit together.
     pub fn settle(self) -> Result<Settings, FieldError> {
-        let Self { listen, peer_listen, .. } = self;
+        // A member must be able to restart, and its cluster may well be on one machine.
+        if !has_log(&self.data_dir) {
+            let mut listeners = [&self.listen, &self.peer_listen].into_iter().chain(&self.pub_listen);
+            listeners.try_for_each(ListenFlag::check_name)?;
+            check_specified(self.advertise_url.as_deref(), self.advertise_peer.as_deref())?;
+        }
+        let listen = self.listen.addr;
+        let peer_listen = self.peer_listen.addr;
+        let pub_listen = self.pub_listen.map(|public| public.addr);
         if listen == peer_listen && listen.port() != 0 {
             return Err(FieldError::new(
                 "peer-listen",
                 format!("must differ from --listen, got {listen} for both"),
             ));
         }
-        if let Some(public) = self.pub_listen.filter(|own| own.port() != 0)
+        if let Some(public) = pub_listen.filter(|own| own.port() != 0)
             && [listen, peer_listen].contains(&public)
         {
             let problem = format!("must differ from --listen and --peer-listen, got {public} again");
@@ -463,7 +471,7 @@ impl Flags {
                 peer_tls: tls.peers.clone(),
             },
             listen,
-            pub_listen: self.pub_listen,
+            pub_listen,
             advertise_url,
             controllers_tls: Some(self.join_access.tls()?),
             join: self.join_access.authorise(self.join)?,
@@ -532,6 +540,30 @@ mod tests {
         assert_eq!(behind_a_proxy.advertise_url, "https://a.example");
         let joining = complete(&["--join=http://a:1/, https://secret@b:2"]).unwrap();
         assert_eq!(format!("{:?}", joining.join), "[\"http://a:1\", \"https://b:2\"]");
+    }
+
+    #[test]
+    fn an_advertised_url_becomes_ascii() {
+        let url = |flag| complete(&[flag]).unwrap().store.advertise_url;
+        assert_eq!(
+            url("--advertise-url=http://bücher.test:7101/ä/"),
+            "http://xn--bcher-kva.test:7101/%C3%A4"
+        );
+        assert_eq!(url("--advertise-url=http://A.test:80"), "http://A.test:80");
+    }
+
+    #[test]
+    fn an_unspecified_address_is_not_advertised_but_a_member_still_starts() {
+        let member = tempfile::tempdir().unwrap();
+        std::fs::create_dir(member.path().join("log")).unwrap();
+        let data_dir = format!("--data-dir={}", member.path().display());
+        for flag in
+            ["--advertise-url=http://0.0.0.0:1", "--advertise-url=http://[::]", "--advertise-peer=[::]:1"]
+        {
+            let error = complete(&[flag]).unwrap_err();
+            assert!(error.contains("must have an address at which others reach"), "{error}");
+            complete(&[flag, &data_dir]).unwrap();
+        }
     }
 
     #[test]

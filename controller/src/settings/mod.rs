@@ -1,5 +1,6 @@
 //! The flags of a controller, and what follows from them.
 
+mod addresses;
 pub mod config;
 pub mod expected;
 pub mod key_hosts;

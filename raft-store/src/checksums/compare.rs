@@ -269,8 +269,9 @@ async fn keep_note(
             tokio::task::spawn_blocking(move || checksum_notes::write_note(&dir, to_write.as_ref())).await;
         match written.map_err(std::io::Error::other).and_then(|written| written) {
             Ok(()) => *unwritten = false,
-            // The note stays in memory, and the next look writes it again.
-            Err(error) => tracing::error!(%error, "what is known of checksums can't be written to disk"),
+            Err(error) if wanted != note => tracing::error!(%error, "failed to persist the checksum state"),
+            // The note stays in memory, and each later look tries again without another log line.
+            Err(_) => {}
         }
     }
     wanted

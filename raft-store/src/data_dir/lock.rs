@@ -19,6 +19,11 @@ const NOT_THE_OWNER: u32 = 0o077;
 /// Marks a directory that all users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
+/// Returns true if a process has started on this data directory before, or a restore has written it.
+pub fn has_log(dir: &Path) -> bool {
+    dir.join("log").exists()
+}
+
 /// Makes the data directory if it is missing, and locks it until the file is dropped. Only an empty one is made private here: a
 /// restore must not change the mode of a directory that it then refuses.
 pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {

@@ -1,6 +1,7 @@
 //! Changes of the membership that an operator asks for: add, move, remove.
 
 use super::hand_over::hand_over;
+use super::loopback::{MemberAddresses, check_reachable};
 use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::election::run::Elector;
@@ -159,6 +160,7 @@ impl Present<'_> {
         }
         let Identified { identity, naming, versions } =
             answer.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
+        self.check_loopback(&peer_addr).await?;
         if let Some((id, _)) = self.nodes.iter().find(|(_, node)| node.identity == identity) {
             return Ok(self.unchanged(*id));
         }
@@ -190,6 +192,27 @@ impl Present<'_> {
         let node = BTreeMap::from([(id, Member { peer_addr, identity })]);
         self.write(ChangeMembers::AddNodes(node)).await?;
         Ok(MemberChanged { id, role: MemberRole::Learner, changed: true })
+    }
+
+    /// Checks that the members and a new one at `peer_addr` can reach each other as far as loopback is concerned.
+    /// A move is not checked, since a cluster leaves loopback one member at a time.
+    async fn check_loopback(&self, peer_addr: &str) -> Result<(), MemberError> {
+        let replica = self.replica;
+        let peer_listen = replica.config.peer_listen;
+        if peer_listen.ip().to_canonical().is_loopback()
+            && let Some(own) = self.nodes.get(&replica.id())
+        {
+            // Only to resolve this member's own name, which it never dials otherwise.
+            let _ = check_leads_to(replica, replica.id(), own).await;
+        }
+        let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
+            peer_addr: &node.peer_addr,
+            url: replica.endpoint.directory.url_of(*id),
+            peer_listen: (*id == replica.id()).then_some(peer_listen),
+        });
+        let all =
+            Vec::from_iter(members.chain([MemberAddresses { peer_addr, url: None, peer_listen: None }]));
+        check_reachable(&all).map_err(|problem| MemberError::invalid("peer_addr", problem))
     }
 
     /// Changes the address of a member.

@@ -13,6 +13,7 @@
 //! emptied: nothing was served yet. After step 4 a restarted coordinator continues by itself. Only the coordinator
 //! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
 
+use super::loopback::{MemberAddresses, check_reachable};
 use super::waiting::{Waiting, WaitingInner};
 use crate::identity::naming::{
     CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
@@ -204,6 +205,12 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
             cluster_id: began.cluster_id.clone(),
         });
     }
+    let addresses = members.iter().enumerate().map(|(at, peer_addr)| MemberAddresses {
+        peer_addr,
+        url: (at == own).then(|| here.config.advertise_url.clone()),
+        peer_listen: (at == own).then_some(here.config.peer_listen),
+    });
+    check_reachable(&Vec::from_iter(addresses)).map_err(|problem| invalid("members", problem))?;
     let cluster_id = match &began {
         Some(began) => began.cluster_id.clone(),
         None => format!("{:032x}", rand::random::<u128>()),

@@ -35,5 +35,6 @@ pub mod changes;
 pub mod duties;
 pub mod hand_over;
 pub mod init;
+mod loopback;
 pub mod reachability;
 pub mod waiting;

@@ -7,10 +7,11 @@
 use crate::api::{OpenError, StoreConfig, storage};
 use crate::cluster_view::checksums::Checksums;
 use crate::data_dir::lock::lock_whole_dir;
-use crate::identity::address::host;
+use crate::identity::address::{host, is_local_url};
 use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
 use crate::raft::stamper::Stamper;
+use crate::system::lifetime::Lifetime;
 use crate::transport::certificates;
 use crate::transport::frames::reply;
 use crate::transport::opening::Openings;
@@ -25,7 +26,6 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 /// Connections of other processes at once.
 const CONNECTIONS_MAX: usize = 64;
@@ -62,8 +62,7 @@ pub struct WaitingInner {
     openings: Openings,
     /// Held while an init is coordinated here.
     pub initiating: tokio::sync::Mutex<()>,
-    cancel: CancellationToken,
-    tasks: TaskTracker,
+    life: Lifetime,
     _lock: File,
     /// Cancelled when everything above is dropped. Fields are dropped in this order, so it is the last one.
     closed: DropGuard,
@@ -108,13 +107,12 @@ impl Waiting {
             is_expected: AtomicBool::new(false),
             openings: Openings::new(config.peer_tls.clone()),
             initiating: tokio::sync::Mutex::default(),
-            cancel: CancellationToken::new(),
-            tasks: TaskTracker::new(),
+            life: Lifetime::default(),
             _lock: lock,
             closed: CancellationToken::new().drop_guard(),
         });
         tracing::warn!(disk = %shared.log.disk().identity, "{}", shared.reason());
-        shared.tasks.spawn(run(shared.clone(), listener));
+        shared.life.tasks.spawn(run(shared.clone(), listener));
         Ok(Some(Self { shared }))
     }
 
@@ -138,10 +136,15 @@ impl Waiting {
         self.shared.named().await;
     }
 
+    /// Resolves with the reason when the name could not be stored. RocksDB then accepts no write until it is opened again.
+    pub async fn failed(&self) -> String {
+        self.shared.life.failed().await
+    }
+
     /// Stops waiting and closes the data directory, so that it can be opened as the member that it is now. Waits until the
     /// last clone is dropped: an init that is in progress ends first, which takes a few seconds at most.
     pub async fn close(self) {
-        let WaitingInner { cancel, tasks, log, closed, .. } = &*self.shared;
+        let WaitingInner { life: Lifetime { cancel, tasks, .. }, log, closed, .. } = &*self.shared;
         let closed = closed.token().clone();
         cancel.cancel();
         tasks.close();
@@ -181,8 +184,8 @@ impl WaitingInner {
     /// Names this disk, unless it has another name, and gives the one that it has.
     pub async fn name(&self, naming: Naming) -> io::Result<Naming> {
         let log = self.log.clone();
-        let held =
-            tokio::task::spawn_blocking(move || log.name(&naming)).await.map_err(io::Error::other)??;
+        let held = tokio::task::spawn_blocking(move || log.name(&naming)).await.map_err(io::Error::other)?;
+        let held = held.inspect_err(|error| self.life.fail(format!("its name cannot be stored: {error}")))?;
         self.naming.send_replace(Some(held.clone()));
         Ok(held)
     }
@@ -195,7 +198,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
             accepted = listener.accept() => accepted,
             // It no longer waits. If it still said so, a leader would name it again and again.
             () = shared.named() => return,
-            () = shared.cancel.cancelled() => return,
+            () = shared.life.cancel.cancelled() => return,
         };
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
@@ -212,7 +215,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
         };
         let serving = shared.clone();
         // Not cancelled, because the process that has named this one waits for the answer.
-        shared.tasks.spawn(async move {
+        shared.life.tasks.spawn(async move {
             if let Err(error) = serve(&serving, stream, from).await {
                 tracing::debug!(%from, %error, "a connection ended");
             }
@@ -222,6 +225,9 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
 }
 
 async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+    let is_from_another_machine =
+        !from.ip().to_canonical().is_loopback() && from.ip() != stream.local_addr()?.ip();
+    let url = &shared.config.advertise_url;
     let (mut frames, greeting) = shared.openings.receive(stream, from).await?;
     let identity = shared.log.disk().identity;
     if let Opening::Bind(Bind { naming, .. }) = &greeting.content
@@ -239,6 +245,12 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
             let held = shared.name(naming).await?;
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");
             OpeningReply::Identified { identity, naming: Some(held) }
+        }
+        // An init and an addition both begin with this question, so nothing has changed yet.
+        Opening::Identify if is_from_another_machine && is_local_url(url) => {
+            OpeningReply::Refused(Refusal::Other(format!(
+                "it advertises {url}, which other machines cannot reach: change its --listen or --advertise-url"
+            )))
         }
         Opening::Identify | Opening::Bind(_) => {
             OpeningReply::Identified { identity, naming: shared.naming.borrow().clone() }

@@ -1,8 +1,9 @@
-//! Free space of a file system.
+//! Free space of a file system, and whether it accepts writes.
 
 use crate::system::raft_thread::may_wait_for_disk;
 use std::ffi::CString;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -10,6 +11,11 @@ use std::path::Path;
 pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
 /// A full disk has room again once this percentage of the reserve is free, so that its status does not flap.
 pub const ROOM_PERCENT: u64 = 125;
+/// Begins the error of a failed flush or compaction.
+pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";
+/// How many files and bytes a disk must accept before a replica starts on it again. A flush needs a file for each table.
+const TRIAL_FILES: usize = 64;
+const TRIAL_BYTES: usize = 1 << 20;
 
 /// Free bytes of the file system that holds `path`, for processes without privileges.
 #[track_caller]
@@ -28,16 +34,35 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok((stat.f_bavail as u64).saturating_mul(stat.f_frsize as u64))
 }
 
-/// Whether an error of RocksDB or the system means that the disk is full. RocksDB passes errors on as text.
-pub fn is_out_of_space(reason: &str) -> bool {
-    ["No space left on device", "Disk quota exceeded", "NoSpace"].iter().any(|text| reason.contains(text))
+/// Returns true if an error says that the file system is read-only. RocksDB passes errors on as text.
+pub fn is_read_only(error: &str) -> bool {
+    error.contains("Read-only file system")
 }
 
-/// Whether a disk that was full has room again to run on.
-pub fn has_room(dir: &Path, reserve: u64) -> io::Result<bool> {
-    // Without any reserve there still must be something to write a first block to.
-    let enough = (reserve.saturating_mul(ROOM_PERCENT) / 100).max(1 << 20);
-    Ok(free_bytes(dir)? >= enough)
+/// Returns true if an error says that the disk refuses writes, which it may accept again later. RocksDB does not
+/// tell why a flush or compaction has failed, so that counts too: the next start reports any damage.
+pub fn is_write_refused(error: &str) -> bool {
+    let causes = ["No space left on device", "Disk quota exceeded", "File too large", BACKGROUND_FAILURE];
+    is_read_only(error) || causes.iter().any(|cause| error.contains(cause))
+}
+
+/// Checks that a disk that has refused a write has room again. It writes for real, because `statvfs` shows neither
+/// quotas nor limits of the process. The same cause always gives the same text.
+pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
+    let enough = reserve.saturating_mul(ROOM_PERCENT) / 100;
+    if free_bytes(dir).map_err(|error| format!("the free space is unknown: {error}"))? < enough {
+        return Err(format!("fewer than {enough} bytes are free"));
+    }
+    // An unlinked file keeps its inode while it is open, and leaves nothing behind after a crash.
+    let path = dir.join("trial");
+    let create = |_| File::create(&path).and_then(|file| fs::remove_file(&path).map(|()| file));
+    let files = (0..TRIAL_FILES).map(create).collect::<io::Result<Vec<_>>>();
+    let mut files = files.map_err(|error| match error.kind() {
+        io::ErrorKind::StorageFull => format!("files cannot be created, so inodes may have run out: {error}"),
+        _ => format!("files cannot be created: {error}"),
+    })?;
+    let written = files[0].write_all(&vec![1; TRIAL_BYTES]).and_then(|()| files[0].sync_all());
+    written.map_err(|error| format!("{TRIAL_BYTES} bytes cannot be written to a file: {error}"))
 }
 
 /// Refuses to write `needed` bytes more if that would take from the reserve. Pure.
@@ -65,11 +90,20 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_a_full_disk_are_known_by_their_text() {
-        assert!(is_out_of_space("IO error: No space left on device: While appending to file: /x/000004.log"));
-        assert!(!is_out_of_space("Corruption: checksum mismatch"));
-        let full = io::Error::from_raw_os_error(libc::ENOSPC).to_string();
-        assert!(is_out_of_space(&full), "{full}");
+    fn a_refused_write_is_known_by_its_text() {
+        let text = |code| io::Error::from_raw_os_error(code).to_string();
+        for code in [libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::EROFS] {
+            assert!(is_write_refused(&text(code)), "{}", text(code));
+        }
+        assert!(!is_write_refused(&text(libc::EIO)) && !is_write_refused("Corruption: checksum mismatch"));
+    }
+
+    #[test]
+    fn a_trial_needs_the_reserve_and_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(check_writable(dir.path(), 0), Ok(()));
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+        assert!(check_writable(dir.path(), u64::MAX).unwrap_err().contains("bytes are free"));
     }
 
     #[test]

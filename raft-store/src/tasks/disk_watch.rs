@@ -19,7 +19,7 @@ use crate::replica::Replica;
 use crate::system::background::Background;
 use crate::system::boot_clock::boot_ms;
 use crate::system::disk_fitness::{DiskSample, Judge, Waits};
-use crate::system::disk_space::free_bytes;
+use crate::system::disk_space::{BACKGROUND_FAILURE, free_bytes};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,11 +35,13 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     let fitness = replica.disk.clone();
     let dir = replica.config.data_dir.clone();
     let thread = Background::start("disk-watch", move |ended| {
+        let mut was_known = true;
         loop {
-            match free_bytes(&dir) {
-                Ok(free) => fitness.set_free_bytes(free),
-                Err(error) => tracing::warn!(%error, dir = %dir.display(), "free space is not known"),
+            let asked = free_bytes(&dir).map(|free| fitness.set_free_bytes(free));
+            if was_known && let Err(error) = &asked {
+                tracing::warn!(%error, dir = %dir.display(), "free space is not known");
             }
+            was_known = asked.is_ok();
             let Some(replica) = weak.upgrade() else { return };
             if let Some(why) = background_errors(&replica) {
                 // RocksDB has stopped writing, or will soon: this is the same as a failed write.
@@ -58,20 +60,14 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
 /// What RocksDB has failed at by itself. May wait for the disk.
 fn background_errors(replica: &Replica) -> Option<String> {
     let storage = &replica.storage;
-    let config = &replica.config;
     let log = storage.log.background_errors();
     let state = storage.state.background_errors();
     if log == 0 && state == 0 {
         return None;
     }
-    let full = match free_bytes(&config.data_dir) {
-        Ok(free) if free < config.disk_reserve_bytes => " (No space left on device)",
-        _ => "",
-    };
     Some(format!(
-        "RocksDB has failed in the background{full}: {log} errors of the log, {state} of the state; its LOG files in {} say \
-         more",
-        config.data_dir.display()
+        "{BACKGROUND_FAILURE}: {log} errors of the log, {state} of the state; its LOG files in {} say more",
+        replica.config.data_dir.display()
     ))
 }
 

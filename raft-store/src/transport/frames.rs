@@ -15,7 +15,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// Longest frame in bytes: an append of the largest batch, with room.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Longest first frame of a connection, in bytes. Its sender is not known yet.
+/// Longest first frame in each direction, in bytes. Its sender is not known yet.
 pub const OPENING_BYTES_MAX: usize = 64 << 10;
 /// Connecting involves only the peer's kernel. The timeout is short, so that a restored link is noticed soon.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);

@@ -13,9 +13,9 @@ use super::frames::{
     CONNECT_TIMEOUT, FRAME_BYTES_MAX, Frames, HELLO_TIMEOUT, OPENING_BYTES_MAX, frames, reply, set_options,
 };
 use super::wire::{Greeting, Opening, OpeningReply, Refusal};
-use crate::identity::address::host;
+use crate::identity::address::{host, is_local_host};
 use crate::identity::naming::DiskIdentity;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use holdfast_tables::codec::{decode_small, encode};
 use holdfast_tls::{PeerTls, Stream, explain};
@@ -59,7 +59,7 @@ pub async fn open(
     let connected = timeout(CONNECT_TIMEOUT, holdfast_resolver::connect(addr)).await;
     let socket = connected
         .unwrap_or_else(|_| Err(timed_out(addr)))
-        .map_err(|error| failed("connecting to", &error))?;
+        .map_err(|error| failed("connecting to", &with_loopback_hint(addr, error)))?;
     set_options(&socket);
     let stream = match tls {
         Some(tls) => tls.connect(names, socket).await.map_err(|error| failed("connecting to", &error))?,
@@ -68,13 +68,25 @@ pub async fn open(
     let mut frames = frames(stream);
     let sent = frames.send(Bytes::from(encode(greeting))).await;
     // A peer that refuses our certificate says so only now, and closes. That says more than a failed write.
-    let answer = match (frames.next().await, sent) {
+    let answer = match (next_greeting(&mut frames).await, sent) {
         (Some(answer), _) => answer.map_err(|error| failed("greeting", &error))?,
         (None, Err(error)) => return Err(failed("greeting", &error)),
         (None, Ok(())) => return Err(OpenError::Network(format!("{addr} closed the connection"))),
     };
     let answer = decode_small(&answer).map_err(|error| OpenError::Network(format!("{addr}: {error}")))?;
     Ok((frames, answer))
+}
+
+/// Adds to the error of a connection that the name in `addr` resolves to loopback, if it does.
+fn with_loopback_hint(addr: &str, error: io::Error) -> io::Error {
+    let name = host(addr);
+    match holdfast_resolver::cached(&name).first().map(SocketAddr::ip) {
+        Some(ip) if ip.is_loopback() && !is_local_host(&name) => io::Error::new(
+            error.kind(),
+            format!("{error}; here {name} resolves to the loopback address {ip}"),
+        ),
+        _ => error,
+    }
 }
 
 fn timed_out(addr: &str) -> io::Error {
@@ -208,11 +220,16 @@ fn is_tls(begin: &[u8]) -> bool {
     }
 }
 
-async fn first(frames: &mut Frames) -> io::Result<Bytes> {
+/// Receives the first frame in either direction, which has a lower limit than later ones.
+async fn next_greeting(frames: &mut Frames) -> Option<io::Result<BytesMut>> {
     frames.codec_mut().set_max_frame_length(OPENING_BYTES_MAX);
-    let first = frames.next().await.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))??;
+    let greeting = frames.next().await;
     frames.codec_mut().set_max_frame_length(FRAME_BYTES_MAX);
-    Ok(first.freeze())
+    greeting
+}
+
+async fn first(frames: &mut Frames) -> io::Result<BytesMut> {
+    next_greeting(frames).await.ok_or(io::ErrorKind::UnexpectedEof)?
 }
 
 /// Tells a process without certificates why it is refused.
@@ -270,6 +287,19 @@ mod tests {
             let (_, response) = open_member((&addr, &hints), disk, None, &[], &greeting).await.unwrap();
             assert_eq!(response.content, expected, "{named} and {hints:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_long_response_is_refused_or_quoted_in_part() {
+        let ask = async |bytes| {
+            let addr = peer(Some(OpeningReply::Refused(Refusal::Other("x".repeat(bytes))))).await;
+            open(&addr.to_string(), None, Vec::new(), &Greeting::new(Opening::Identify)).await
+        };
+        assert!(ask(OPENING_BYTES_MAX).await.is_err());
+        let OpeningReply::Refused(refusal) = ask(OPENING_BYTES_MAX / 2).await.unwrap().1.content else {
+            panic!("it is no refusal")
+        };
+        assert_eq!(refusal.to_string().len(), 1024);
     }
 
     #[test]
