@@ -246,7 +246,7 @@ export class Client {
 
   /** Returns a backend, if the service knows it. */
   backend(backendId: string, options?: Cancellable): Promise<Backend | undefined>;
-  /** Yields running and recently terminated backends, filtered by id `prefix`, by `key` in `namespace`, and by `template`. */
+  /** Yields running and recently terminated backends, filtered by id `prefix`, `key`, `namespace` and `template`. */
   backends(options?: ListOptions & InNamespace & { prefix?: string; key?: string; template?: string }): AsyncGenerator<Backend, void>;
   /**
    * Yields the last `tail` lines (100) of a backend's output and, with `follow`, the later ones until it has terminated. Throws

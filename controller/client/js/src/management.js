@@ -211,13 +211,8 @@ export class Management {
 
   /** @type {Client["backends"]} */
   async *backends(options = {}) {
-    const { prefix, key, namespace = "", template, pageRows, signal } = options;
-    const filters = { prefix, template, limit: pageRows, ...(key != null && { key, namespace }) };
-    for await (const row of this.#rows(["ctrl", "backends"], "backends", filters, signal)) {
-      // Older controllers ignore these filters.
-      const hasKey = key == null || (row.key.name === key && (row.key.namespace ?? "") === namespace);
-      if (hasKey && (template == null || row.template === template)) yield row;
-    }
+    const { prefix, key, namespace = key == null ? undefined : "", template, pageRows, signal } = options;
+    yield* this.#rows(["ctrl", "backends"], "backends", { prefix, key, namespace, template, limit: pageRows }, signal);
   }
 
   /** @type {Client["logs"]} */

@@ -62,7 +62,7 @@ test("a name that would select another route is not sent", async (t) => {
   assert.deepEqual(requests, []);
 });
 
-test("backends are filtered over all pages if the controller ignores filters", async (t) => {
+test("each filter of backends is sent, and all pages are read", async (t) => {
   const backend = (id, name, namespace, template) => ({ id, key: { name, namespace }, template });
   const pages = {
     first: { backends: [backend("a", "k", "", "app"), backend("b", "k", "n")], next_cursor: "x" },
@@ -70,10 +70,10 @@ test("backends are filtered over all pages if the controller ignores filters", a
     y: { backends: [backend("c", "other", "n", "app")] },
   };
   const { url, requests } = await fakeController(t, ({ query }) => [200, pages[query.cursor ?? "first"]]);
-  for (const [filters, ids] of [[{ key: "k", namespace: "n" }, "b"], [{ key: "k" }, "a"], [{ template: "app" }, "ac"], [{}, "abc"]]) {
-    assert.equal((await all(new Client(url).backends(filters))).map(({ id }) => id).join(""), ids);
+  for (const filters of [{ key: "k", namespace: "n" }, { namespace: "n" }, { template: "app" }]) {
+    assert.equal((await all(new Client(url).backends(filters))).map(({ id }) => id).join(""), "abc");
+    assert.deepEqual(requests.at(-3).query, filters);
   }
-  assert.deepEqual(requests[0].query, { key: "k", namespace: "n" });
 });
 
 test("a page that leads to itself is an error", async (t) => {

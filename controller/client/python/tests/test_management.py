@@ -66,7 +66,7 @@ class ManagementTest(unittest.TestCase):
                 self.assertRaises(holdfast.Refused, list, client.logs(name))
         self.assertEqual(fake.requests, [])
 
-    def test_backends_are_filtered_over_all_pages_if_the_controller_ignores_filters(self) -> None:
+    def test_each_filter_of_backends_is_sent_and_all_pages_are_read(self) -> None:
         pages = {
             None: {"backends": [backend("a", "k", "", "app"), backend("b", "k", "n", None)], "next_cursor": "x"},
             "x": {"backends": [], "next_cursor": "y"},
@@ -74,9 +74,9 @@ class ManagementTest(unittest.TestCase):
         }
         with FakeController(lambda request: (200, pages[request.query.get("cursor")])) as fake:
             client = holdfast.Client(fake.url)
-            for filters, ids in [({"key": "k", "namespace": "n"}, "b"), ({"key": "k"}, "a"), ({"template": "app"}, "ac"), ({}, "abc")]:
-                self.assertEqual("".join(row.id for row in client.backends(**filters)), ids)
-        self.assertEqual(fake.requests[0].query, {"prefix": "", "key": "k", "namespace": "n"})
+            for filters in [{"key": "k", "namespace": "n"}, {"namespace": "n"}, {"template": "app"}]:
+                self.assertEqual("".join(row.id for row in client.backends(**filters)), "abc")
+                self.assertEqual(fake.requests[-3].query, {"prefix": "", **filters})
 
     def test_a_page_that_leads_to_itself_is_an_error(self) -> None:
         with FakeController(lambda _: (200, {"keys": [], "next_cursor": "x"})) as fake:

@@ -214,12 +214,11 @@ class Management:
         self, *, prefix: str = "", key: str | None = None, namespace: str = "", template: str | None = None,
         page_rows: int | None = None,
     ) -> Iterator[Backend]:
-        """Yields running and recently terminated backends, filtered by id `prefix`, by `key` in `namespace`, and by `template`."""
-        filters = {"prefix": prefix, "template": template} | ({} if key is None else {"key": key, "namespace": namespace})
-        for row in self._rows(("ctrl", "backends"), "backends", Backend.of, limit=page_rows, **filters):
-            # Older controllers ignore these filters.
-            if (key is None or (row.key.name, row.key.namespace) == (key, namespace)) and template in (None, row.template):
-                yield row
+        """Yields running and recently terminated backends, filtered by id `prefix`, `key`, `namespace` and `template`."""
+        # Without a key, the default namespace stands for all.
+        only = None if key is None and not namespace else namespace
+        filters = {"prefix": prefix, "key": key, "namespace": only, "template": template}
+        yield from self._rows(("ctrl", "backends"), "backends", Backend.of, limit=page_rows, **filters)
 
     def logs(self, backend_id: str, *, tail: int = 100, follow: bool = False) -> Iterator[str]:
         """Yields the last `tail` lines of a backend's output and, with `follow`, the later ones until it has terminated.
