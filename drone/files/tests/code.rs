@@ -162,7 +162,7 @@ async fn a_scan_refuses_an_empty_directory_a_bad_pattern_and_code_beyond_the_lim
     assert_refused("16 GiB at big");
     write(&bench, ".holdfastignore", "big\n[z-a]");
     assert_refused(".holdfastignore: line 2");
-    write(&bench, ".holdfastignore", &format!("[z-a]{}", "x".repeat(500_000)));
+    write(&bench, ".holdfastignore", format!("[z-a]{}", "x".repeat(500_000)));
     let error = CodeSource::scan(&bench.dir).unwrap_err().to_string();
     assert!(error.contains("invalid range") && error.len() < 400, "{error:.400}");
     let ignore_file = bench.dir.join(".holdfastignore");

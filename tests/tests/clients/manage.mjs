@@ -19,10 +19,11 @@ async function all(items) {
 async function manageTemplates() {
   const first = await client.putTemplate("js", config);
   assert.equal(first.warnings, undefined);
-  const misspelt = await client.putTemplate("js-typo", { ...config, executable: { command: ["true"], mounts: true } });
-  assert.match(misspelt.warnings.join(), /mounts/);
+  await assert.rejects(client.putTemplate("js-typo", { ...config, executable: { command: ["true"], mounts: true } }), /mounts/);
+  const patient = await client.putTemplate("js-patient", { ...config, ttl_ms: 86_400_000 });
+  assert.match(patient.warnings.join(), /max-ttl/);
   const names = (await all(client.templates({ pageRows: 1 }))).map(({ name }) => name);
-  assert.deepEqual(names.filter((name) => name.startsWith("js")), ["js", "js-typo"]);
+  assert.deepEqual(names.filter((name) => name.startsWith("js")), ["js", "js-patient"]);
   const second = await client.putTemplate("js", { ...config, grace_seconds: 7 });
   const { current, versions } = await client.templateHistory("js");
   assert.deepEqual([current, versions.map(({ version }) => version)], [second.version, [second.version, first.version]]);

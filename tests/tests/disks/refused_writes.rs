@@ -22,7 +22,7 @@ async fn start_alone(data: &Path, env: Vec<(String, String)>) -> Cluster {
 async fn write_until_refused(cluster: &Cluster, cause: &str) {
     let client = cluster.client();
     let write = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             let _ = client.acquire_lock(&lock_request(&format!("lock-{number}"))).await;
         }
     };
