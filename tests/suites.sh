@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . tests/tasks.sh
 
-readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7 b5cf8d44)
+readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7 b5cf8d44 9b460cc2)
 readonly SOAK=(--profile soak --features jemalloc)
 readonly PLANTED=--features=holdfast-simulation/planted
 

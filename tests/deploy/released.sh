@@ -2,7 +2,7 @@
 # The package of a release, by default the last one. To be sourced after nspawn.sh.
 # shellcheck disable=SC2154 # nspawn.sh sets $work
 
-readonly RELEASED=${RELEASED:-b5cf8d44} RELEASED_VERSION=${RELEASED_VERSION:-0.6}
+readonly RELEASED=${RELEASED:-9b460cc2} RELEASED_VERSION=${RELEASED_VERSION:-0.7}
 [ -e "${RELEASED_DEB:-target/released/$RELEASED}" ] ||
     fail "the programs of $RELEASED_VERSION are missing. Run: tests/build-released.sh $RELEASED"
 

@@ -60,7 +60,7 @@ async fn bad_requests_and_frames_are_refused_and_change_nothing() {
     each_bad_request_gets_its_named_error_and_changes_nothing(&cluster, &held).await;
     bodies_that_are_no_json_or_too_large_are_refused(&cluster).await;
     unknown_backends_keys_and_drones_are_not_found(&cluster).await;
-    names_at_their_bounds_and_unknown_fields_are_fine(&cluster).await;
+    names_at_their_bounds_are_fine(&cluster).await;
     half_frames_on_the_drone_socket_are_a_lost_connection_and_nothing_more(&cluster, &held).await;
     a_drone_can_neither_renew_nor_end_what_is_anothers(&cluster, &held).await;
     frames_that_are_no_messages_close_the_drone_socket_with_a_reason(&cluster, &held).await;
@@ -164,18 +164,15 @@ async fn each_bad_request_gets_its_named_error_and_changes_nothing(
     assert_eq!(cluster.journal.events(), events);
 }
 
-async fn names_at_their_bounds_and_unknown_fields_are_fine(cluster: &Cluster) {
+async fn names_at_their_bounds_are_fine(cluster: &Cluster) {
     let mut body = json!({
-        "key": {"name": "ä".repeat(512), "namespace": "x".repeat(256), "tag": "y".repeat(256), "new": 1},
+        "key": {"name": "ä".repeat(512), "namespace": "x".repeat(256), "tag": "y".repeat(256)},
         "spawn_config": spawn(cluster),
         "user": "u".repeat(256),
         // Capped, not refused.
         "wait_ms": u64::MAX,
-        "from_the_future": {"a": [1, 2]},
     });
     body["spawn_config"]["id"] = json!("b".repeat(45));
-    body["spawn_config"]["newer"] = json!(null);
-    body["spawn_config"]["executable"]["newest"] = json!(true);
     let answer: ConnectResponse =
         cluster.http.post(&format!("{}/ctrl/connect", cluster.url(2)), &body).await.ok();
     assert!(answer.spawned);

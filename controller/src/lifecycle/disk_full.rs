@@ -113,7 +113,7 @@ fn router(settings: &Settings, reason: Arc<Mutex<String>>) -> Router {
     let reserve = settings.store.disk_reserve_bytes;
     let metrics = move |scrape: &mut Scrape, reason: &str| {
         scrape.reason("failed", "Whether this replica has failed, and why", Some(reason));
-        scrape.gauge("disk_full", "Whether less than the reserve is free", 1);
+        scrape.gauge("disk_full", "Whether less than the reserve is free, or the disk refuses writes", 1);
         if let Ok(free) = free_bytes(&dir) {
             scrape.gauge("disk_free_bytes", "Free bytes of the data directory's file system", free);
         }

@@ -24,7 +24,7 @@ pub enum Flood {
     Connects,
     /// The same with the largest executable, which is one string
     Large,
-    /// The same with a list of digits, which takes much longer to parse
+    /// The same with a list of empty strings, which takes much longer to parse
     LargeList,
     /// Connects to free keys, closing the connection after each request
     HangUp,
@@ -46,13 +46,15 @@ pub enum Flood {
 pub type Statuses = BTreeMap<u16, u64>;
 
 impl Flood {
-    /// Returns what is added to each executable.
+    /// Returns the words of each executable's command.
     fn padding(self) -> String {
-        match self {
-            Self::Large | Self::LargeHangUp => format!(r#""pad":"{}","command""#, "x".repeat(LARGE_BYTES)),
-            Self::LargeList => format!(r#""pad":[{}0],"command""#, "0,".repeat(LARGE_BYTES / 2)),
-            _ => r#""command""#.to_owned(),
-        }
+        let arguments = match self {
+            // Linux allows no argument above 128 KiB.
+            Self::Large | Self::LargeHangUp => format!(r#","{}""#, "x".repeat(LARGE_BYTES / 4)).repeat(4),
+            Self::LargeList => r#","""#.repeat(LARGE_BYTES / 3),
+            _ => String::new(),
+        };
+        format!(r#""true"{arguments}"#)
     }
 
     /// Returns method, path and body of a request.
@@ -68,7 +70,7 @@ impl Flood {
             Self::Ends if number.is_multiple_of(2) => ("POST", "/ctrl/key/release", wrong_token()),
             Self::Ends => ("POST", "/ctrl/b/ba-unknown/hard-terminate", String::new()),
             Self::Listings => ("GET", "/ctrl/keys?limit=1000", String::new()),
-            _ => ("POST", "/ctrl/connect", connect_body(cluster, "", &name).replace(r#""command""#, padding)),
+            _ => ("POST", "/ctrl/connect", connect_body(cluster, "", &name).replace(r#""true""#, padding)),
         }
     }
 

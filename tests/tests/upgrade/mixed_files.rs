@@ -19,6 +19,7 @@ type Version = fn(&str) -> PathBuf;
 const V0_4: Version = |program| released("d4d9bae2", program);
 const V0_5: Version = |program| released("053163a7", program);
 const V0_6: Version = |program| released("b5cf8d44", program);
+const V0_7: Version = |program| released("9b460cc2", program);
 const NEW: Version = binary;
 
 struct Service {
@@ -193,6 +194,12 @@ async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7
 #[ignore = "needs the released programs: make test-upgrade"]
 async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_b5cf8d44_and_todays() {
     assert_built_in_store_mixes(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_9b460cc2_and_todays() {
+    assert_built_in_store_mixes(V0_7).await;
 }
 
 async fn assert_built_in_store_mixes(old: Version) {

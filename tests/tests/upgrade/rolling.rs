@@ -139,6 +139,12 @@ async fn the_programs_of_b5cf8d44_mix_with_todays_in_every_role() {
     assert_mixes("b5cf8d44", 5).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn the_programs_of_9b460cc2_mix_with_todays_in_every_role() {
+    assert_mixes("9b460cc2", 6).await;
+}
+
 /// Upgrades a cluster of that commit, goes back, and upgrades it again. Then raises it above the commit's
 /// highest level, if there is a later one.
 async fn assert_mixes(commit: &str, its_level: u32) {

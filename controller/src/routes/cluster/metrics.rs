@@ -133,7 +133,11 @@ fn store(scrape: &mut Scrape, of: StoreMetrics) {
         scrape.gauge("disk_free_bytes", "Free bytes of the data directory's file system", free);
     }
     scrape.gauge("disk_reserve_bytes", "Bytes to keep free", of.disk_reserve_bytes);
-    scrape.gauge("disk_full", "Whether less than the reserve is free", flag(of.disk_full));
+    scrape.gauge(
+        "disk_full",
+        "Whether less than the reserve is free, or the disk refuses writes",
+        flag(of.disk_full),
+    );
     scrape.gauge("disk_stuck", "Whether a write has waited too long for the disk", flag(of.disk_stuck));
     let in_flight = Duration::from_millis(of.log_sync_under_way_ms.unwrap_or(0));
     let help = "How long the present sync of the log has taken so far";
