@@ -15,7 +15,11 @@ fn respond(_: usize, asked: &Asked) -> Response {
         "hosts" => value!({"hosts": [{"host": "a.test", "name": "k", "template": "site", "public": true}]}),
         "keys/all" => value!({"keys": [{"name": "k", "namespace": "", "hosts": ["a.test"], "alarm": alarm}]}),
         "templates/site" => value!({"name": "site", "version": 2, "spawn_config": {}}),
-        "templates/site/versions" => value!({"current": 2, "versions": [version(2), version(1)]}),
+        "templates/site/versions" => {
+            let narrower =
+                value!({"version": 0, "state": "released", "spawn_config": {"namespaces": ["other"]}});
+            value!({"current": 2, "versions": [version(2), version(1), narrower]})
+        }
         _ => return refusal(NotFound),
     };
     json(&body.to_string())
@@ -45,6 +49,7 @@ async fn a_script_sends_a_risky_change_only_with_yes() {
         ("templates delete site".to_owned(), "go offline: a.test"),
         ("templates delete job".to_owned(), "deletes 1 alarm, of k"),
         ("templates rollback site".to_owned(), "has ever worked with version 1"),
+        ("templates rollback site --to 0".to_owned(), "go offline: a.test"),
     ] {
         let controller = Fake::start(respond).await;
         let words = Vec::from_iter(line.split(' '));

@@ -64,7 +64,7 @@ pub(crate) struct RollbackArgs {
     /// Go back to that version even if it has failed or was never released
     #[arg(long, requires = "to")]
     force: bool,
-    /// Do not ask before going back to a version that has never worked
+    /// Do not ask before going back to a version that has never worked, or that takes a host name offline
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -234,6 +234,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
     if let Some(target) = args.to.or(previous.first().map(|it| it.version)) {
         if let Some(risk) = unproven_risk(&previous).filter(|_| args.to.is_none() && !args.yes) {
             confirm(&risk, &format!("Go back to version {target}?"), "to go back to it", out)?;
+        }
+        if let Some(config) = history.spawn_config(target).as_object().filter(|_| !args.yes) {
+            risks::confirm_version(client, &args.name, config, out).await?;
         }
         if let Some(code) = TemplateConfig::of_shown(history.spawn_config(target)).code {
             out.note(&format!("going back to version {target}, which has the code {code}"));

@@ -1,6 +1,7 @@
 //! The path of a field in a template.
 
-use holdfast_api::http::{DockerExecutable, ProcessExecutable};
+use holdfast_api::http::{DockerExecutable, ProcessExecutable, ProcessLimits};
+use holdfast_api::schemas::ContainerLimits;
 use holdfast_api::templates::TemplateConfig;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -8,11 +9,13 @@ use std::fmt;
 use std::sync::LazyLock;
 use utoipa::PartialSchema;
 
-/// For each field of the top level and of `executable`, the path of its table.
+/// For each field of the top level, of `executable` and of its limits, the path of its table.
 static USUAL_TABLES: LazyLock<BTreeMap<String, &str>> = LazyLock::new(|| {
     let schemas = [
         (json!(ProcessExecutable::schema()), "executable"),
         (json!(DockerExecutable::schema()), "executable"),
+        (json!(ProcessLimits::schema()), "executable.resource_limits"),
+        (json!(ContainerLimits::schema()), "executable.resource_limits"),
         (json!(TemplateConfig::flat_schema()), ""),
     ];
     let fields =

@@ -111,7 +111,11 @@ impl TemplateFile {
         let advice = match field.usual_table() {
             None => String::new(),
             Some(usual) if self.source.is_below_header(field) => {
-                let place = if usual.is_empty() { "above the first table" } else { "below [executable]" };
+                let place = if usual.is_empty() {
+                    "above the first table".to_owned()
+                } else {
+                    format!("below [{usual}]")
+                };
                 format!(
                     "; in TOML a key belongs to the table above it, here [{table}], so move {name} {place}"
                 )
@@ -278,6 +282,8 @@ mod tests {
         assert!(
             warnings[0].starts_with("app, line 5: executable.env.max_idle_seconds is read as a variable")
         );
+        let limit = TemplateFile::parse("app", "[executable.env]\nmemory_limit_bytes = '1GiB'").unwrap();
+        assert!(limit.swallowed_settings()[0].ends_with("below [executable.resource_limits]"));
     }
 
     #[test]
