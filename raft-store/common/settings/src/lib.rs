@@ -23,7 +23,7 @@ use holdfast_logging::{Filter, abridged};
 use holdfast_types::quantity::whole_number;
 use holdfast_types::written::read_text;
 use holdfast_types::{Build, FieldError};
-use near_misses::near_misses;
+use near_misses::{GUESSED_NAMESPACE, ignored_namespace, near_misses};
 use std::any::TypeId;
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -90,6 +90,9 @@ pub fn read_adapted<P: CommandFactory + FromArgMatches>(
             refuse(format!("settings file {}: {problem}", file.unwrap_or_default().display()))
         })?;
     let matches = command.try_get_matches_from_mut(&args).and_then(|matches| {
+        if let Some(problem) = env(GUESSED_NAMESPACE).and_then(|it| ignored_namespace(&command, &matches, &it)) {
+            return Err(usage_error(&problem));
+        }
         let (id, name) = SECRET;
         let has_secret = command.get_arguments().any(|arg| arg.get_id() == id);
         if has_secret && matches.value_source(id) == Some(ValueSource::CommandLine) {

@@ -4,7 +4,9 @@
 //! because a test shows that none of them is a near miss.
 
 use super::{PREFIX, variable};
-use clap::{Arg, Command};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use std::ffi::OsStr;
 use strsim::damerau_levenshtein;
 
 /// Returns a line for each of `names` that is a near miss of a setting of `command`. No value is read, since it
@@ -21,6 +23,28 @@ pub(crate) fn near_misses(
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))
     };
     names.filter_map(problem).collect()
+}
+
+/// The natural guess for the variable of a subcommand's `--namespace`. Ignoring it would name another key.
+pub(crate) const GUESSED_NAMESPACE: &str = "HOLDFAST_NAMESPACE";
+
+/// Returns a line if the chosen subcommand would use another namespace than `guessed`, the value of
+/// [`GUESSED_NAMESPACE`], without a flag that says so. A script may have the variable, and pass it as the flag.
+pub(crate) fn ignored_namespace(command: &Command, matches: &ArgMatches, guessed: &OsStr) -> Option<String> {
+    let mut prefix = PREFIX.to_owned();
+    let mut command = command;
+    let mut matches = matches;
+    while let Some((name, inner)) = matches.subcommand() {
+        prefix = variable(&prefix, name);
+        command = command.find_subcommand(name)?;
+        matches = inner;
+    }
+    let id = command.get_arguments().find(|arg| arg.get_long() == Some("namespace"))?.get_id().as_str();
+    let is_used = matches.get_raw(id).into_iter().flatten().any(|value| value == guessed);
+    (!is_used && matches.value_source(id) != Some(ValueSource::CommandLine)).then(|| {
+        let meant = variable(&prefix, "namespace");
+        format!("the variable {GUESSED_NAMESPACE} is not a setting: give --namespace, rename it to {meant}, or unset it")
+    })
 }
 
 fn collect(command: &Command, prefix: &str, names: &mut Vec<String>) {
@@ -146,6 +170,19 @@ mod tests {
         let own = "PID UID VIP CI DB URL LOGS VERSION RELEASE HOME CLIENT_ID CLUSTER_ID TOKEN2 CONTROLLER_A";
         assert_left_alone(own.split(' ').map(|name| variable(PREFIX, name)));
         assert_left_alone(["HOLDFAST", "HOLDFAST2_TOKEN", "holdfast_checkout", "TOKENS"].map(str::to_owned));
+    }
+
+    #[test]
+    fn a_guessed_namespace_is_refused_only_where_it_would_be_ignored() {
+        let run = Command::new("run").arg(Arg::new("space").long("namespace").default_value("own"));
+        let command = Command::new("p").subcommand(run).subcommand(Command::new("status"));
+        let problem = |line: &str, guessed: &str| {
+            ignored_namespace(&command, &command.clone().get_matches_from(line.split(' ')), guessed.as_ref())
+        };
+        assert!(problem("p run", "a").unwrap().contains("HOLDFAST_RUN_NAMESPACE"));
+        for (line, guessed) in [("p run --namespace b", "a"), ("p run", "own"), ("p status", "a")] {
+            assert_eq!(problem(line, guessed), None, "{line}");
+        }
     }
 
     #[test]
