@@ -37,6 +37,7 @@ export class Client extends Management {
     const { token, file } = chooseToken(options);
     const given = urls ?? defaultUrls();
     const list = typeof given === "string" ? given.split(",") : given;
+    if (!Array.isArray(list)) throw new TypeError("new Client takes the controllers' URLs, or undefined, and then its options");
     const controllers = new Controllers(list, token);
     const transport = new Transport(controllers, ca === undefined ? defaultCa(list) : ca, file);
     super(transport, deadlineMs);

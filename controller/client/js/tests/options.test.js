@@ -75,4 +75,5 @@ test("a value in place of the options is refused", async (t) => {
   const { url } = await fakeController(t, () => [400, {}]);
   await assert.rejects(new Client(url).holder("k", "tenant"), /the options of holder must be an object, got a string/);
   await assert.rejects(new Client(url).keyUrl("k", "app"), /ttlMs/);
+  assert.throws(() => new Client({ token: "t" }), /and then its options/);
 });

@@ -13,6 +13,7 @@ use utoipa::ToSchema;
 /// POST `/ctrl/key/acquire`. A held key cannot be acquired, not even by the program that holds it. Only a retry with the same
 /// claim or `Idempotency-Key` gets the same token again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct AcquireLock {
     /// Name of the key.
     #[schema(value_type = schemas::Name)]
