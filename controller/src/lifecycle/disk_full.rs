@@ -8,6 +8,7 @@
 
 use crate::http::access;
 use crate::lifecycle::not_serving;
+use crate::lifecycle::serve::ServeError;
 use crate::routes::cluster::metrics::Scrape;
 use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
@@ -33,9 +34,11 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 /// Carries the number of restarts in a row across `exec`. It is no setting.
 const RESTARTS_VARIABLE: &str = "_HOLDFAST_DISK_RESTARTS";
 
-/// Returns true if waiting may end the failure. A first start on a read-only file system is a wrong setting.
-pub fn can_wait(settings: &Settings, failure: &str) -> bool {
-    is_write_refused(failure) && (has_log(&settings.store.data_dir) || !is_read_only(failure))
+/// Returns true if waiting may end the failure. A start on a read-only mount must exit instead, because a service
+/// keeps the mount flags that it was started with.
+pub fn can_wait(error: &ServeError) -> bool {
+    let failure = error.to_string();
+    is_write_refused(&failure) && !(matches!(error, ServeError::DataDir(_)) && is_read_only(&failure))
 }
 
 /// Returns how many restarts in a row have preceded the failure of a replica that has run for `uptime`.

@@ -155,7 +155,7 @@ pub fn run_program() -> ExitCode {
     let served = runtime.block_on(serve(settings.clone(), stop.clone()));
     match served {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if disk_full::can_wait(&settings, &error.to_string()) => {
+        Err(error) if disk_full::can_wait(&error) => {
             let restarts = disk_full::recent_restarts(started.elapsed());
             if runtime.block_on(disk_full::wait(&settings, &error.to_string(), restarts, stop)) {
                 let error = disk_full::restart(restarts);

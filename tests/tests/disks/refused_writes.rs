@@ -70,12 +70,18 @@ async fn a_controller_waits_out_a_quota_a_read_only_disk_and_hidden_lack_of_spac
         shim.fail_syncs(errno);
         let cause = format!("cannot be written to a file: {}", std::io::Error::from_raw_os_error(errno));
         write_until_refused(&cluster, &cause).await;
-        // A start on that disk waits too.
         cluster.controllers[0].kill9();
         cluster.controllers[0].start();
-        wait_not_ready(&cluster, 0, &cause).await;
-        assert_eq!(cluster.controllers[0].log().matches(WAITING).count(), 2);
-        shim.heal();
+        if errno == libc::EROFS {
+            // Only a new process gets new mounts from its unit.
+            assert_eq!(cluster.controllers[0].wait(LONG).await.code(), Some(1));
+            shim.heal();
+            cluster.controllers[0].start();
+        } else {
+            wait_not_ready(&cluster, 0, &cause).await;
+            assert_eq!(cluster.controllers[0].log().matches(WAITING).count(), 2);
+            shim.heal();
+        }
         assert_recovers(&mut cluster).await;
     }
 }
