@@ -3,9 +3,10 @@
 use crate::harness::{Command, KeyCommand, NAMESPACE, Replica, Reply};
 use crate::model::{Model, TTL_MS};
 use holdfast_keys::{KeyEventReads, KeyReads, RenewKey, Renewer, Withdrawal, page_number};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_MAX,
-    FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_STOPPED_LOCKS,
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_tables::old_levels::{
+    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_ROUNDS,
+    FORMAT_LEVEL_STOPPED_LOCKS,
 };
 use holdfast_tables::{Table, row_keys};
 use proptest::prelude::*;

@@ -7,7 +7,7 @@ use crate::common::{code, files};
 use holdfast_state::files::{CODE_UPLOAD_MS, CodeAction, CodeReads, FileReads, FilesAction};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads};
-use holdfast_tables::codec::FORMAT_LEVEL_CODE;
+use holdfast_tables::old_levels::FORMAT_LEVEL_CODE;
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, code_key};
 use proptest::collection::vec;

@@ -38,9 +38,8 @@ use holdfast_state::templates::{
     Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState,
 };
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at,
-};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at};
+use holdfast_tables::old_levels::FORMAT_LEVEL_EXTENSIBLE;
 use holdfast_tables::{
     AcceptedChecksum, ChecksumSplit, ChecksumsRecord, ClusterRecord, MemberIdsRecord, ProgressRecord,
     RestoredRecord, StateError,

@@ -13,7 +13,8 @@ use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_state::log::{Command, Proposal, apply_encoded};
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at};
+use holdfast_tables::old_levels::FORMAT_LEVEL_EXTENSIBLE;
 use holdfast_tables::{Position, Txn};
 
 /// A proposal of version 1 with variant 250.

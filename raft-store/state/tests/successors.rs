@@ -6,7 +6,7 @@ use holdfast_state::cluster::{FormCluster, SuccessorCommand};
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_SUCCESSORS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_tables::{Outage, RestoreOrigin, TermStart};
 use holdfast_types::KeyConfig;
 

@@ -12,6 +12,7 @@ mod kv;
 mod limits;
 mod members;
 mod meta;
+pub mod old_levels;
 pub mod row_keys;
 mod running_checksum;
 mod state_error;

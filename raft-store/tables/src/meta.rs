@@ -1,7 +1,8 @@
 //! The records of the whole cluster, in the table `meta`. Times (`…_at_ms`) are cluster time.
 
 use crate::appended_field;
-use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion};
+use crate::codec::OneVersion;
+use crate::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use crate::successors::RestoreOrigin;
 use bincode::{Decode, Encode};
 use holdfast_types::lineage::StatePosition;

@@ -1,8 +1,9 @@
 //! The transaction in which entries are applied.
 
-use crate::codec::{FORMAT_LEVEL_SUCCESSORS, decode, encode_at};
+use crate::codec::{decode, encode_at};
 use crate::kv::{ReadState, Row, Table, Writes, format_level};
 use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord};
+use crate::old_levels::FORMAT_LEVEL_SUCCESSORS;
 use crate::row_keys;
 use crate::state_error::StateError;
 use crate::successors::SuccessorsRecord;

@@ -2,8 +2,9 @@
 //! an old timestamp takes the offset of its own time.
 //! `apply` schedules the orders of certificates by the last offset, and decides nothing about keys by it.
 
-use crate::codec::{FORMAT_LEVEL_WALL_CLOCK, OneVersion, decode};
+use crate::codec::{OneVersion, decode};
 use crate::kv::{ReadState, Table};
+use crate::old_levels::FORMAT_LEVEL_WALL_CLOCK;
 use crate::row_keys;
 use crate::state_error::StateError;
 use crate::view::View;

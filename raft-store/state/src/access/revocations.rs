@@ -8,7 +8,7 @@ use super::revocation_reads::RevocationReads;
 use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, take_due};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::KeyReads;
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_OUTPUT;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
 use holdfast_types::planted::{Bug, planted};
 

@@ -4,7 +4,7 @@ use super::limits::ACCESS_TOKENS_MAX;
 use super::reads::AccessReads;
 use super::records::AccessTokenRecord;
 use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, take_due, wake};
-use holdfast_tables::codec::FORMAT_LEVEL_TOKEN_NAMES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TOKEN_NAMES;
 use holdfast_tables::{StateError, Table, count_down, row_keys};
 use holdfast_types::{AccessGrant, AccessRole};
 

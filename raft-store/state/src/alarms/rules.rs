@@ -7,7 +7,7 @@
 //! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
 //! of any kept key ([`crate::kept`]). A key that an operator keeps stays as it is.
 //!
-//! From [`holdfast_tables::codec::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
+//! From [`holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
 //! that was due before its start and has not been set since, and by a request also one that it has set or
 //! read. `unsaved.rs` brings an alarm back if the backend's files are lost.
 //!

@@ -6,7 +6,7 @@ use crate::backends::{BackendReads, put_backend};
 use crate::entry::{Context, Outcome};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_keys::{KeyReads, KeyRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_LASTING_ALARMS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
 /// The parts of an entry of `alarm_times`.

@@ -12,7 +12,8 @@ use super::writes::{
     backend_changed, delete_action, drone_of_session, next_terminate_key, put_action, put_backend,
 };
 use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB, Wakeup, wake};
-use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 

@@ -2,7 +2,7 @@
 
 use super::launch::Launch;
 use crate::entry::{encode_with_mask, extensible};
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::Labels;
 
 /// The backend to start. The proposer draws the random values.

@@ -1,6 +1,6 @@
 //! The format levels of the fields of a drone's condition.
 
-use holdfast_tables::codec::{
+use holdfast_tables::old_levels::{
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
 };
 use holdfast_types::DroneCondition;

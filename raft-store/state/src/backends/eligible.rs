@@ -1,7 +1,7 @@
 //! Which drones can take a new backend.
 
 use super::drone_record::{DroneRecord, HeartbeatRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 

@@ -10,10 +10,11 @@ use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST,
-    FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES,
-    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VISITOR_PROBES,
+use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
+use holdfast_tables::old_levels::{
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION,
+    FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VISITOR_PROBES,
 };
 use holdfast_types::files::{Code, FilesConfig, SaveFormat};
 use holdfast_types::offer::BackendKind;

@@ -13,7 +13,7 @@ use super::reads::BackendReads;
 use super::records::{BackendRecord, SubdomainRecord};
 use super::writes::forget_supplied_ids;
 use crate::entry::{Context, Refusal, SWEEP_RECORDS_MAX};
-use holdfast_tables::codec::FORMAT_LEVEL_TENANTS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
 fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {

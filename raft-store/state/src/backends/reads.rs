@@ -4,7 +4,8 @@ use super::records::{BackendRecord, SubdomainRecord};
 use crate::entry::{Holder, Outcome, Refusal};
 use easy_ext::ext;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
-use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
 use holdfast_types::{BackendStatus, KeyConfig};
 

@@ -2,7 +2,7 @@
 
 use super::records::{AcmeAccount, AcmeConfig, FailureKind, PendingOrder, Validity};
 use bincode::{Decode, Encode};
-use holdfast_tables::codec::{FORMAT_LEVEL_HOST_CHECKS, FORMAT_LEVEL_TLS};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_HOST_CHECKS, FORMAT_LEVEL_TLS};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 

@@ -133,7 +133,7 @@ pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> R
 }
 
 /// Follows a change of the host names or of the settings. It writes nothing in a cluster that has never
-/// had certificates, and so nothing below [`holdfast_tables::codec::FORMAT_LEVEL_TLS`].
+/// had certificates, and so nothing below [`holdfast_tables::old_levels::FORMAT_LEVEL_TLS`].
 pub(crate) fn reschedule_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
     put_tls_name(cx, name, load_tls_name(cx, name)?)
 }

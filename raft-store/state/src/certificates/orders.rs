@@ -9,7 +9,7 @@ use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_
 use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
 use crate::entry::{Context, Outcome};
-use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;

@@ -4,7 +4,7 @@ use super::commands::FormCluster;
 use super::format_level::set_format_level;
 use crate::access::{FIRST_ACCESS_TOKEN, create_access_token};
 use crate::entry::{Context, Outcome, Refusal, Wakeup, put_cluster, wake};
-use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_tables::{ClusterRecord, StateError, Table, row_keys};
 use holdfast_types::AccessGrant;
 

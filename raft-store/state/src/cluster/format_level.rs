@@ -2,7 +2,8 @@
 
 use crate::backends::backfill;
 use crate::entry::{Context, Outcome, Refusal};
-use holdfast_tables::codec::{FORMAT_LEVEL_TENANTS, check_level};
+use holdfast_tables::codec::check_level;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{StateError, Table, row_keys};
 
 /// Puts a level in force. What this entry writes from here on has its layouts.

@@ -12,7 +12,7 @@ use crate::templates::{
     KeyVersionReads, KeyVersions, STRIKES_MAX, Setback, TemplateReads, change_key_versions,
 };
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 
 /// Follows a backend that has just become ready or terminated.

@@ -12,7 +12,7 @@ use crate::templates::{
     put_trial,
 };
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_UNDO;
+use holdfast_tables::old_levels::FORMAT_LEVEL_UNDO;
 use holdfast_types::KeyConfig;
 
 pub(crate) fn try_template(

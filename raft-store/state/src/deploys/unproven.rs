@@ -5,7 +5,7 @@ use crate::entry::Context;
 use crate::files::FileReads;
 use crate::templates::{TemplateVersion, Unproven, VersionReads, put_version};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 
 /// Follows a backend that has just become ready or terminated.
 pub(crate) fn judge_unproven(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {

@@ -3,9 +3,8 @@
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_keys::{RenewKey, RenewRound};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS,
-};
+use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
+use holdfast_tables::old_levels::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS};
 use holdfast_types::{BackendState, BackendsDigest, DroneCondition, Offer};
 
 /// A command of a drone, as part of a [`crate::log::Command::Batch`]. One that names a session or an incarnation is ignored if the drone

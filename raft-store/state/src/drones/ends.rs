@@ -11,7 +11,7 @@ use crate::files::count_code_backend;
 use crate::kept::{KeptReads, schedule_restart};
 use crate::starts::start_has_worked;
 use holdfast_keys::{BackendLease, KeyRecord, Platform};
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, KeyConfig, TerminationKind, TerminationReason};

@@ -6,7 +6,7 @@ use crate::backends::{
 };
 use crate::entry::{Context, SWEEP_RECORDS_MAX, take_due};
 use crate::files::FileReads;
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 
 pub(crate) fn sweep_terminated(cx: &mut Context) -> Result<(), StateError> {

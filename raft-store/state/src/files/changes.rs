@@ -12,7 +12,7 @@ use crate::backends::{BackendReads, DroneReads};
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use holdfast_keys::{KeyChange, KeyHolder, KeyReads, record_event};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_PAGED_SAVES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     ChangeContext, FilesChange, FilesRecord, Holding, Home, ReplicaId, SaveFormat, Verdict,

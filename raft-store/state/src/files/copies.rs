@@ -3,7 +3,8 @@
 use super::copy_reads::CopyReads;
 use super::records::{ReplicasRecord, RequiredSave};
 use crate::entry::Context;
-use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, encode};
+use holdfast_tables::codec::encode;
+use holdfast_tables::old_levels::FORMAT_LEVEL_COPIES;
 use holdfast_tables::{StateError, Table, Txn, View, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesChange, FilesRecord, ReplicaId, Save};

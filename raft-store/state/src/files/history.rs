@@ -7,7 +7,7 @@ use crate::backends::BackendReads;
 use crate::entry::Context;
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_CHECKPOINTS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_CHECKPOINTS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind, is_unnamed};
 use holdfast_types::time::{ClusterTime, WallTime};

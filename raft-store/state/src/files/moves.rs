@@ -8,7 +8,7 @@ use super::writes::{bytes, put_files, put_store};
 use crate::entry::{Context, Outcome};
 use holdfast_keys::KeyReads;
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_UNSAVED_MOVES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_UNSAVED_MOVES;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesRecord, ReplicaId, Save, Verdict};
 

@@ -2,7 +2,8 @@
 
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_tables::codec::{FORMAT_LEVEL_LATE_HOMES, OneVersion};
+use holdfast_tables::codec::OneVersion;
+use holdfast_tables::old_levels::FORMAT_LEVEL_LATE_HOMES;
 use holdfast_types::files::{Generation, Handover, Save, SaveId, Voters};
 
 /// What holds a key while an operator replaces its files.

@@ -6,7 +6,7 @@ use crate::entry::{Context, Outcome, Refusal};
 use crate::kept::{KeptReads, kept_key_started};
 use holdfast_keys::{KeyHolder, KeyReads, acquisition_blocker, hold};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_UPLOADED_RESTORES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
 /// Whether a restore may take a kept key. A pause is part of the key's record in that store, so a key

@@ -7,7 +7,7 @@ use super::writes::put_store;
 use crate::backends::DroneRecord;
 use crate::entry::{Context, Outcome, Refusal};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_LATE_HOMES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_LATE_HOMES;
 use std::collections::BTreeSet;
 
 /// Why a drone's data directory will not come back.

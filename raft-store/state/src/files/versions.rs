@@ -7,7 +7,7 @@ use crate::backends::{BackendReads, BackendTemplate};
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, KeyVersions, VersionPeriod, change_key_versions};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveKind};
 

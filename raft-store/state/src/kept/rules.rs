@@ -12,7 +12,7 @@ use crate::backends::{
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::{KeyReads, KeyRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_VERSIONS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
 use holdfast_types::KeyConfig;
 

@@ -17,7 +17,8 @@ use crate::entry::{Context, Outcome, PlatformState, Refusal, Wakeup};
 use crate::files::set_voters;
 use holdfast_keys::Tally;
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, encode_at};
+use holdfast_tables::codec::encode_at;
+use holdfast_tables::old_levels::FORMAT_LEVEL_COPIES;
 use holdfast_tables::{Head, Position, StateError, Table, Txn, View, row_keys, seal};
 
 /// What follows from one entry, besides its writes.

@@ -3,9 +3,8 @@
 use super::command::Proposal;
 use super::released::{RELEASED_VERSION, read_released, write_released};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_TYPED_OPTIONS, Format, decode, newer, read_body, write_version,
-};
+use holdfast_tables::codec::{Format, decode, newer, read_body, write_version};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_TYPED_OPTIONS};
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;

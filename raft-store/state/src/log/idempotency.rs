@@ -13,7 +13,7 @@ use crate::entry::{
 use crate::starts::Starter;
 use easy_ext::ext;
 use holdfast_keys::{KeyReads, Lock};
-use holdfast_tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};

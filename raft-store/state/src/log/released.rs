@@ -15,9 +15,8 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_EXTENSIBLE, Format, SameAtAllLevels, newer, read_body, unknown, write_body, write_version,
-};
+use holdfast_tables::codec::{Format, SameAtAllLevels, newer, read_body, unknown, write_body, write_version};
+use holdfast_tables::old_levels::FORMAT_LEVEL_EXTENSIBLE;
 use holdfast_types::BackendsDigest;
 
 pub(super) const RELEASED_VERSION: u8 = 1;

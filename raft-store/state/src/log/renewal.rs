@@ -15,7 +15,7 @@ use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
 };
-use holdfast_tables::codec::FORMAT_LEVEL_ROUNDS;
+use holdfast_tables::old_levels::FORMAT_LEVEL_ROUNDS;
 use holdfast_tables::{ReadState, StateError, View};
 
 /// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
@@ -75,7 +75,7 @@ impl RenewalPlan {
 }
 
 impl RenewalPlan<LockClient> {
-    /// Needs [`holdfast_tables::codec::FORMAT_LEVEL_LOCK_ROUNDS`]. Renew a lock singly if its outcome is `Unknown`.
+    /// Needs [`holdfast_tables::old_levels::FORMAT_LEVEL_LOCK_ROUNDS`]. Renew a lock singly if its outcome is `Unknown`.
     pub fn of_locks<R: ReadState>(
         view: &View<R>,
         client: &LockClient,

@@ -1,7 +1,7 @@
 //! The commands for machines. Secrets appear only as their SHA-256 digests.
 
 use bincode::{Decode, Encode};
-use holdfast_tables::codec::{FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_RETIRED_ISSUERS};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_RETIRED_ISSUERS};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use std::collections::BTreeSet;
 

@@ -15,7 +15,7 @@ use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
 use crate::templates::{KeyVersionReads, VersionReads, was_failing};
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};

@@ -3,9 +3,9 @@
 use crate::backends::Spawn;
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TENANTS,
-    FORMAT_LEVEL_VERSIONS,
+use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
+use holdfast_tables::old_levels::{
+    FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TENANTS, FORMAT_LEVEL_VERSIONS,
 };
 use holdfast_types::KeyConfig;
 

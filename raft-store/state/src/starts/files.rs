@@ -7,7 +7,7 @@ use crate::entry::Refusal;
 use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
 use crate::templates::KeyVersionReads;
 use easy_ext::ext;
-use holdfast_tables::codec::{
+use holdfast_tables::old_levels::{
     FORMAT_LEVEL_FILES, FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO,
 };
 use holdfast_tables::{ReadState, StateError, View};

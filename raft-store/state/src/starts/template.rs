@@ -12,7 +12,7 @@ use crate::kept::{KeptReads, await_next_version, kept_key_started};
 use crate::key_settings::SettingsReads;
 use crate::templates::{Trial, VersionReads, put_trial};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 use holdfast_types::planted::{Bug, planted};
 

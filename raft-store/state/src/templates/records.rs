@@ -5,7 +5,7 @@ use crate::entry::Extensible;
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_tables::codec::{
+use holdfast_tables::old_levels::{
     FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
 };
 use holdfast_types::Labels;

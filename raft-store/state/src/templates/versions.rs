@@ -7,7 +7,7 @@ use super::records::{Template, TemplateCounts};
 use super::version_reads::VersionReads;
 use super::version_records::{TemplateVersion, Trial, Unproven, VersionState};
 use crate::entry::Context;
-use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 use holdfast_tables::{StateError, Table, damaged, row_keys};
 
 pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {

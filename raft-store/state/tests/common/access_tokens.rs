@@ -1,7 +1,8 @@
 //! The invariants of the index of access tokens by name.
 
 use holdfast_state::access::AccessTokenRecord;
-use holdfast_tables::codec::{FORMAT_LEVEL_TOKEN_NAMES, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::FORMAT_LEVEL_TOKEN_NAMES;
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 
 /// The stored number of access tokens; `None` until they are indexed.

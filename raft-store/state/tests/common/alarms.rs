@@ -4,7 +4,8 @@ use super::key;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::kept::{KeptReads, KeyRules};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 use holdfast_state::backends::Launch;
 use holdfast_state::files::{CopyReads, FileReads, FilesAction, FilesCommand};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_FILES;
+use holdfast_tables::old_levels::FORMAT_LEVEL_FILES;
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveFormat};
 use holdfast_types::{DroneCondition, FilesCondition};

@@ -25,7 +25,8 @@ use holdfast_state::log::{Applied, Command, Proposal, apply_blank, apply_encoded
 use holdfast_state::proxies::ConnectedProxy;
 use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{FORMAT_LEVEL_PLACEMENT, decode, encode_at};
+use holdfast_tables::codec::{decode, encode_at};
+use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
 use holdfast_types::ListedBackend;
 use holdfast_types::{

@@ -2,7 +2,8 @@
 
 use holdfast_keys::{KeyHolder, KeyReads, LeasePage, ROUNDS_PER_DRONE_MAX, Renewable, Renewer, Rounds};
 use holdfast_state::backends::{BackendReads, Presence};
-use holdfast_tables::codec::{FORMAT_LEVEL_ROUNDS, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::FORMAT_LEVEL_ROUNDS;
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 

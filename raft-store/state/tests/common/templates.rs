@@ -10,7 +10,8 @@ use holdfast_state::templates::{
     KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, TemplateReads, VersionReads,
     VersionState,
 };
-use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS, decode};
+use holdfast_tables::codec::decode;
+use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::network::Egress;
 use holdfast_types::run_options::RunOptions;

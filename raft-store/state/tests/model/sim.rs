@@ -11,7 +11,8 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal, Sweep};
 use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::ClusterClock;
-use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 

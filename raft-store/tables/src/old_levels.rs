@@ -1,0 +1,91 @@
+//! The format levels at which each feature began, up to [`FORMAT_LEVEL_MIN`](crate::codec::FORMAT_LEVEL_MIN).
+//!
+//! A cluster that serves has all of these features. The state machine compares the level in force with these constants only to
+//! apply the entries of an old log as they were first applied. The comparisons never change, and recorded logs pin their results.
+
+/// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
+pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
+/// From this level on, a key may have a timeline of its own, up to the cluster's ceiling.
+pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
+/// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
+/// revocation of connection tokens never expires.
+pub const FORMAT_LEVEL_TENANTS: u32 = 2;
+/// From this level on there are templates, kept keys, key URLs, and access tokens restricted to templates.
+pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
+/// From this level on, proposals have the layout in which commands can gain fields.
+pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
+/// From this level on, placement knows of failed starts, of memory and of drones' own checks.
+pub const FORMAT_LEVEL_PLACEMENT: u32 = 3;
+/// From this level on, templates keep their last versions, and a new one can be tried on one key.
+pub const FORMAT_LEVEL_VERSIONS: u32 = 3;
+/// From this level on, the leader records how far cluster time is behind its wall clock.
+pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
+/// From this level on, keys can have files.
+pub const FORMAT_LEVEL_FILES: u32 = 3;
+/// From this level on, keys can have alarms.
+pub const FORMAT_LEVEL_ALARMS: u32 = 3;
+/// From this level on, templates can name origins and namespaces, and a revocation can have an issuer or close connections.
+pub const FORMAT_LEVEL_SITES: u32 = 3;
+/// From this level on, there are join tokens and machines.
+pub const FORMAT_LEVEL_MACHINES: u32 = 3;
+/// From this level on, a drone's keys of one ttl can be renewed as a round.
+pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
+/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a
+/// take-over.
+pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
+/// From this level on, access tokens are indexed by name.
+pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
+/// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the
+/// run that ended it are lost.
+pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
+/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes
+/// ready.
+pub const FORMAT_LEVEL_UNDO: u32 = 4;
+/// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
+pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
+/// From this level on, saves have format 2, and a key's files can have `exclude` and `"save": "always"`.
+pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
+/// From this level on, the state records the voters and their directories, for the built-in store.
+pub const FORMAT_LEVEL_COPIES: u32 = 4;
+/// From this level on, saves can have names, starts can wait for a restore, and a key's files can be forked.
+pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
+/// From this level on, keys can have variables and host names of their own, and can be deleted.
+pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
+/// From this level on, key URLs outlast the machine whose access token has issued them.
+pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
+/// From this level on, the longest ttl of a running cluster can be raised.
+pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
+/// From this level on, a client's locks can be renewed as a round.
+pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
+/// From this level on, the state has the age and the result of backups.
+pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
+/// From this level on, a key can move to another store while its home has unsaved changes.
+pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
+/// From this level on, controllers tell each other which saves are being read, and to verify their replicas.
+pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
+/// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
+pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
+/// From this level on, a start can have `drain_seconds`.
+pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
+/// From this level on, controllers relay a command's directory, variables and timeout, and its data in bulk.
+pub const FORMAT_LEVEL_EXEC_OPTIONS: u32 = 5;
+/// From this level on, a start can have `probe_as_visitor`.
+pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
+/// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
+pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
+/// From this level on, the state has the certificates that proxies serve.
+pub const FORMAT_LEVEL_TLS: u32 = 5;
+/// From this level on, a template can have code.
+pub const FORMAT_LEVEL_CODE: u32 = 5;
+/// From this level on, a key waits for its final save before any change of version, not only before a trial.
+pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
+/// From this level on, a lock can be marked as managed, and can be stopped.
+pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
+/// From this level on, a kept key can be reserved while its starts are paused, or while it has no files.
+pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
+/// From this level on, a cluster records its outages, and stops when a restore has superseded it.
+pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
+/// From this level on, a key with files has a version of its own, and every first start with another one can be undone.
+pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
+/// From this level on, the DNS of host names is watched, and orders are retried and limited by what has failed.
+pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
