@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Raise this when a format level is released.
-const RELEASED_LEVEL_MAX: u32 = 5;
+const RELEASED_LEVEL_MAX: u32 = 6;
 const LOGS: usize = 10;
 
 /// A table's number, a key and its value.

@@ -1,41 +1,27 @@
 //! The encoding of what is stored and sent: a version byte, then standard bincode. Tests pin the bytes.
 //!
-//! Every version of Holdfast can be followed by the next (invariant 10). Controllers are replaced one after another, so
-//! for a while members of two versions apply the same log, and must write the same bytes. The *format level* makes them
-//! agree: a replicated number that says which commands, layouts, tables and rules every member understands. What is
-//! written depends on the level in force, never on the program. An operator raises the level once all members run the
-//! new version; until then each of them can be replaced by the earlier one again.
+//! During a rolling upgrade, members of two adjacent releases apply the same log, and must write the same bytes (invariant 10). The
+//! *format level* makes them agree: a replicated number that says which commands, layouts, tables and rules every member
+//! understands. An operator raises it once all members run the new release.
+//!
+//! A cluster serves only from [`FORMAT_LEVEL_MIN`] on, so proposers and readers check for no earlier level. Programs still read every
+//! layout that was ever stored, and `apply` keeps the rules of every level for old logs ([`crate::old_levels`]).
 //!
 //! # How to change a format
 //!
-//! The new level is the first that was not released (`docs/operating/upgrade.md`). Most changes below take effect at it,
-//! none before.
+//! A change takes effect at the first unreleased level. Give it a `FORMAT_LEVEL_…` constant in this file.
 //!
-//! - **A field of a command** that acquires a key or registers a drone is added to its struct, and appended with its level to the
-//!   `extensible!` list beside it. Its default value must mean what the command meant without it. A command that sets it
-//!   has that level, and a program that does not know the field refuses the command too. To extend another command, give its struct
-//!   such a list, and have `log/released.rs` in `holdfast-state`, which reads and writes the layout of levels 1 and 2, convert it.
-//! - **A field of a record.** A last field that is `None` or `false` below the new level needs only
-//!   `appended_field!`. For any other, keep the struct as it was under another name, and implement [`Format`]
-//!   instead of [`OneVersion`]: write the old struct below the new level, and read both. Below the new level
-//!   the field must always have the value with which an old record is read, since other replicas do not store
-//!   it. A type that is only a part of others has no version: each type that holds it gets a new one, or it
-//!   marks its own new layout with a byte that the old one cannot have, as `added_fields.rs` in
-//!   `holdfast-types` does.
-//! - **A variant** is appended to its enum, and needs no new version. `Command::level` names the first
-//!   level at which a command (or one that holds the new variant) may be proposed. `apply` refuses it before, also in programs
-//!   that do not know it. Proposers check the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
-//! - **A table** is appended to [`crate::Table`], and is written only from the new level on. All programs open and copy
-//!   tables that they do not know, and make those that are missing.
+//! - **A field of a command** is appended with its level to the `extensible!` list beside its struct. Its default value must mean
+//!   what the command meant without it. If a struct gets its first such list, keep reading its earlier layout.
+//! - **A field of a record.** A last field that is `None`, `false` or 0 below the new level needs only `appended_field!`. For any
+//!   other, keep the old struct under another name and implement [`Format`]: write the old struct below the new level, and read both.
+//!   Below that level the field must keep the value with which an old record is read. A type that is only a part of others marks its
+//!   new layout itself, as `added_fields.rs` in `holdfast-types` does.
+//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below that level. Proposers check
+//!   the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
+//! - **A table** is appended to [`crate::Table`], and is written only from the new level on.
 //! - **A rule** of `apply` that changes asks for the level in force.
-//! - **A message** between members depends on the *peer protocol* of its connection instead, which is the newest that both
-//!   sides speak. `raft-store`'s `transport::wire` has its rules.
-//! - What a replica stores for itself alone (its vote, its name) may change at a new level too.
-//!
-//! Programs read every layout that was ever written, however old: records are written again only when they change, and a proposer
-//! may not know yet that the level was raised. An entry in the layout of a level that is not in force is refused, whatever its
-//! command. No level that was released is ever dropped. The log is purged up to the entry that raises the level, so a member that
-//! is added later applies no entry from before it.
+//! - **A message** between members depends on the *peer protocol* of its connection instead: see `raft-store`'s `transport::wire`.
 
 use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};

@@ -1,6 +1,6 @@
 //! What a backend runs, and with which options: the part of a connect or a template that the drone gets.
 //!
-//! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the
+//! Entries and records from below [`FORMAT_LEVEL_TYPED_OPTIONS`] have it as one JSON string, with the options inside the
 //! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so its
 //! bytes do not depend on the replica that writes them.
 
@@ -12,8 +12,8 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
 use holdfast_tables::old_levels::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION,
-    FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT,
+    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
     FORMAT_LEVEL_VISITOR_PROBES,
 };
 use holdfast_types::files::{Code, FilesConfig, SaveFormat};
@@ -77,7 +77,6 @@ impl Default for Launch {
 }
 
 impl Launch {
-    /// Call [`Self::for_level`] before proposing it.
     pub fn new(executable: Value, options: RunOptions) -> Self {
         // A caller cannot pass options inside the executable, where nothing has checked them.
         let executable = RunOptions::default().with(executable);
@@ -85,8 +84,8 @@ impl Launch {
         Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
     }
 
-    /// Reads the layout of levels 1 to 3. The text is kept, since replicas of earlier versions copy it into
-    /// their records unchanged.
+    /// Reads the layout of levels 1 to 3. The text is kept, because every replica must copy it into its records
+    /// unchanged.
     pub fn from_json(json: String) -> Self {
         let fields = serde_json::from_str(&json).unwrap_or_default();
         Self::with_fields(json, fields)
@@ -99,15 +98,6 @@ impl Launch {
             memory_bytes: fields.resource_limits["memory_limit_bytes"].as_u64().unwrap_or(0),
             has_mount: matches!(fields.mount, Value::Bool(true) | Value::String(_)),
             is_typed: false,
-        }
-    }
-
-    /// The same in a layout that all members can read while this format level is in force.
-    #[must_use]
-    pub fn for_level(&self, level: u32) -> Self {
-        match (level < FORMAT_LEVEL_TYPED_OPTIONS).then(|| self.executable_with(&self.options)) {
-            Some(Ok(executable)) => Self::from_json(executable.to_string()),
-            _ => self.clone(),
         }
     }
 
@@ -150,14 +140,9 @@ impl Launch {
         }
     }
 
-    /// The lowest format level at which a caller may ask for these options. Most of those of the typed layout work at any
-    /// level, inside the executable.
+    /// The lowest format level at which a caller may ask for these options.
     pub fn required_level(options: &RunOptions) -> u32 {
-        match options.level() {
-            level if level > FORMAT_LEVEL_TYPED_OPTIONS => level,
-            _ if !options.allow.is_empty() => FORMAT_LEVEL_ALARMS,
-            _ => FORMAT_LEVEL_FIRST,
-        }
+        options.level()
     }
 
     /// The format of saves that a drone must read to honour its `files`.

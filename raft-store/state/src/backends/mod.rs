@@ -21,7 +21,6 @@ mod writes;
 
 pub use action_record::{ActionRecord, PendingAction, SpawnTarget};
 pub use commands::Spawn;
-pub use condition::condition_for_level;
 pub use drone_reads::DroneReads;
 pub use drone_record::{DroneRecord, DroneSession, HeartbeatRecord, LostDroneRecord};
 pub use due_actions::{ActionReads, DueAction};

@@ -5,7 +5,6 @@ use crate::entry::{Holder, Outcome, Refusal};
 use easy_ext::ext;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
 use holdfast_tables::codec::decode;
-use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
 use holdfast_types::{BackendStatus, KeyConfig};
 
@@ -169,7 +168,7 @@ pub impl<R: ReadState> View<R> {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Option<BackendRows>, StateError> {
-        if self.format_level()? < FORMAT_LEVEL_TENANTS || self.backfilled_to()?.is_some() {
+        if self.backfilled_to()?.is_some() {
             return Ok(None);
         }
         let first = row_keys::pair(namespace, prefix);
@@ -190,8 +189,8 @@ pub impl<R: ReadState> View<R> {
         Ok(Some((found, if rows.len() > limit { last.map(str::to_owned) } else { None })))
     }
 
-    /// The backend that holds a key, or else its last one while that is on record. Below format level 3, that of a free key is
-    /// known only if it failed to start.
+    /// The backend that holds a key, or else its last one while that is on record. If the key was freed below format level 3,
+    /// its last backend is known only if it failed to start.
     fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
         let held = self.key(&key.namespace, &key.name)?;
         let id = match held.as_ref().and_then(KeyRecord::backend_id) {

@@ -115,7 +115,7 @@ fn change_context(
             let backend = view.known_backend(id)?;
             let is_callers =
                 caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
-            // The drone may have been replaced by an older version since the backend was placed on it.
+            // The drone's format of saves may have changed since the backend was placed on it.
             let files = backend.start.and_then(|start| start.files);
             let files = files.filter(|files| is_callers && files.needed_format() <= caller_format);
             let on_loss = files.map(|files| files.on_loss);

@@ -71,7 +71,7 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
     } else if record.is_open && record.format < SaveFormat::V2 {
         "the key was started by a drone older than version 0.5, or below format level 4; upgrade its drone, and restart it"
     } else {
-        // A 0.4 drone would collect the save, but never starts or collects a key of this format.
+        // Only format 2 has named saves.
         record.format = record.format.max(SaveFormat::V2);
         record.checkpoints.saves.insert(name.to_owned(), head);
         return Ok(());

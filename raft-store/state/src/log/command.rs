@@ -108,7 +108,7 @@ pub enum Command {
     /// Raises the format level ([`holdfast_tables::codec`]), if no one is a member who is not named here.
     RaiseFormatLevel {
         level: u32,
-        /// Ids of those that have said that they know the level.
+        /// Ids of the members that know the level.
         members: Vec<u64>,
     },
     /// Proxies say that these backends are in use; at most [`crate::proxies::KEEP_ALIVES_PER_ENTRY_MAX`].

@@ -1,23 +1,30 @@
 //! The layouts in which a proposal is encoded.
 
-use super::command::Proposal;
-use super::released::{RELEASED_VERSION, read_released, write_released};
+use super::command::{Command, Proposal};
+use super::released::{RELEASED_VERSION, read_released, write_form_cluster};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{Format, decode, newer, read_body, write_version};
+use holdfast_tables::codec::{Format, decode, newer, read_body, write_body, write_version};
 use holdfast_tables::old_levels::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_TYPED_OPTIONS};
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;
-/// The version for a [`crate::backends::Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which older programs must refuse unread.
+/// The version for a [`crate::backends::Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which is refused unread below that level.
 const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
-    /// A command above `level` is written whole, in its own level's format, so that `apply` can refuse it.
+    /// Levels 1 and 2 refuse all layouts but the first. Only two commands are proposed there: a new cluster is formed at level 1, and an
+    /// old one raises itself. Any other command is written in a later layout, so that `apply` refuses it.
     fn write(&self, level: u32, to: &mut Vec<u8>) {
-        if level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE {
-            write_released(self, to);
-        } else {
-            write_version(self.version(), self, to);
+        let needs_first_layout = level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE;
+        match &self.command {
+            Command::FormCluster(form) if needs_first_layout => {
+                write_form_cluster(form, to);
+                write_body(&self.idempotency, to);
+            }
+            Command::RaiseFormatLevel { .. } if needs_first_layout => {
+                write_version(RELEASED_VERSION, self, to)
+            }
+            _ => write_version(self.version(), self, to),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The layout of proposals and templates at format levels 1 and 2. It never changes.
+//! The layout of proposals and templates at format levels 1 and 2, which old logs and records have. It never changes.
 //!
 //! It has a variant for each combination of a command's optional fields, which follow the required ones. The other variants below
 //! [`FORM_WITH_CEILING`] have the same number and fields as in [`Command`].
@@ -15,7 +15,7 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{Format, SameAtAllLevels, newer, read_body, unknown, write_body, write_version};
+use holdfast_tables::codec::{Format, SameAtAllLevels, newer, read_body, unknown, write_version};
 use holdfast_tables::old_levels::FORMAT_LEVEL_EXTENSIBLE;
 use holdfast_types::BackendsDigest;
 
@@ -78,46 +78,14 @@ impl Format for TemplateRecord {
     }
 }
 
-/// The command's [level](Command::level) must be 1 or 2.
-pub(super) fn write_released(Proposal { command, idempotency }: &Proposal, to: &mut Vec<u8>) {
-    fn put(to: &mut Vec<u8>, variant: u32, fields: impl Encode) {
-        write_version(RELEASED_VERSION, &(variant, fields), to);
+/// Appends the version byte and the command, without the rest of its proposal.
+pub(super) fn write_form_cluster(form: &FormCluster, to: &mut Vec<u8>) {
+    match form.max_ttl_ms {
+        None => write_version(RELEASED_VERSION, &(FORM_CLUSTER, Required(form)), to),
+        Some(max_ttl_ms) => {
+            write_version(RELEASED_VERSION, &(FORM_WITH_CEILING, Required(form), max_ttl_ms), to)
+        }
     }
-    match command {
-        Command::FormCluster(form) => match form.max_ttl_ms {
-            None => put(to, FORM_CLUSTER, Required(form)),
-            Some(max_ttl_ms) => put(to, FORM_WITH_CEILING, (Required(form), max_ttl_ms)),
-        },
-        Command::Acquire(acquire) => {
-            let fields = (Required(&**acquire), acquire.spawn.as_ref().map(Required));
-            match acquire.ttl_ms {
-                ttl_ms if acquire.is_confined => put(to, ACQUIRE_CONFINED, (fields, ttl_ms)),
-                Some(ttl_ms) => put(to, ACQUIRE_FOR, (fields, ttl_ms)),
-                None => put(to, ACQUIRE, fields),
-            }
-        }
-        Command::RegisterDrone(drone) => match drone.digest {
-            Some(digest) => put(to, RESUME_DRONE, (Required(drone), digest)),
-            None if drone.own_leases => put(to, REGISTER_WITH_LEASES, Required(drone)),
-            None => put(to, REGISTER_DRONE, Required(drone)),
-        },
-        Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates } => {
-            let fields = (digest, name, grant, expires_in_ms);
-            match templates {
-                None => put(to, CREATE_ACCESS_TOKEN, fields),
-                Some(templates) => put(to, CREATE_RESTRICTED_TOKEN, (fields, templates)),
-            }
-        }
-        Command::PutTemplate { name, template } => put(to, PUT_TEMPLATE, (name, Required(&**template))),
-        Command::DeleteTemplate { name } => put(to, DELETE_TEMPLATE, name),
-        Command::Start(start) => put(to, START, Required(&**start)),
-        Command::Keep { key, template } => put(to, KEEP, (key, template)),
-        Command::RevokeKeyTokens { namespace, name, user, .. } => {
-            put(to, REVOKE_KEY_TOKENS, (namespace, name, user))
-        }
-        unchanged => write_version(RELEASED_VERSION, unchanged, to),
-    }
-    write_body(idempotency, to);
 }
 
 /// Also returns how many bytes follow.

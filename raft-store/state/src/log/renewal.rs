@@ -15,7 +15,6 @@ use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
 };
-use holdfast_tables::old_levels::FORMAT_LEVEL_ROUNDS;
 use holdfast_tables::{ReadState, StateError, View};
 
 /// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
@@ -56,9 +55,6 @@ impl RenewalPlan {
     }
 
     pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
-        if view.format_level()? < FORMAT_LEVEL_ROUNDS {
-            return Ok(Self::by_name(drone_id, keys));
-        }
         Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
     }
 
@@ -75,7 +71,7 @@ impl RenewalPlan {
 }
 
 impl RenewalPlan<LockClient> {
-    /// Needs [`holdfast_tables::old_levels::FORMAT_LEVEL_LOCK_ROUNDS`]. Renew a lock singly if its outcome is `Unknown`.
+    /// Renew a lock singly if its outcome is `Unknown`.
     pub fn of_locks<R: ReadState>(
         view: &View<R>,
         client: &LockClient,

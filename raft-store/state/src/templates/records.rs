@@ -5,9 +5,7 @@ use crate::entry::Extensible;
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_tables::old_levels::{
-    FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
-};
+use holdfast_tables::old_levels::{FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES};
 use holdfast_types::Labels;
 
 // The order is the format: append optional fields, and change nothing else.
@@ -53,7 +51,7 @@ pub struct Template {
 impl Template {
     /// The lowest format level at which a caller may store it.
     pub fn required_level(&self) -> u32 {
-        self.level().max(Launch::required_level(self.launch.options())).max(FORMAT_LEVEL_TEMPLATES)
+        self.level().max(self.launch.level())
     }
 
     /// This version for a key that is pinned to it, with the restrictions of the `current` one. Starts and proxies read
