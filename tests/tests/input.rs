@@ -196,21 +196,34 @@ async fn a_whole_number_may_be_written_as_a_float() {
 }
 
 #[tokio::test]
-async fn a_token_works_however_it_was_saved_or_pasted() {
+async fn a_token_is_trimmed_and_its_file_may_have_a_byte_order_mark() {
     let cluster = Cluster::builder().controllers(1).drones(0).tokens().start().await;
     let (token, file) = (cluster.token.as_ref().unwrap(), cluster.dir().join("saved.token"));
     let list = |variable: &str, value: &std::ffi::OsStr| {
         let mut holdfast = command(&binary("holdfast"), None);
         holdfast.args(["keys", "list", "--timeout", "1m 30s"]).env("HOLDFAST_CONTROLLER", cluster.url(0));
-        let output = holdfast.env(variable, value).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        holdfast.env(variable, value).output().unwrap()
     };
-    for text in [format!("\u{feff}{token}\r\n"), format!("\"{token}\"\n"), format!("Bearer {token}")] {
-        list("HOLDFAST_TOKEN", text.as_ref());
-        for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
-            std::fs::write(&file, bytes).unwrap();
-            list("HOLDFAST_TOKEN_FILE", file.as_ref());
-        }
+    let list_with_file = |bytes: &[u8]| {
+        std::fs::write(&file, bytes).unwrap();
+        list("HOLDFAST_TOKEN_FILE", file.as_ref())
+    };
+    let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    let marked = format!("\u{feff}{token}\r\n");
+    for output in [
+        list("HOLDFAST_TOKEN", format!(" {token}\r\n").as_ref()),
+        list_with_file(marked.as_bytes()),
+        list_with_file(&utf16(&marked)),
+    ] {
+        assert!(output.status.success(), "{output:?}");
+    }
+    for (output, problem) in [
+        (list("HOLDFAST_TOKEN", format!("Bearer {token}").as_ref()), "several words"),
+        (list_with_file(format!("\"{token}\"\n").as_bytes()), "without quotes"),
+        (list_with_file(&utf16(token)), "save the file as UTF-8"),
+    ] {
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains(problem) && !said.contains(token), "{said}");
     }
 }
 

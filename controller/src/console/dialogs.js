@@ -198,9 +198,10 @@ function signInForm(message) {
       class: "sign-in",
       onsubmit: (event) => {
         event.preventDefault();
-        const given = bareToken(secret.value);
+        const given = secret.value.trim();
         // A browser refuses to send such a header, which would look like a controller that does not respond.
         if (/[^ -~]/.test(given)) return signIn("an access token has only printable ASCII characters; copy it again");
+        if (/^["'`]| /.test(given)) return signIn("enter only the access token, without quotes or other words");
         setToken(given);
         start();
       },

@@ -12,12 +12,6 @@ const ROWS_PER_REQUEST = 1000;
 // This tab's own, and gone when it is closed.
 let token = sessionStorage.getItem(TOKEN_ITEM) ?? "";
 
-/** An access token without what gets copied along with it: white space, a byte-order mark, quotes and `Bearer `. */
-function bareToken(text) {
-  const unquoted = (part) => (/^(".*"|'.*'|`.*`|“.*”|‘.*’)$/s.test(part) ? part.slice(1, -1).trim() : part);
-  return unquoted(unquoted(text.trim()).replace(/^bearer\s+/i, ""));
-}
-
 function setToken(secret) {
   token = secret;
   if (secret) sessionStorage.setItem(TOKEN_ITEM, secret);

@@ -59,7 +59,7 @@ fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
     let (Some(value), None) = (given.next(), given.next()) else { return Err(NO_TOKEN) };
     let secret = str::from_utf8(value.as_bytes()).ok().and_then(|text| {
         let (scheme, secret) = text.split_once(' ')?;
-        scheme.eq_ignore_ascii_case("bearer").then(|| holdfast_api::written::bare_token(secret))
+        scheme.eq_ignore_ascii_case("bearer").then(|| secret.trim())
     });
     secret.filter(|secret| (1..=SECRET_BYTES_MAX).contains(&secret.len())).ok_or(NO_TOKEN)
 }

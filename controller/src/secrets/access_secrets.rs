@@ -1,6 +1,6 @@
 //! The secrets of access tokens: how they are stored, and the one that an operator chooses.
 
-use holdfast_api::written::{bare_token, read_text};
+use holdfast_api::written::read_text;
 use sha2::{Digest, Sha256};
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub fn digest(secret: &str) -> String {
 pub fn read(file: &Path) -> Result<String, String> {
     let text = std::fs::File::open(file).and_then(|opened| read_text(opened, 4096));
     let text = text.map_err(|error| format!("{} can't be read: {error}", file.display()))?;
-    let secret = bare_token(&text);
+    let secret = text.trim();
     let is_sound = (CHOSEN_SECRET_LENGTH_MIN..=SECRET_BYTES_MAX).contains(&secret.len())
         && secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
     if !is_sound {
@@ -43,7 +43,8 @@ mod tests {
             read(file.path())
         };
         let good = "0123456789abcdef".repeat(4);
-        assert_eq!(read(&format!("\u{feff}\"{good}\"\r\n")), Ok(good.clone()));
+        assert_eq!(read(&format!("\u{feff}{good}\r\n")), Ok(good.clone()));
+        assert!(read(&format!("\"{good}\"")).is_err());
         assert_eq!(read(&format!("{good}\n")), Ok(good));
         for bad in ["", "hunter2", &"s3cret ".repeat(10), &"s3cret".repeat(100)] {
             let problem = read(bad).unwrap_err();

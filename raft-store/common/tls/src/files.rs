@@ -1,7 +1,7 @@
 //! Reads certificates and keys.
 
 use crate::error::TlsError;
-use holdfast_types::written::{BYTE_ORDER_MARK, read_bytes};
+use holdfast_types::written::read_text_lossy;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -36,16 +36,15 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_pem(path: &Path) -> Result<String, TlsError> {
-    let bytes = File::open(path).and_then(|file| read_bytes(file, FILE_BYTES_MAX));
-    let bytes = bytes.map_err(|error| TlsError::file(path, error.to_string()))?;
     // Comments between sections may be in any encoding.
-    Ok(normalise(&String::from_utf8_lossy(&bytes)))
+    let text = File::open(path).and_then(|file| read_text_lossy(file, FILE_BYTES_MAX));
+    Ok(normalise(&text.map_err(|error| TlsError::file(path, error.to_string()))?))
 }
 
 /// Puts each `-----BEGIN` at the start of its line. The parser would silently skip a section that is
 /// indented, or that `cat` has put behind a byte-order mark or behind a file without a final newline.
 pub(crate) fn normalise(pem: &str) -> String {
-    let text = pem.replace(BYTE_ORDER_MARK, "");
+    let text = pem.replace('\u{feff}', "");
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect()
 }

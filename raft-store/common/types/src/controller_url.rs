@@ -2,7 +2,7 @@
 
 use crate::address::url;
 use crate::field_error::FieldError;
-use crate::written::{bare_token, read_text};
+use crate::written::read_text;
 use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
@@ -17,13 +17,16 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 pub struct AccessToken(String);
 
 impl AccessToken {
-    /// Checks a token. It may stand in quotes or after `Bearer `.
+    /// Checks a token, and trims the white space around it.
     pub fn parse(field: &'static str, text: &str) -> Result<Self, FieldError> {
-        let text = bare_token(text);
+        let text = text.trim();
         // Errors are logged, so none of them shows the token.
         if text.is_empty() || text.len() > TOKEN_BYTES_MAX {
             let problem = format!("must be a token of 1 to {TOKEN_BYTES_MAX} bytes, got {}", text.len());
             return Err(FieldError::new(field, problem));
+        }
+        if text.starts_with(['"', '\'', '`']) {
+            return Err(FieldError::new(field, "must be only the token, without quotes"));
         }
         if let Some(wrong) = text.chars().find(|c| !c.is_ascii_graphic()) {
             let what = match wrong {
@@ -167,6 +170,21 @@ mod tests {
         ] {
             let error = ControllerUrl::parse("url", bad).unwrap_err();
             assert!(!error.to_string().contains("sec"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_trimmed_and_anything_else_around_it_is_refused() {
+        assert_eq!(AccessToken::parse("token", " hf-a\u{a0}\r\n").unwrap().secret(), "hf-a");
+        for (text, problem) in [
+            ("'hf-a'", "without quotes"),
+            ("\"Bearer hf-a\"", "without quotes"),
+            ("“hf-a”", "U+201C"),
+            ("Bearer hf-a", "several words"),
+            ("\u{feff}hf-a", "U+FEFF"),
+        ] {
+            let error = AccessToken::parse("token", text).unwrap_err().to_string();
+            assert!(error.contains(problem) && !error.contains("hf-a"), "{error}");
         }
     }
 
