@@ -1,15 +1,13 @@
 //! Durations, sizes and whole numbers as people write them. Every flag, variable and setting is parsed here.
 
 use crate::field_error::FieldError;
+use humantime::DurationError;
 
-/// The spellings of each unit and its milliseconds, largest first. Case matters: elsewhere `M` means months.
-const DURATION_UNITS: [(&[&str], u64); 5] = [
-    (&["d", "day", "days"], 86_400_000),
-    (&["h", "hr", "hrs", "hour", "hours"], 3_600_000),
-    (&["m", "min", "mins", "minute", "minutes"], 60_000),
-    (&["s", "sec", "secs", "second", "seconds"], 1_000),
-    (&["ms", "msec", "millisecond", "milliseconds"], 1),
-];
+/// Most digits in a duration. They cannot add up to `u64::MAX` seconds, at which `humantime` may panic.
+const DURATION_DIGITS_MAX: usize = 13;
+const NO_UNIT: &str = "a number has no unit";
+const UNKNOWN_UNIT: &str = "the units are ms, s, m, h, d and w";
+const TOO_MANY_DIGITS: &str = "a number has too many digits";
 /// Below this an `f64` tells every whole number from its neighbours and from their fractions.
 const EXACT_MAX: f64 = 1e15;
 
@@ -25,28 +23,27 @@ pub fn parse_duration_ms(field: &'static str, text: &str) -> Result<u64, FieldEr
 }
 
 fn duration_ms(text: &str) -> Result<u64, &'static str> {
-    if text == "0" {
-        return Ok(0);
+    // `humantime` would read `1M` as 30.44 days, and `1 30m` as 130 minutes.
+    let is_month_or_year = |unit: &str| unit.starts_with(['M', 'y']) || unit.starts_with("mo");
+    if text.split(|c: char| !c.is_alphabetic()).any(is_month_or_year) {
+        return Err(UNKNOWN_UNIT);
     }
-    let (mut rest, mut total_ms, mut previous_scale) = (text, 0_u64, u64::MAX);
-    loop {
-        let (number, unit, after) = split_term(rest)?;
-        let scale = match DURATION_UNITS.iter().find(|(names, _)| names.contains(&unit)) {
-            Some((_, scale)) if *scale < previous_scale => *scale,
-            Some(_) => return Err("each unit must be smaller than the one before it"),
-            None if unit.is_empty() => return Err("a number has no unit"),
-            None => return Err("the units are ms, s, m, h and d"),
-        };
-        let (ms, is_exact) = scaled(number, scale)?;
-        if !is_exact {
-            return Err("it has a fraction of a millisecond");
-        }
-        total_ms = total_ms.checked_add(ms).ok_or(TOO_LARGE)?;
-        if after.is_empty() {
-            return Ok(total_ms);
-        }
-        (rest, previous_scale) = (after, scale);
+    if text.split(char::is_alphabetic).any(|number| number.trim().contains(char::is_whitespace)) {
+        return Err(NO_UNIT);
     }
+    if text.bytes().filter(u8::is_ascii_digit).count() > DURATION_DIGITS_MAX {
+        return Err(TOO_MANY_DIGITS);
+    }
+    let duration = humantime::parse_duration(text).map_err(|error| match error {
+        DurationError::UnknownUnit { unit, .. } if unit.is_empty() => NO_UNIT,
+        DurationError::UnknownUnit { .. } => UNKNOWN_UNIT,
+        DurationError::NumberOverflow => TOO_MANY_DIGITS,
+        _ => "a number must be digits, with at most one decimal point between them and no sign or comma",
+    })?;
+    if !duration.subsec_nanos().is_multiple_of(1_000_000) {
+        return Err("it has a fraction of a millisecond");
+    }
+    duration.as_millis().try_into().map_err(|_| TOO_MANY_DIGITS)
 }
 
 /// Parses a size such as `1048576`, `64MiB`, `64Mi` or `1.5 GiB` into bytes, rounded down.
@@ -110,12 +107,15 @@ mod tests {
             ("1m30s", 90_000),
             ("1.5s", 1_500),
             ("1.001s", 1_001),
-            (".5h", 1_800_000),
+            ("0.5h", 1_800_000),
+            ("2000us", 2),
+            ("7 days", 604_800_000),
+            ("1w", 604_800_000),
             (" 5 s\r", 5_000),
             ("5\u{a0}min", 300_000),
             ("1d 2h 3m 4s 5ms", 93_784_005),
             ("2 hours 30 minutes", 9_000_000),
-            ("18446744073709551615ms", u64::MAX),
+            ("9999999999999ms", 9_999_999_999_999),
         ] {
             assert_eq!(parse_duration_ms("wait", text), Ok(ms), "{text}");
         }
@@ -128,16 +128,19 @@ mod tests {
             ("1m30", "no unit"),
             ("1 500ms", "no unit"),
             ("1M", "the units are"),
-            ("5µs", "the units are"),
-            ("30s1m", "smaller than"),
-            ("1s1s", "smaller than"),
+            ("1d 2months", "the units are"),
+            ("1y", "the units are"),
+            ("2 years", "the units are"),
+            ("5S", "the units are"),
+            ("5µs", "fraction of a millisecond"),
             ("0.5ms", "fraction of a millisecond"),
             ("1,5s", "comma"),
             ("-1s", "sign"),
             ("1.2.3s", "one decimal point"),
             ("", "must be digits"),
             ("s", "must be digits"),
-            ("1s18446744073709551615ms", "too many digits"),
+            ("18446744073709551615s 1000ms", "too many digits"),
+            ("9999999999999w", "too many digits"),
             ("99999999999999999999d", "too many digits"),
         ] {
             let error = parse_duration_ms("wait", text).unwrap_err().to_string();
