@@ -642,7 +642,7 @@ mod tests {
             (&["--terminated-keep=1ms"], "terminated-keep must be 1000..=604800000 ms, got 1 ms"),
             (&["--snapshot-every=1"], "snapshot-every must be 100..=10000000, got 1"),
             (&["--state-memory=1MiB"], "state-memory must be at least 128MiB, got 1MiB"),
-            (&["--disk-reserve=64MB"], "disk-reserve must be a number of bytes or a size like 64MiB"),
+            (&["--disk-reserve=64M"], "disk-reserve must be a number of bytes or a size like 64MiB"),
             (&["--disk-reserve=1025GiB"], "at most 1024GiB, got 1025GiB"),
             (&["--listen=::1"], "listen must be HOST:PORT with an IPv6 address in brackets ([::1]:PORT)"),
             (&["--peer-listen=127.0.0.1:7101"], "peer-listen must differ from --listen"),

@@ -59,7 +59,7 @@ pub fn duration_ms(
     }
 }
 
-/// A size such as `1048576`, `1024KiB` or `1.5MiB`, in bytes; at most `bytes_max`.
+/// A size such as `1048576`, `64MB` or `1.5MiB`, in bytes; at most `bytes_max`.
 pub fn size_bytes(flag: &'static str, bytes_max: u64) -> impl Fn(&str) -> Result<u64, FieldError> + Clone {
     move |text| {
         let problem = match parse_size_bytes(text) {
@@ -107,12 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_binary_units() {
+    fn a_size_has_a_clear_unit_and_a_bound() {
         let size = size_bytes("size", 2 << 30);
         for (text, bytes) in [("0", 0), ("5", 5), ("3KiB", 3 << 10), ("2 GiB", 2 << 30)] {
             assert_eq!(size(text), Ok(bytes));
         }
-        for bad in ["", "-1", "1MB", "3GiB", "99999999999999999999", "18446744073709551615KiB"] {
+        for bad in ["", "-1", "1M", "3GiB", "99999999999999999999", "18446744073709551615KiB"] {
             assert!(size(bad).is_err(), "{bad}");
         }
     }

@@ -1,6 +1,7 @@
 //! Durations, sizes and whole numbers as people write them. Every flag, variable and setting is parsed here.
 
 use crate::field_error::FieldError;
+use bytesize::{ByteSize, ParseOptions};
 use humantime::DurationError;
 
 /// Most digits in a duration. They cannot add up to `u64::MAX` seconds, at which `humantime` may panic.
@@ -46,53 +47,26 @@ fn duration_ms(text: &str) -> Result<u64, &'static str> {
     duration.as_millis().try_into().map_err(|_| TOO_MANY_DIGITS)
 }
 
-/// Parses a size such as `1048576`, `64MiB`, `64Mi` or `1.5 GiB` into bytes, rounded down.
+/// Parses a size such as `1048576`, `64MB`, `64Mi` or `1.5 GiB` into bytes, rounded down.
 pub fn parse_size_bytes(text: &str) -> Result<u64, &'static str> {
-    let (number, unit, after) = split_term(text.trim())?;
-    let shift = match (unit.to_ascii_lowercase().as_str(), after) {
-        ("" | "b" | "bytes", "") if number.contains('.') => return Err("bytes must be a whole number"),
-        ("" | "b" | "bytes", "") => 0,
-        ("kib" | "ki", "") => 10,
-        ("mib" | "mi", "") => 20,
-        ("gib" | "gi", "") => 30,
-        ("tib" | "ti", "") => 40,
-        // Docker reads these as powers of 1024, Kubernetes as powers of 1000.
-        ("k" | "kb" | "m" | "mb" | "g" | "gb" | "t" | "tb", "") => {
-            return Err("its unit could be a power of 1000 or of 1024, so write KiB, MiB, GiB or TiB");
+    let text = text.trim();
+    // Docker reads `1G` as a power of 1024, Kubernetes as a power of 1000.
+    match ParseOptions::default().reject_short_units().parse(text) {
+        Err(_) => {
+            Err("it must be one number, and its unit clearly a power of 1000 or of 1024, such as MB or MiB")
         }
-        _ => return Err("it must be one number and one of the units KiB, MiB, GiB and TiB"),
-    };
-    Ok(scaled(number, 1 << shift)?.0)
+        // `bytesize` saturates, and would read `1.5` as one byte.
+        Ok(ByteSize::MAX) => Err(TOO_MANY_DIGITS),
+        Ok(_) if text.contains('.') && !text.trim_end_matches(['b', 'B']).ends_with(char::is_alphabetic) => {
+            Err("bytes must be a whole number")
+        }
+        Ok(size) => Ok(size.as_u64()),
+    }
 }
 
 /// Converts a float such as `300.0` to an integer. `None` if it has a fraction or is too large to be exact.
 pub fn whole_number(float: f64) -> Option<i64> {
     (float.fract() == 0.0 && float.abs() < EXACT_MAX).then_some(float as i64)
-}
-
-const TOO_LARGE: &str = "a number has too many digits";
-
-/// Splits a text into its leading decimal number, the letters that follow, and the rest.
-fn split_term(text: &str) -> Result<(&str, &str, &str), &'static str> {
-    let after_number = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let number = &text[..text.len() - after_number.len()];
-    if matches!(number, "" | ".") || number.matches('.').count() > 1 || after_number.starts_with(',') {
-        return Err("a number must be digits, with at most one decimal point and no sign or comma");
-    }
-    let from_unit = after_number.trim_start();
-    let rest = from_unit.trim_start_matches(char::is_alphabetic);
-    Ok((number, &from_unit[..from_unit.len() - rest.len()], rest.trim_start()))
-}
-
-/// A decimal `number` times `scale`, rounded down, and whether that is exact. Floats would make 1.001 s 1000.99… ms.
-fn scaled(number: &str, scale: u64) -> Result<(u64, bool), &'static str> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let multiply = || {
-        let product = format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(scale.into())?;
-        let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-        Some(((product / divisor).try_into().ok()?, product.is_multiple_of(divisor)))
-    };
-    multiply().ok_or(TOO_LARGE)
 }
 
 #[cfg(test)]
@@ -157,14 +131,19 @@ mod tests {
             ("1.5 GiB", 3 << 29),
             ("1tib", 1 << 40),
             ("0.1KiB", 102),
+            ("64MB", 64_000_000),
+            ("2.01 kB\r", 2_010),
         ] {
             assert_eq!(parse_size_bytes(text), Ok(bytes), "{text}");
         }
         for (text, why) in [
-            ("64MB", "1000 or of 1024"),
+            ("1M", "1000 or of 1024"),
             ("1g", "1000 or of 1024"),
             ("1.024", "whole number"),
-            ("1,024KiB", "comma"),
+            ("1.5 B", "whole number"),
+            ("18446744073709551616", "too many digits"),
+            ("16777216TiB", "too many digits"),
+            ("1,024KiB", "one number"),
             ("1 024", "one number"),
             ("1GiB1MiB", "one number"),
         ] {

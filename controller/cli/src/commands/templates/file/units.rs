@@ -29,9 +29,6 @@ const FIELDS: [(&str, ApiUnit); 13] = [
     ("executable.resource_limits.cpu_period", ApiUnit::Microseconds),
 ];
 
-/// The units that are powers of 1000, with their zeros. The parser of the flags has only powers of 1024.
-const DECIMAL_UNITS: [(&str, usize); 4] = [("kb", 3), ("mb", 6), ("gb", 9), ("tb", 12)];
-
 /// Replaces the strings in those fields by numbers, and leaves everything else as it is.
 pub(super) fn convert(config: &mut Value) -> Result<(), Problem> {
     for (path, unit) in FIELDS {
@@ -48,10 +45,7 @@ pub(super) fn convert(config: &mut Value) -> Result<(), Problem> {
 fn number(path: &'static str, text: &str, unit: ApiUnit) -> Result<u64, String> {
     let ms = || duration_ms(path, 0..=u64::MAX / 1000)(text).map_err(|error| error.to_string());
     match unit {
-        ApiUnit::Bytes => match decimal_bytes(text) {
-            Some(bytes) => Ok(bytes),
-            None => size_bytes(path, u64::MAX)(text).map_err(|error| error.to_string()),
-        },
+        ApiUnit::Bytes => size_bytes(path, u64::MAX)(text).map_err(|error| error.to_string()),
         ApiUnit::Seconds => match ms()? {
             ms if ms.is_multiple_of(1000) => Ok(ms / 1000),
             _ => Err(format!("{path} must be whole seconds, got {text}")),
@@ -59,20 +53,6 @@ fn number(path: &'static str, text: &str, unit: ApiUnit) -> Result<u64, String> 
         ApiUnit::Milliseconds => ms(),
         ApiUnit::Microseconds => Ok(ms()? * 1000),
     }
-}
-
-/// A size such as `1GB` or `1.5 MB`, rounded down.
-fn decimal_bytes(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let (number, zeros) = DECIMAL_UNITS
-        .into_iter()
-        .find_map(|(unit, zeros)| Some((text.strip_suffix(unit)?.trim_end(), zeros)))?;
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = format!("{whole}{fraction}");
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    format!("{whole}{fraction:0<zeros$.zeros$}").parse().ok()
 }
 
 #[cfg(test)]
