@@ -3,7 +3,7 @@
 use crate::error::TlsError;
 use holdfast_types::written::read_text_lossy;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -13,15 +13,6 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 
-/// Where Linux distributions keep the system's trusted CAs: Debian and Alpine, Fedora, SUSE, others.
-const SYSTEM_ROOTS: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-/// The variable that names another such file, as for OpenSSL.
-const SYSTEM_ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
 /// Largest PEM file, in bytes. A system's bundle of CAs has less than 1 MiB.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
@@ -124,15 +115,15 @@ pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-/// The CAs that the system trusts; none if it has no such file.
+/// The CAs that the system trusts, or only those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
 pub(crate) fn system_roots() -> RootCertStore {
-    let named = std::env::var_os(SYSTEM_ROOTS_VARIABLE).map(PathBuf::from);
-    let mut files = named.into_iter().chain(SYSTEM_ROOTS.map(PathBuf::from));
-    let mut roots = RootCertStore::empty();
-    if let Some(certificates) = files.find_map(|path| read_chain(&path).ok()) {
-        // Some systems trust certificates of a kind that is not supported here.
-        roots.add_parsable_certificates(certificates);
+    let found = rustls_native_certs::load_native_certs();
+    for error in &found.errors {
+        tracing::warn!("cannot read some of the system's trusted CAs: {error}");
     }
+    let mut roots = RootCertStore::empty();
+    // Some systems trust certificates of a kind that is not supported here.
+    roots.add_parsable_certificates(found.certs);
     roots
 }
 
