@@ -31,6 +31,7 @@
 //! | `membership` | forming the cluster, and changing its members |
 //! | `replica` | a running replica, as all of the above share it |
 //! | `data_dir` | the data directory of a replica that does not run |
+//! | `migration` | opens what earlier releases stored, and raises its format level |
 //! | `raft_rpc`, `machine` | openraft's network and state machine |
 //! | `snapshot` | building, sending and installing snapshots |
 //! | `transport` | connections between members |
@@ -67,6 +68,7 @@ mod in_flight;
 mod log;
 mod machine;
 mod membership;
+mod migration;
 mod open;
 mod orders;
 mod pace;

@@ -1,7 +1,7 @@
 //! Locks a data directory for one process.
 
 use crate::api::{OpenError, storage};
-use crate::data_dir::old_directory;
+use crate::migration::old_directory;
 use crate::state::format_file;
 use crate::system::files::sync_parent;
 use std::fs::{self, File, Permissions};

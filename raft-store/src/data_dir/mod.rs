@@ -4,7 +4,6 @@ pub mod first_index;
 pub mod inspect;
 pub mod leftovers;
 pub mod lock;
-pub mod old_directory;
 pub mod ownership;
 pub mod replay;
 pub mod restore;

@@ -21,10 +21,10 @@
 
 use crate::data_dir::first_index::{INDEX_JUMP, first_index};
 use crate::data_dir::lock::{RESTORING, lock_dir};
-use crate::data_dir::old_directory;
 use crate::data_dir::ownership::Owner;
 use crate::identity::naming::{DiskIdentity, Naming};
 use crate::log::store::LogStore;
+use crate::migration::old_directory;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::state::bulk::TableRow;

@@ -1,0 +1,3 @@
+//! Opens what earlier releases stored.
+
+pub mod old_directory;
