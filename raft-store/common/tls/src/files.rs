@@ -118,8 +118,8 @@ pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
 /// The CAs that the system trusts, or only those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
 pub(crate) fn system_roots() -> RootCertStore {
     let found = rustls_native_certs::load_native_certs();
-    for error in &found.errors {
-        tracing::warn!("cannot read some of the system's trusted CAs: {error}");
+    if let ([], [error, ..]) = (&found.certs[..], &found.errors[..]) {
+        tracing::warn!("cannot read the system's trusted CAs: {error}");
     }
     let mut roots = RootCertStore::empty();
     // Some systems trust certificates of a kind that is not supported here.
