@@ -34,14 +34,14 @@ pub struct DroneCondition {
     /// Set if it has a `--files-store`. Only then does it get keys with files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<FilesCondition>>,
-    /// Whether it runs with `--isolate-backends`. Recorded from format level 5 on.
+    /// Whether it runs with `--isolate-backends`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
-    /// Its machine's public addresses, which isolated backends must not reach. Recorded from level 5 on.
+    /// Its machine's public addresses, which isolated backends must not reach.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub public_addresses: BTreeSet<IpAddr>,
-    /// Whether it can give a backend the code of its template. Recorded from format level 5 on.
+    /// Whether it can give a backend the code of its template.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mounts_code: bool,
 }
@@ -115,18 +115,17 @@ pub struct FilesCondition {
     /// How many unsaved copies it has set aside for the operator.
     #[serde(default)]
     pub set_aside: u32,
-    /// The newest format of saves that it reads. Recorded from format level 4 on.
+    /// The newest format of saves that it reads.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
     /// Whether it is short of inotify watches, and so scans some large directories while their backends are
-    /// stopped. Recorded from format level 4 on.
+    /// stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_watches: bool,
-    /// Why it cannot delete old saves from the store. Recorded from format level 4 on.
+    /// Why it cannot delete old saves from the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection_problem: Option<String>,
-    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves. Recorded
-    /// from format level 4 on.
+    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
     /// The same for the number of files.
@@ -141,7 +140,7 @@ impl FilesCondition {
             && self.room_files.is_none_or(|room| room >= usage.files.max(1))
     }
 
-    /// Without the fields of format level 4.
+    /// Without the fields that an old log entry, written below format level 4, does not record.
     #[must_use]
     pub fn as_released(&self) -> Self {
         Self {

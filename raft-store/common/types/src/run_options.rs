@@ -37,7 +37,7 @@ pub struct RunOptions {
     /// Time between SIGTERM and SIGKILL of an end that was asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_seconds: Option<u32>,
-    /// Longest wait for open requests before that SIGTERM. Older drones ignore it.
+    /// Longest wait for open requests before that SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_seconds: Option<u32>,
     /// A backend that is not ready within this time after its start is ended.
@@ -67,11 +67,11 @@ pub struct RunOptions {
     /// The backend's `HOLDFAST_PROXY_SECRET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
-    /// Controllers have no use for the backend's connections, so the drone need not poll them. Older drones ignore it.
+    /// Controllers have no use for the backend's connections, so the drone need not poll them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_idle_limit: bool,
-    /// The key's own variables. A drone gets them in the executable's `env`, so drones of any version pass
-    /// them on, and none stores them.
+    /// The key's own variables. A drone gets them in the executable's `env`, so it passes them on
+    /// without storing them.
     #[serde(skip)]
     pub key_env: BTreeMap<String, String>,
     /// Only drones that isolate their backends get a start that has it.
@@ -81,10 +81,10 @@ pub struct RunOptions {
     /// and any status from 500.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
-    /// Where visitors reach the backend, as `SCHEME://HOST`, for its probes. Older drones ignore both fields.
+    /// Where visitors reach the backend, as `SCHEME://HOST`, for its probes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub visitor_origins: Vec<String>,
-    /// With it, the drone archives the backend's output. Older drones ignore it.
+    /// With it, the drone archives the backend's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
     /// The code of its template. Only drones whose condition has `mounts_code` get such a start.

@@ -17,7 +17,7 @@ pub enum StartCause {
     Keep,
     /// The key's alarm was due. This overrides the other causes, since the backend must do the alarm's work.
     Alarm,
-    /// Started from a template below format level 3, or for a reason that only a newer controller knows.
+    /// An old record has no cause, or only a newer controller knows it.
     #[serde(other)]
     Unknown,
 }

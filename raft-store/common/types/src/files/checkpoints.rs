@@ -11,7 +11,7 @@ pub const CHECKPOINTS_MAX: usize = 32;
 /// Longest name of a checkpoint, in bytes.
 pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;
 
-/// A key's checkpoints. Empty below format level 4.
+/// A key's checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 #[serde(default)]
 pub struct Checkpoints {

@@ -52,7 +52,7 @@ pub enum SaveMode {
     /// Responses do not wait.
     Interval,
     /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are
-    /// saved. Needs format level 4.
+    /// saved.
     Always,
 }
 
@@ -69,11 +69,11 @@ pub struct FilesConfig {
     #[schema(minimum = 1, maximum = 86_400)]
     pub every_seconds: u32,
     /// Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. At
-    /// most 128 patterns of 256 bytes each, and 4096 bytes together. Needs format level 4.
+    /// most 128 patterns of 256 bytes each, and 4096 bytes together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
     /// A backend is killed if the directory grows beyond so many bytes of its drone's disk, excluded files
-    /// included. Needs format level 4.
+    /// included.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_bytes: Option<u64>,
@@ -81,7 +81,7 @@ pub struct FilesConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_files: Option<u64>,
-    /// Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4.
+    /// Makes the directory the backend's `HOME`, unless `env` sets that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub home: bool,
 }

@@ -94,7 +94,7 @@ pub enum SaveFormat {
     /// Every release with files reads it. Each save has the whole listing.
     #[default]
     V1,
-    /// The listing is a tree of pages that saves share, and data may be compressed. It needs format level 4.
+    /// The listing is a tree of pages that saves share, and data may be compressed.
     V2,
 }
 
