@@ -12,7 +12,7 @@ readonly PLANTED=--features=holdfast-simulation/planted
 # Builds what the tests on real processes start. Arguments go to cargo.
 build_programs() {
     cargo build --bin=holdfast{,-controller,-drone,-guard,-proxy} --bin=test-{backend,locker,s3} --bin=torture \
-        --example={,released-}{connect,documents,election,fencing,lock} "$@"
+        --example={connect,documents,election,fencing,lock} "$@"
 }
 
 # Arguments go to nextest.

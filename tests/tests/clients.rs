@@ -1,8 +1,7 @@
 //! The clients for Python and JavaScript in `controller/client`: their own tests, and their examples on a real cluster.
 
 use crate::cli::said;
-use holdfast_tests::harness::{Cluster, LONG, copy_dir, wait_until};
-use std::path::Path;
+use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
@@ -80,22 +79,6 @@ async fn the_programs_in_the_readmes_run_as_they_are() {
             "{output:?}"
         );
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_released_examples_run_with_todays_clients() {
-    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/1f9606c/examples");
-    let mut example = python();
-    example.arg(format!("{released}/job.py"));
-    assert_continues_after_the_leaders_death(example).await;
-    // In a copy of the package, since it imports the client from there.
-    let package = tempfile::tempdir().unwrap();
-    copy_dir(Path::new(&format!("{CLIENTS}/js")), &package.path().join("js"));
-    let job = package.path().join("js/examples/job.js");
-    std::fs::copy(format!("{released}/job.js"), &job).unwrap();
-    let mut example = Command::new("node");
-    example.arg(job);
-    assert_continues_after_the_leaders_death(example).await;
 }
 
 #[tokio::test]

@@ -5,42 +5,17 @@ use crate::dev::DevCluster;
 use crate::support::KillOnDrop;
 use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{ChildStdout, Stdio};
 use tokio::process::Command;
 
 /// A killed holder's key is free after 5 s.
 const LEASE: &str = "renew=500ms,soft=3s,hard=3500ms,expiry=5s";
 
-/// Runs each test with today's example, and with the one that was released.
-macro_rules! with_both_examples {
-    ($($test:ident),*) => {$(
-        mod $test {
-            #[tokio::test]
-            async fn today() {
-                super::$test("examples/").await;
-            }
-
-            #[tokio::test]
-            async fn as_released() {
-                super::$test("examples/released-").await;
-            }
-        }
-    )*};
-}
-
-with_both_examples!(
-    the_connect_example_prints_the_address_of_a_ready_backend,
-    two_programs_of_the_lock_example_hold_the_key_one_after_the_other,
-    the_storage_of_the_fencing_example_refuses_old_tokens,
-    each_server_of_the_documents_example_leads_to_the_open_document
-);
-
-async fn the_connect_example_prints_the_address_of_a_ready_backend(examples: &str) {
+#[tokio::test]
+async fn the_connect_example_prints_the_address_of_a_ready_backend() {
     let cluster = Cluster::builder().controllers(1).start().await;
     let backend = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/demo-backend.pl");
-    let mut example = Command::from(for_cluster(&cluster, &binary(&format!("{examples}connect"))));
+    let mut example = Command::from(for_cluster(&cluster, &binary("examples/connect")));
     let output = example.args(["notes", "perl", backend]).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     let url = format!("http://{}/", String::from_utf8(output.stdout).unwrap().trim());
@@ -48,10 +23,11 @@ async fn the_connect_example_prints_the_address_of_a_ready_backend(examples: &st
     assert!(answer.starts_with("key=notes "), "{answer}");
 }
 
-async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other(examples: &str) {
+#[tokio::test]
+async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let run = || async {
-        let mut example = Command::from(for_cluster(&cluster, &binary(&format!("{examples}lock"))));
+        let mut example = Command::from(for_cluster(&cluster, &binary("examples/lock")));
         let output = example.arg("nightly").output().await.unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap().trim().parse::<u64>().unwrap()
@@ -60,48 +36,20 @@ async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other(examp
     assert_ne!(first, second);
 }
 
-async fn the_storage_of_the_fencing_example_refuses_old_tokens(examples: &str) {
+#[tokio::test]
+async fn the_storage_of_the_fencing_example_refuses_old_tokens() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let output =
-        Command::from(for_cluster(&cluster, &binary(&format!("{examples}fencing")))).output().await.unwrap();
+    let output = Command::from(for_cluster(&cluster, &binary("examples/fencing"))).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
-/// The token with which a worker leads, which it prints first.
-async fn leads(mut output: BufReader<ChildStdout>) -> u64 {
-    let line = tokio::task::spawn_blocking(move || {
-        let mut line = String::new();
-        output.read_line(&mut line).map(|_| line)
-    });
-    let line = tokio::time::timeout(LONG, line).await.unwrap().unwrap().unwrap();
-    let token = line.trim().split_once(" leads with token ").map(|(_, token)| token.parse());
-    token.unwrap_or_else(|| panic!("{line:?}")).unwrap()
-}
-
-/// Today's election examples run in `lock_scenarios::elections`.
 #[tokio::test]
-async fn another_worker_of_the_released_election_example_leads_when_the_leader_dies() {
-    let cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
-    let start = |name: &str| {
-        let mut worker = for_cluster(&cluster, &binary("examples/released-election"));
-        let mut child = worker.arg(name).stdout(Stdio::piped()).spawn().unwrap();
-        let output = BufReader::new(child.stdout.take().unwrap());
-        (KillOnDrop(child), output)
-    };
-    let (first, output) = start("a");
-    let earlier = leads(output).await;
-    let (_second, output) = start("b");
-    drop(first);
-    assert!(leads(output).await > earlier);
-}
-
-async fn each_server_of_the_documents_example_leads_to_the_open_document(examples: &str) {
+async fn each_server_of_the_documents_example_leads_to_the_open_document() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
     let mut servers = Vec::new();
     for _ in 0..2 {
         let address = cluster.free_addr().to_string();
-        let child =
-            for_cluster(&cluster, &binary(&format!("{examples}documents"))).arg(&address).spawn().unwrap();
+        let child = for_cluster(&cluster, &binary("examples/documents")).arg(&address).spawn().unwrap();
         servers.push((KillOnDrop(child), format!("http://{address}/notes")));
     }
     let client = holdfast_test_support::http::client();

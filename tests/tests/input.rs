@@ -33,7 +33,7 @@ struct KeyInfoExceptAge(KeyInfo);
 async fn state(cluster: &Cluster) -> State {
     let client = cluster.client();
     let keys = cluster.keys().await.into_iter();
-    let drones = client.drones_page(&Default::default(), None).await.unwrap().drones;
+    let drones = client.list_drones_page(&Default::default(), None).await.unwrap().drones;
     let url = format!("{}/ctrl/backends?limit=1000", cluster.url(0));
     let mut backends: Value = cluster.http.get(&url).await.ok();
     // Drones report the usage by themselves.

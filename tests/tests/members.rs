@@ -81,7 +81,7 @@ pub(crate) fn assert_no_failure(report: &Report) {
 
 pub(crate) async fn wait_drones(client: &Client, count: usize) {
     wait_until("the simulated drones are ready", LONG, async || {
-        let page = client.drones_page(&Default::default(), None).await.map_err(|e| e.to_string())?;
+        let page = client.list_drones_page(&Default::default(), None).await.map_err(|e| e.to_string())?;
         let ready = page.drones.iter().filter(|drone| drone.ready).count();
         if ready == count { Ok(()) } else { Err(format!("{ready} are")) }
     })

@@ -22,7 +22,7 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, ReleaseResult};
+use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, ReleaseResult, RenewLocks, RenewedLocks};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
 use holdfast_tls::ClientTls;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a backup may send nothing before it counts as broken.
-pub(crate) const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
+const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
 ///
@@ -272,6 +272,12 @@ impl Client {
         self.transport.run(&self.post(["ctrl", "key", "renew"], held)?, &self.options).await?.json()
     }
 
+    /// Renews many keys that this program holds by one request, as [`Lease`](crate::Lease) does by itself.
+    /// Only the tokens in `renewed` are extended, and their deadlines count from this call.
+    pub async fn renew_locks(&self, request: &RenewLocks) -> Result<RenewedLocks, ClientError> {
+        self.transport.run(&self.post(["ctrl", "key", "renew-round"], request)?, &self.options).await?.json()
+    }
+
     /// Frees a key that this program holds. Returns whether it was held until now.
     pub async fn release_lock(&self, held: &HeldLock) -> Result<bool, ClientError> {
         let HeldLock { name, namespace, token } = held.clone();
@@ -294,11 +300,10 @@ impl Client {
     }
 
     /// Streams all backends, page by page.
-    pub fn list_backends<Q: Into<BackendQuery>>(
+    pub fn list_backends(
         &self,
-        filter: Q,
-    ) -> impl Stream<Item = Result<BackendInfo, ClientError>> + Send + use<Q> {
-        let filter: BackendQuery = filter.into();
+        filter: BackendQuery,
+    ) -> impl Stream<Item = Result<BackendInfo, ClientError>> + Send + use<> {
         self.listing(&["ctrl", "backends"], "backends", filter.fields(), filter.page_rows)
     }
 
@@ -498,11 +503,7 @@ impl Client {
 
     /// Whether the controller at `url` can serve linearizable reads. Makes one attempt.
     pub async fn ready_at(&self, url: &str) -> Result<bool, ClientError> {
-        self.succeeds_at(["ctrl", "ready"], url).await
-    }
-
-    pub(crate) async fn succeeds_at(&self, path: [&str; 2], url: &str) -> Result<bool, ClientError> {
-        match self.transport.once(&self.get(path), &normal_url(url)?).await {
+        match self.transport.once(&self.get(["ctrl", "ready"]), &normal_url(url)?).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(..) | ClientError::BadResponse { .. }) => Ok(false),
             Err(error) => Err(error),

@@ -3,7 +3,6 @@
 //! - [`Client::connect_key`] leads to the backend of a key, and has a drone start one if there is none.
 //! - [`Lease`] holds a key for this program itself, without a drone, and says in time when it is lost.
 //! - Each other method of [`Client`] is one call of the HTTP API, with the messages in [`types`].
-//! - [`api`] has the types of version 0.3, for programs that were written with them.
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
 //!
@@ -55,7 +54,7 @@
 //!    a timeout. An attempt at a frozen or cut-off controller is given up after about a second, if another one is healthy.
 //! 4. A request does not ask a controller again before the time that its `Retry-After` names. The renewal of a [`Lease`]
 //!    is the exception: it is paced by the time that the lease has left.
-//! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
+//! 5. An access token is sent only where [`holdfast_api::credentials`] allows it, and is never printed.
 //! 6. Status streams and watches yield each event once and in order, however often they reconnect.
 //! 7. No request takes effect in another cluster than the client's. A [`Lease`] and a watch keep their cluster even if the
 //!    client moves to a new one.
@@ -80,7 +79,6 @@ mod machines;
 mod output;
 mod policy;
 mod reach;
-mod released;
 mod sse;
 mod stream;
 mod targets;
@@ -98,10 +96,6 @@ pub use lease::Lease;
 pub use lease_state::{Deadlines, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};
 pub use policy::RequestOptions;
-pub use released::api;
-#[doc(hidden)]
-pub use released::deprecated::*;
-pub use released::listings::BackendFilter;
 pub use targets::URLS_MAX;
 pub use watch::KeyWatch;
 

@@ -6,14 +6,14 @@ use holdfast_members::MemberList;
 use std::collections::HashMap;
 
 /// How long a request is retried by default, in milliseconds.
-pub(crate) const DEADLINE_MS_DEFAULT: u64 = 30_000;
+const DEADLINE_MS_DEFAULT: u64 = 30_000;
 /// How long a request is retried by default while no controller can be reached, in milliseconds.
-pub(crate) const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
+const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
 /// Default time-out of one attempt, in milliseconds: a little more than the 5 s within which a controller answers, if only
 /// with `NoLeader` or `OutcomeUnknown`. `connect` has its own.
-pub(crate) const ATTEMPT_MS_DEFAULT: u64 = 6_000;
+const ATTEMPT_MS_DEFAULT: u64 = 6_000;
 /// Pause after all controllers were asked once without success, in milliseconds. It doubles with each round.
-pub(crate) const BACKOFF_MS_MIN: u64 = 20;
+const BACKOFF_MS_MIN: u64 = 20;
 /// Longest pause between rounds, in milliseconds.
 pub(crate) const BACKOFF_MS_MAX: u64 = 500;
 /// Longest `Retry-After` that is honoured, in milliseconds.

@@ -126,7 +126,7 @@ impl Client {
 
     /// Watches keys being acquired and freed. Each event comes once and in order, even across leader changes.
     ///
-    /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
+    /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::list_keys_page`]). What had
     /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
     ///
     /// Without `from`, the watch connects at once, or at its first read if there is no tokio runtime yet.

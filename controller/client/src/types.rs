@@ -3,8 +3,7 @@
 //! A type that is `#[non_exhaustive]` can gain fields in any version. Make such a request with `new` and its `with_…` methods, or
 //! assign to its fields.
 
-pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
-pub use crate::released::lock::RenewedLocks;
+pub use connect::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
 pub use holdfast_api::certificates::{
@@ -31,7 +30,7 @@ pub use holdfast_api::http::{
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
 pub use holdfast_api::lineage::StatePosition;
 pub use holdfast_api::lock::{
-    AcquireLock, HeldLock, LockLease, NamedLock, ReleaseLock, RenewLocks, SharedLease,
+    AcquireLock, HeldLock, LockLease, NamedLock, ReleaseLock, RenewLocks, RenewedLocks, SharedLease,
 };
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};
@@ -50,8 +49,7 @@ pub use holdfast_api::{
     KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
 
-/// The request and the response of [`crate::Client::connect_key`]. The types of these names in the parent
-/// module are those of version 0.4, and gain no fields.
+/// The request and the response of [`crate::Client::connect_key`].
 pub mod connect {
     pub use holdfast_api::files::FilesConfig;
     pub use holdfast_api::http::{ConnectRequest, ConnectResponse, SpawnConfig};

@@ -5,7 +5,7 @@
 use futures::TryStreamExt;
 use holdfast_client::types::{
     ApiErrorKind, ConnectRequest, ConnectResponse, FilesConfig, FilesRequest, FilesState, SaveMode,
-    SpawnConfig, connect,
+    SpawnConfig,
 };
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
 use holdfast_fake_controller::{CONNECTED, Fake, json, refusal};
@@ -19,7 +19,7 @@ fn client(controller: &Fake) -> Client {
 async fn connect_with_files(response: String) -> Result<ConnectResponse, ClientError> {
     let controller = Fake::start(move |_, _| json(&response)).await;
     let config = SpawnConfig::new(serde_json::json!({"image": "app"})).with_files(FilesConfig::default());
-    client(&controller).connect_to(&ConnectRequest::new("k").with_spawn_config(config)).await
+    client(&controller).connect_key(&ConnectRequest::new("k").with_spawn_config(config)).await
 }
 
 #[tokio::test]
@@ -38,19 +38,14 @@ async fn a_connect_fails_unless_the_response_repeats_files() {
 }
 
 #[tokio::test]
-async fn patterns_are_sent_and_repeated_and_the_released_types_read_the_response_without_them() {
+async fn patterns_are_sent_and_repeated() {
     let files = r#"{"files":{"save":"always","exclude":["*.log"]},"#;
     let controller = Fake::start(move |_, _| json(&CONNECTED.replacen('{', files, 1))).await;
-    let files = connect::FilesConfig::default().with_save(SaveMode::Always).with_exclude(["*.log"]);
-    let config = connect::SpawnConfig::new(serde_json::json!({"image": "app"})).with_files(files.clone());
-    let request = connect::ConnectRequest::new("k").with_spawn_config(config);
+    let files = FilesConfig::default().with_save(SaveMode::Always).with_exclude(["*.log"]);
+    let config = SpawnConfig::new(serde_json::json!({"image": "app"})).with_files(files.clone());
+    let request = ConnectRequest::new("k").with_spawn_config(config);
     assert_eq!(serde_json::json!(request)["spawn_config"]["files"]["exclude"], serde_json::json!(["*.log"]));
     assert_eq!(client(&controller).connect_key(&request).await.unwrap().files, Some(files));
-
-    let released = client(&controller).connect_to(&ConnectRequest::new("k")).await.unwrap();
-    assert_eq!(released.files, Some(FilesConfig::default().with_save(SaveMode::Always)));
-    let dropped = serde_json::from_value::<ConnectRequest>(serde_json::json!(request)).unwrap_err();
-    assert!(dropped.to_string().contains("files.exclude needs"), "{dropped}");
 }
 
 #[tokio::test]

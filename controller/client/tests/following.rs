@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is a failed test")]
 
 use futures::TryStreamExt;
-use holdfast_client::types::{ApiErrorKind, BackendStatus, ConnectRequest, SpawnConfig, TerminationKind};
+use holdfast_client::types::{
+    ApiErrorKind, BackendStatus, ConnectRequest, LiveCheck, SpawnConfig, TerminationKind,
+};
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
 use holdfast_fake_controller::{CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse};
 use std::time::{Duration, Instant};
@@ -32,7 +34,7 @@ async fn after_one_answer_requests_go_to_the_leader() {
     let follower = Fake::start(move |_, _| led_by(json(CONNECTED), &leader_url)).await;
     let client = client(&[&follower.url]);
     for _ in 0..3 {
-        client.connect_to(&keyed()).await.unwrap();
+        client.connect_key(&keyed()).await.unwrap();
     }
     assert_eq!((follower.asked().len(), leader.asked().len()), (1, 2));
 }
@@ -41,9 +43,9 @@ async fn after_one_answer_requests_go_to_the_leader() {
 async fn an_unreachable_controller_is_skipped() {
     let alive = Fake::start(|_, _| json(CONNECTED)).await;
     let client = client(&[&closed_url().await, &alive.url]);
-    assert_eq!(client.connect_to(&keyed()).await.unwrap().fencing_token, 7);
+    assert_eq!(client.connect_key(&keyed()).await.unwrap().fencing_token, 7);
     // The second request does not ask it.
-    client.connect_to(&keyed()).await.unwrap();
+    client.connect_key(&keyed()).await.unwrap();
     assert_eq!(alive.asked().len(), 2);
 }
 
@@ -54,13 +56,29 @@ async fn a_retry_after_a_lost_leader_has_the_same_idempotency_key() {
         let dying = Fake::breaking(bytes).await;
         let alive = Fake::start(|_, _| json(CONNECTED)).await;
         let client = client(&[&dying.url, &alive.url]);
-        client.connect_to(&keyless()).await.unwrap();
+        client.connect_key(&keyless()).await.unwrap();
         let first = dying.asked();
         let second = alive.asked();
         assert_eq!((first.len(), second.len()), (1, 1), "{bytes:?}");
         assert!(first[0].idempotency_key.is_some());
         assert_eq!(first[0].idempotency_key, second[0].idempotency_key);
     }
+}
+
+/// A program may retry under its own `Idempotency-Key` after an upgrade, and the controller compares the bodies.
+#[tokio::test]
+async fn a_connect_sends_the_bytes_that_the_last_release_sent() {
+    let controller = Fake::start(|_, _| json(&CONNECTED.replacen('{', r#"{"ttl_ms":6000,"#, 1))).await;
+    let config = SpawnConfig::new(serde_json::json!({"image": "app"}));
+    let config = config.with_ttl_ms(6_000).with_live(LiveCheck::new("/up"));
+    let request = ConnectRequest::default().with_spawn_config(config);
+    assert_eq!(client(&[&controller.url]).connect_key(&request).await.unwrap().ttl_ms, Some(6_000));
+    let expected = concat!(
+        r#"{"auth":{},"key":null,"spawn_config":{"cluster":null,"executable":{"image":"app"},"id":null,"#,
+        r#""lifetime_limit_seconds":null,"live":{"http":"/up"},"max_idle_seconds":null,"pool":"","subdomain":null,"#,
+        r#""ttl_ms":6000,"use_static_token":false},"user":null}"#
+    );
+    assert_eq!(controller.asked()[0].body, expected);
 }
 
 #[tokio::test]
@@ -74,7 +92,7 @@ async fn only_a_connect_without_a_key_is_retried_with_an_idempotency_key() {
     };
     // A second connect without a key would start a second backend.
     let controller = answers(CONNECTED).await;
-    client(&[&controller.url]).connect_to(&keyless()).await.unwrap();
+    client(&[&controller.url]).connect_key(&keyless()).await.unwrap();
     let asked = controller.asked();
     assert_eq!(asked.len(), 3);
     assert!(asked[0].idempotency_key.is_some());
@@ -92,11 +110,11 @@ async fn only_a_connect_without_a_key_is_retried_with_an_idempotency_key() {
 async fn random_idempotency_keys_are_unique_and_a_given_one_is_used() {
     let controller = Fake::start(|_, _| json(CONNECTED)).await;
     let client = client(&[&controller.url]);
-    client.connect_to(&keyless()).await.unwrap();
-    client.connect_to(&keyless()).await.unwrap();
-    client.connect_to(&keyed()).await.unwrap();
+    client.connect_key(&keyless()).await.unwrap();
+    client.connect_key(&keyless()).await.unwrap();
+    client.connect_key(&keyed()).await.unwrap();
     let mine = RequestOptions { idempotency_key: Some("mine".into()), ..RequestOptions::default() };
-    client.with_options(mine).connect_to(&keyed()).await.unwrap();
+    client.with_options(mine).connect_key(&keyed()).await.unwrap();
     let keys: Vec<_> = controller.asked().into_iter().map(|a| a.idempotency_key).collect();
     assert!(keys[0].is_some() && keys[1].is_some() && keys[0] != keys[1], "{keys:?}");
     assert_eq!(keys[2..], [None, Some("mine".to_owned())]);
@@ -106,7 +124,7 @@ async fn random_idempotency_keys_are_unique_and_a_given_one_is_used() {
 async fn an_idempotency_key_that_is_not_ascii_is_left_for_the_controller_to_refuse() {
     let controller = Fake::start(|_, _| json(CONNECTED)).await;
     let options = RequestOptions { idempotency_key: Some("grün".into()), ..RequestOptions::default() };
-    client(&[&controller.url]).with_options(options).connect_to(&keyed()).await.unwrap();
+    client(&[&controller.url]).with_options(options).connect_key(&keyed()).await.unwrap();
     assert_eq!(controller.asked()[0].idempotency_key.as_deref(), Some("grün"));
 }
 
@@ -118,7 +136,7 @@ async fn retry_after_is_honoured() {
     })
     .await;
     let begun = Instant::now();
-    client(&[&controller.url]).connect_to(&keyed()).await.unwrap();
+    client(&[&controller.url]).connect_key(&keyed()).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_secs(1), "{:?}", begun.elapsed());
     assert_eq!(controller.asked().len(), 2);
 }
@@ -134,7 +152,7 @@ async fn refusals_are_returned_without_a_retry() {
         ApiErrorKind::Other,
     ] {
         let controller = Fake::start(move |_, _| refusal(kind)).await;
-        match client(&[&controller.url]).connect_to(&keyed()).await {
+        match client(&[&controller.url]).connect_key(&keyed()).await {
             Err(ClientError::Refused(error, status)) => {
                 assert_eq!((error.kind, status), (kind, kind.http_status()));
                 assert_eq!(error.message, format!("this is {kind:?}"));
@@ -153,7 +171,7 @@ async fn a_missing_drone_is_waited_for_when_asked() {
     })
     .await;
     let options = RequestOptions { retry_no_drone: true, ..RequestOptions::default() };
-    client(&[&controller.url]).with_options(options).connect_to(&keyed()).await.unwrap();
+    client(&[&controller.url]).with_options(options).connect_key(&keyed()).await.unwrap();
     assert_eq!(controller.asked().len(), 4);
 }
 
@@ -161,15 +179,15 @@ async fn a_missing_drone_is_waited_for_when_asked() {
 async fn at_the_deadline_the_error_says_what_is_known() {
     // No connection: nothing was done.
     let closed = closed_url().await;
-    let unreachable = client(&[&closed]).with_options(short(100)).connect_to(&keyed()).await;
+    let unreachable = client(&[&closed]).with_options(short(100)).connect_key(&keyed()).await;
     assert!(matches!(unreachable, Err(ClientError::Unreachable { .. })), "{unreachable:?}");
     // No leader: the refusal of the service.
     let leaderless = Fake::start(|_, _| refusal(ApiErrorKind::NoLeader)).await;
-    let refused = client(&[&leaderless.url]).with_options(short(100)).connect_to(&keyed()).await;
+    let refused = client(&[&leaderless.url]).with_options(short(100)).connect_key(&keyed()).await;
     assert_eq!(refused.unwrap_err().kind(), Some(ApiErrorKind::NoLeader));
     // Lost after it was sent, and then no connection: it may have taken effect.
     let dying = Fake::breaking("").await;
-    let unknown = client(&[&dying.url, &closed]).with_options(short(100)).connect_to(&keyed()).await;
+    let unknown = client(&[&dying.url, &closed]).with_options(short(100)).connect_key(&keyed()).await;
     assert!(matches!(unknown, Err(ClientError::OutcomeUnknown { .. })), "{unknown:?}");
     // A read changes nothing, so its outcome is not unknown.
     let read = client(&[&dying.url]).with_options(short(100)).backend_status("ba-1").await;
@@ -179,7 +197,7 @@ async fn at_the_deadline_the_error_says_what_is_known() {
 #[tokio::test]
 async fn an_answer_that_is_not_a_controllers_names_its_url() {
     let web_server = Fake::start(|_, _| json("<html>")).await;
-    match client(&[&web_server.url]).connect_to(&keyed()).await {
+    match client(&[&web_server.url]).connect_key(&keyed()).await {
         Err(ClientError::BadResponse { url, .. }) => assert_eq!(url, web_server.url),
         other => panic!("{other:?}"),
     }
@@ -267,13 +285,13 @@ async fn an_access_token_follows_the_leader_and_is_never_shown() {
     let leader_url = leader.url.clone();
     let follower = Fake::start(move |_, _| led_by(json(CONNECTED), &leader_url)).await;
     let client = client(&[&follower.url.replace("http://", "http://secret@")]);
-    client.connect_to(&keyed()).await.unwrap();
-    let refused = client.connect_to(&keyed()).await.unwrap_err();
+    client.connect_key(&keyed()).await.unwrap();
+    let refused = client.connect_key(&keyed()).await.unwrap_err();
     for controller in [&follower, &leader] {
         assert_eq!(controller.asked()[0].authorization.as_deref(), Some("Bearer secret"));
     }
     drop((leader, follower));
-    let unreachable = client.with_options(short(0)).connect_to(&keyed()).await.unwrap_err();
+    let unreachable = client.with_options(short(0)).connect_key(&keyed()).await.unwrap_err();
     for shown in
         [format!("{client:?}"), format!("{refused} {refused:?}"), format!("{unreachable} {unreachable:?}")]
     {

@@ -468,7 +468,7 @@ impl Cluster {
         let label = &self.drones[index].label;
         let client = self.client();
         wait_until(&format!("{label} is ready"), LONG, async || {
-            let page = client.drones_page(&Default::default(), None).await;
+            let page = client.list_drones_page(&Default::default(), None).await;
             let ready =
                 page.as_ref().is_ok_and(|page| page.drones.iter().any(|d| d.name == *label && d.ready));
             if ready { Ok(()) } else { Err(page) }

@@ -1,4 +1,4 @@
-// Prints what the JavaScript client exports and declares, one name a line. A released version's lines must never disappear.
+// Prints what the JavaScript client exports and declares, one name a line. No line of the last release may disappear.
 
 import { readFileSync } from "node:fs";
 

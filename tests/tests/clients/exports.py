@@ -1,4 +1,4 @@
-"""Prints what the Python client exports, one fact a line. A released version's lines must never disappear."""
+"""Prints what the Python client exports, one fact a line. No line of the last release may disappear."""
 
 import inspect
 from collections.abc import Iterator

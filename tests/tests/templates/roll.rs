@@ -134,7 +134,7 @@ async fn a_roll_skips_a_key_that_was_failing_before() {
     admin.post("/ctrl/key/keep", json!({"name": "sick", "template": TEMPLATE})).await;
     wait_until("the key has failed", LONG, async || {
         let kept: Vec<_> =
-            client.kept_keys(None, None).try_collect().await.map_err(|error| error.to_string())?;
+            client.list_kept_keys(None, None).try_collect().await.map_err(|error| error.to_string())?;
         kept.iter().find(|kept| kept.quick_ends > 0).map(drop).ok_or_else(|| format!("{kept:?}"))
     })
     .await;

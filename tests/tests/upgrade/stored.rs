@@ -97,7 +97,7 @@ async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) -> (
                 (&key.name, &key.namespace, &key.tag, &key.drone, key.token, key.acquired_at)
             );
         }
-        let drones = client.drones_page(&Default::default(), None).await.unwrap().drones;
+        let drones = client.list_drones_page(&Default::default(), None).await.unwrap().drones;
         assert_eq!(drones.iter().map(|drone| (drone.id, &*drone.name)).collect::<Vec<_>>(), [(1, "dr-a")]);
     }
     assert!(contents(&stored) == before, "the source was changed");

@@ -1,5 +1,7 @@
-//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them, and
-//! `python.txt` and `js.txt` what those clients exported.
+//! No flag, route, parameter, field or value of the last release disappears. `surface.json` lists them, and
+//! `python.txt` and `js.txt` list the exports of its clients.
+//!
+//! `surface.json` has neither hidden flags nor the names of schemas, so those are free to change.
 
 use super::fixture;
 use crate::cli::said;
@@ -7,6 +9,9 @@ use holdfast_tests::harness::{Cluster, binary, command};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+
+/// The commit of the last release.
+const RELEASE: &str = "9b460cc2";
 
 /// Adds the names of all fields and values of enums in a part of the OpenAPI document.
 fn add_fields(part: &Value, found: &mut BTreeSet<String>) {
@@ -44,7 +49,7 @@ fn help(words: &str) -> String {
 }
 
 #[tokio::test]
-async fn nothing_that_was_released_has_disappeared() {
+async fn nothing_of_the_last_release_has_disappeared() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let api = api(&cluster.http.get(&format!("{}/ctrl/openapi.json", cluster.url(0))).await.ok());
     let mut helps = BTreeMap::new();
@@ -61,19 +66,16 @@ async fn nothing_that_was_released_has_disappeared() {
         let is_global = global.split([' ', ',', ';']).any(|word| word == format!("--{flag}"));
         let last = words.rsplit(' ').next().unwrap();
         let is_command = shown.lines().any(|line| line.starts_with("Usage: ") && line.contains(last));
-        // A deprecated flag is hidden from the help.
-        is_command && (is_shown || is_global || help(item).contains("a value is required for"))
+        is_command && (is_shown || is_global)
     };
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
     }
-    for commit in ["8c4fa31", "1f9606c", "934b95c1", "d4d9bae2", "053163a7", "b5cf8d44"] {
-        let surface = std::fs::read(fixture(commit, "surface.json")).unwrap();
-        let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
-        assert!(missing.len() > 100);
-        missing.retain(|item| !exists(item));
-        assert!(missing.is_empty(), "{commit} had {missing:#?}");
-    }
+    let surface = std::fs::read(fixture(RELEASE, "surface.json")).unwrap();
+    let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
+    assert!(missing.len() > 100);
+    missing.retain(|item| !exists(item));
+    assert!(missing.is_empty(), "{RELEASE} had {missing:#?}");
 }
 
 #[test]
@@ -89,10 +91,8 @@ fn the_python_and_javascript_clients_export_all_that_they_did() {
         assert!(output.status.success(), "{output:?}");
         let exported = String::from_utf8(output.stdout).unwrap();
         let exported: BTreeSet<_> = exported.lines().collect();
-        for commit in ["d4d9bae2", "053163a7", "b5cf8d44"] {
-            let released = std::fs::read_to_string(fixture(commit, list)).unwrap();
-            let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
-            assert!(missing.is_empty(), "{commit} had {missing:#?}");
-        }
+        let released = std::fs::read_to_string(fixture(RELEASE, list)).unwrap();
+        let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
+        assert!(missing.is_empty(), "{RELEASE} had {missing:#?}");
     }
 }

@@ -184,13 +184,13 @@ async fn a_ttl_that_the_controller_ignores_is_an_error() {
     })
     .await;
     let client = Client::new(vec![controller.url.clone()]).unwrap();
-    client.connect_to(&ConnectRequest::default().with_spawn_config(SpawnConfig::default())).await.unwrap();
+    client.connect_key(&ConnectRequest::default().with_spawn_config(SpawnConfig::default())).await.unwrap();
     let request = ConnectRequest::default().with_spawn_config(SpawnConfig::default().with_ttl_ms(90_000));
-    let error = client.connect_to(&request).await.unwrap_err();
+    let error = client.connect_key(&request).await.unwrap_err();
     assert!(matches!(error, ClientError::BadResponse { .. }), "{error}");
     let expected = "does not support spawn_config.ttl_ms, and has connected to the backend ba-1 without it";
     assert!(error.to_string().contains(expected), "{error}");
-    assert_eq!(client.connect_to(&request).await.unwrap().ttl_ms, Some(60_000));
+    assert_eq!(client.connect_key(&request).await.unwrap().ttl_ms, Some(60_000));
     assert!(controller.asked()[2].body.contains(r#""ttl_ms":90000"#));
 }
 
