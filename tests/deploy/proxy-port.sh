@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# The proxy's port through an upgrade from 0.5, restarts, and a downgrade. That is the last release whose proxy
-# does not keep its port open by itself. See nspawn.sh for the machine. RELEASED_DEB may name its package.
+# The proxy's port through an upgrade from the last release, restarts, and a downgrade. See nspawn.sh for the
+# machine, and released.sh for the release. RELEASED_DEB may name its package.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 . tests/deploy/installed.sh
-RELEASED=053163a7 RELEASED_VERSION=0.5
 . tests/deploy/released.sh
 isolate debian-root "" "$@"
 
@@ -65,7 +64,6 @@ quietly cli hosts add shop.example.net --key shop --template app --public
 step "The upgrade"
 quietly on 1 'dpkg -i /mnt/shared/new.deb'
 under_visits cli upgrade
-# The released proxy may still close a connection whose request is on its way.
 check "no visit was refused" "$(grep -c "^000 $CURL_REFUSED " "$work/visits")" 0
 
 step "A restart, also under 16 clients that keep their connections"

@@ -115,7 +115,7 @@ async fn listings_are_tables_or_json_arrays() {
             "/ctrl/keys" => format!(r#"{{"keys":[{KEY}]}}"#),
             "/ctrl/backends" => format!(r#"{{"backends":[{BACKEND}]}}"#),
             "/ctrl/drones" => r#"{"drones":[{"id":1,"name":"dr-a","cluster":"c","pool":"","ready":true,"clock_error_ppm":62999,
-                "draining":false,"backend_count":3,"last_heartbeat_age_ms":1200,"version":"0.1.0"}]}"#
+                "state":"ready","draining":false,"backend_count":3,"last_heartbeat_age_ms":1200,"version":"0.8.0"}]}"#
                 .to_owned(),
             _ => r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":43000,"members":[],
                 "checksum":{"index":1,"value":"02"},"lease":null}"#
@@ -139,7 +139,7 @@ async fn listings_are_tables_or_json_arrays() {
     assert_eq!(
         stdout(&drones),
         "NAME  CLUSTER  STATE  BACKENDS   HEARD  CLOCK       VERSION\n\
-         dr-a  c        ready         3  1s ago  6.2 % fast  0.1.0\n"
+         dr-a  c        ready         3  1s ago  6.2 % fast  0.8.0\n"
     );
     for (args, id) in [(["keys", "list"], "name"), (["backends", "list"], "id"), (["drones", "list"], "name")]
     {
@@ -352,10 +352,10 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     .await;
     let member_url = member.url.clone();
     let gone_url = closed_url().await;
-    // As a controller of version 0.3, it gives no verdict.
+    // Without a verdict, the command itself must notice that the replicas differ.
     let leader = Fake::start(move |_, asked| {
         if asked.line == "GET /ctrl/health" {
-            return refusal(ApiErrorKind::NotFound);
+            return refusal(ApiErrorKind::Other);
         }
         json(&format!(
             r#"{{"cluster_id":"cl-1","leader":1,"term":2,"cluster_time":1000,"checksum":{{"index":8,"value":"00000000000000ff"}},"checksum_agreement":{{"state":"split","index":8,"values":[{{"member":1,"value":"00000000000000ff"}},{{"member":2,"value":"00000000000000fe"}}]}},
@@ -377,7 +377,7 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     assert!(stdout(&text).contains("checksum      00000000000000ff at index 8"), "{text:?}");
     let checked = run(&leader.url, &["cluster", "status", "--check"]).await;
     assert_eq!([&output, &text, &checked].map(|run| run.status.code()), [Some(0), Some(0), Some(1)]);
-    assert!(stdout(&text).contains("\nnote: this controller is older than version 0.4"), "{text:?}");
+    assert!(stdout(&text).contains("\n- the controller has not checked the cluster"), "{text:?}");
     let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8\n";
     assert!(stdout(&text).starts_with(differ), "{text:?}");
     assert!(stdout(&text).lines().last().unwrap().ends_with("-    -  no"), "{text:?}");
@@ -482,7 +482,7 @@ async fn cluster_add_waits_until_the_new_member_votes() {
 async fn cluster_status_says_what_to_do_about_a_member() {
     let leader = Fake::start(|_, asked| {
         if asked.line == "GET /ctrl/health" {
-            return refusal(ApiErrorKind::NotFound);
+            return json(r#"{"healthy":true,"problems":[],"notes":[]}"#);
         }
         json(
             r#"{"cluster_id":"cl-1","leader":1,"term":2,"cluster_time":1000,"checksum":{"index":8,"value":"ff"},"checksum_agreement":{"state":"agrees","index":8},

@@ -26,6 +26,7 @@ async fn controller(lie: Lie) -> Fake {
             "/ctrl/cluster" => value!({"leader": 1, "term": 1, "cluster_time": 1, "answered_by": 1,
                 "checksum": {"index": 1, "value": "0"},
                 "members": [{"id": 1, "peer_addr": "a:1", "role": "leader"}]}),
+            "/ctrl/health" => value!({"healthy": true, "problems": [], "notes": []}),
             "/ctrl/keys" => value!({"keys": [], "index": 1}),
             "/ctrl/key/acquire" if held.insert(name.clone()) || lie == Lie::GrantsHeldLocks => lease,
             "/ctrl/key/acquire" => return refusal(KeyHeld),

@@ -37,6 +37,7 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
             "GET /ctrl/files/stores" => {
                 value!({"stores": [{"url": url, "epoch": epoch, "drones": 1, "keys": 1, "bytes": 1}]})
             }
+            "GET /ctrl/files/backups" => value!({"backups": []}),
             "GET /ctrl/files" => {
                 let mut record =
                     value!({"name": "k", "namespace": "", "store": url, "state": facts.state, "head": head});
@@ -48,7 +49,7 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
             }
             "GET /ctrl/drones" => {
                 value!({"drones": [{"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true,
-                "draining": facts.is_draining, "backend_count": 0, "unsaved_files": 0, "version": "0.5.0"}]})
+                "draining": facts.is_draining, "backend_count": 0, "unsaved_files": 0, "version": "0.8.0"}]})
             }
             "POST /ctrl/key/acquire" if facts.is_locked => return refusal(KeyHeld),
             "POST /ctrl/key/acquire" => {
@@ -222,9 +223,12 @@ async fn a_take_over_finds_the_built_in_store_without_a_drone_and_waits_for_the_
     let controller = Fake::start(move |_, asked| {
         let store = value!({"url": "cluster://", "drones": 0, "keys": 1, "bytes": 1});
         let left = value!({"url": "s3://b/left", "drones": 0, "keys": 0, "bytes": 0});
-        match asked.line.as_str() {
+        match asked.line.split('?').next().unwrap() {
+            "GET /ctrl/files" => json(r#"{"files":[]}"#),
             "GET /ctrl/files/stores" => json(&value!({"stores": [store, left]}).to_string()),
-            "POST /ctrl/files/take-over/prepare" => refusal(NotFound),
+            "POST /ctrl/files/take-over/prepare" => {
+                json(r#"{"keys":1,"too_few_copies":false,"rollback_count":0,"rollbacks":[],"problems":[]}"#)
+            }
             _ if requests.fetch_add(1, Ordering::SeqCst) == 0 => refusal(ChangeInProgress),
             _ => json(&store.to_string()),
         }
@@ -233,7 +237,8 @@ async fn a_take_over_finds_the_built_in_store_without_a_drone_and_waits_for_the_
     let taken = run(&controller.url, &["files", "take-over", "--accept-loss", "--yes"]).await;
     assert_eq!(stdout(&taken), "this cluster owns cluster://\n");
     assert_eq!(posts(&controller)[1..], ["files/take-over?accept_loss=true"; 2]);
-    assert_eq!(controller.asked()[2].body, r#"{"store":"cluster://"}"#);
+    let request = controller.asked().into_iter().find(|asked| asked.line.contains("accept_loss")).unwrap();
+    assert_eq!(request.body, r#"{"store":"cluster://"}"#);
 }
 
 #[tokio::test]

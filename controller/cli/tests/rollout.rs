@@ -2,7 +2,7 @@
 
 use crate::commands::{assert_fails, run, stdout};
 use axum::response::Response;
-use holdfast_api::ApiErrorKind::{ChangeUnsafe, InvalidRequest, KeyHeld, NoLeader, NotFound};
+use holdfast_api::ApiErrorKind::{KeyHeld, NoLeader, NotFound};
 use holdfast_fake_controller::{Asked, CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
@@ -25,9 +25,6 @@ struct Model {
     has_trial: bool,
     /// The records of all backends, the oldest first.
     backends: Vec<Value>,
-    /// Whether it is a controller of version 0.3, which has no versions of templates, status of keys or
-    /// filters of backends.
-    is_old: bool,
     /// Whether every seventh request finds no leader.
     has_elections: bool,
     /// Whether backends ignore a request to terminate.
@@ -47,7 +44,6 @@ impl Model {
             version: 1,
             has_trial: false,
             backends: Vec::new(),
-            is_old: false,
             has_elections: false,
             hangs: false,
             after_start: |_| {},
@@ -161,7 +157,6 @@ impl Model {
                 "checksum": {"index": 1, "value": "2"}, "lease": null})
             }
             ["templates", "t"] => value!({"name": "t", "version": self.version, "spawn_config": {}}),
-            ["templates", "t", "versions"] if self.is_old => return refusal(ChangeUnsafe),
             ["templates", "t", "versions"] => self.history(),
             ["templates", "t", "check"] => value!({"spawn_config": {"pool": self.version}}),
             ["templates", "t", "trial"] if asked.line.starts_with("DELETE") => {
@@ -178,14 +173,17 @@ impl Model {
                 "allow_renew": parameter("name") != Some(self.suspended),
                 "acquired_at": 0, "expires_at": 1, "expires_in_ms": 1, "template": "t"})
             }
-            ["key", "status"] if !self.is_old => {
+            ["key", "status"] => {
                 value!({"name": "", "namespace": "", "held": false, "crashes": 0,
                 "backends": self.of_key(parameter("name").unwrap())})
             }
-            ["backends"] if self.is_old && parameter("template").is_some() => return refusal(InvalidRequest),
             ["backends"] => {
-                let is_named = |backend: &&Value| parameter("prefix").is_none_or(|id| backend["id"] == id);
-                value!({"backends": Vec::from_iter(self.backends.iter().filter(is_named))})
+                let matches = |backend: &&Value| {
+                    parameter("prefix").is_none_or(|id| backend["id"] == id)
+                        && parameter("key").is_none_or(|name| backend["key"]["name"] == name)
+                        && parameter("template").is_none_or(|name| backend["template"] == name)
+                };
+                value!({"backends": Vec::from_iter(self.backends.iter().filter(matches))})
             }
             ["b", id, "soft-terminate"] => {
                 self.terminate(id);
@@ -293,8 +291,8 @@ async fn a_rollback_during_a_trial_withdraws_it_and_keeps_the_current_version() 
 }
 
 #[tokio::test]
-async fn a_restart_picks_its_key_from_all_backends_if_the_controller_has_no_filters() {
-    let site = Site::start(Model { is_old: true, ..Model::new(&["a", "b"]) }).await;
+async fn a_restart_replaces_only_the_backend_of_its_key() {
+    let site = Site::start(Model::new(&["a", "b"])).await;
     let output = site.holdfast("keys restart a").await;
     assert_eq!(stdout(&output), "a is restarted from t@2: ba-3 is ready\n", "{output:?}");
     assert_eq!(site.starts(), "a1 b1 a2");
@@ -302,7 +300,7 @@ async fn a_restart_picks_its_key_from_all_backends_if_the_controller_has_no_filt
 
 #[tokio::test]
 async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skips() {
-    let mut model = Model { is_old: true, has_elections: true, ..Model::new(&["a", "b", "other", "paused"]) };
+    let mut model = Model { has_elections: true, ..Model::new(&["a", "b", "other", "paused"]) };
     model.backends[2]["template"] = value!("u");
     model.after_start = |model| model.version = 3;
     let site = Site::start(model).await;
@@ -336,33 +334,20 @@ async fn a_key_that_is_suspended_during_a_rollout_is_not_restarted() {
 }
 
 #[tokio::test]
-async fn a_roll_stops_after_one_key_that_crashes_or_hangs_also_when_it_is_run_again() {
-    let old = || Model { is_old: true, ..Model::new(&["a", "b"]) };
-    for (model, timeout, error, starts) in [
-        (Model { after_start: crash_newest, ..old() }, "1m", "version 2 of t fails on a: ba-", "a1 b1 a2 a2"),
-        (Model { hangs: true, ..old() }, "1s", "a is not ready after 1s", "a1 b1"),
-        (Model { hangs: true, is_old: false, ..old() }, "1s", "a is not ready after 1s", "a1 b1"),
-    ] {
-        let site = Site::start(model).await;
-        for line in
-            [format!("templates roll t --timeout {timeout}"), format!("--timeout {timeout} templates roll t")]
-        {
-            assert_fails(&site.holdfast(&format!("{line} --settle 0s")).await, 1, error);
-        }
-        assert_eq!(site.starts(), starts);
-        assert!(
-            !site
-                .controller
-                .lines()
-                .iter()
-                .any(|line| line.contains("/b/ba-2/") || line.contains("rollback"))
-        );
+async fn a_roll_stops_after_one_key_that_hangs_also_when_it_is_run_again() {
+    let site = Site::start(Model { hangs: true, ..Model::new(&["a", "b"]) }).await;
+    for line in ["templates roll t --timeout 1s", "--timeout 1s templates roll t"] {
+        assert_fails(&site.holdfast(&format!("{line} --settle 0s")).await, 1, "a is not ready after 1s");
     }
+    assert_eq!(site.starts(), "a1 b1");
+    assert!(
+        !site.controller.lines().iter().any(|line| line.contains("/b/ba-2/") || line.contains("rollback"))
+    );
 }
 
 #[tokio::test]
 async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
-    let mut model = Model { is_old: true, ..Model::new(&["a", "b"]) };
+    let mut model = Model::new(&["a", "b"]);
     model.replace("a");
     model.before_request = |model| {
         if model.began.elapsed() > Duration::from_secs(2) {

@@ -214,13 +214,15 @@ async fn a_key_that_only_its_alarm_keeps_is_a_job_and_not_a_service() {
         done["exit_code"] = value!(0);
         let body = match asked.line.split(['/', '?']).collect::<Vec<_>>()[2..] {
             ["templates", "t"] => template(2),
-            ["templates", "t", "versions"] => return refusal(ApiErrorKind::ChangeUnsafe),
+            ["templates", "t", "versions"] => {
+                value!({"current": 2, "versions": [{"version": 2, "state": "released", "spawn_config": {}}]})
+            }
             ["keys", "kept", ..] => value!({"keys": [by_alarm(kept("a", 1))]}),
             ["key", _] => value!({"name": "a", "namespace": "", "tag": "", "token": 7, "allow_renew": true,
                 "acquired_at": 0, "expires_at": 1, "expires_in_ms": 1, "template": "t"}),
             ["cluster", ..] => {
                 value!({"cluster_id": "c", "leader": 1, "term": 1, "cluster_time": 1, "members": [],
-                "checksum": {"index": 1, "value": "2"}, "lease": null, "format_level": 3})
+                "checksum": {"index": 1, "value": "2"}, "lease": null, "format_level": 6})
             }
             ["connect"] => return json(&CONNECTED.replacen('{', r#"{"template":"t","ttl_ms":6000,"#, 1)),
             _ => value!({"backends": [done]}),
@@ -233,19 +235,6 @@ async fn a_key_that_only_its_alarm_keeps_is_a_job_and_not_a_service() {
     assert_eq!(stdout(&rolled), "version 2 of t runs on 0 kept keys; 0 restarted\n", "{rolled:?}");
     let restarted = holdfast(&controller, "keys restart a").await;
     assert_eq!(stdout(&restarted), "a is restarted from t@2: ba-1 is terminated\n", "{restarted:?}");
-}
-
-#[tokio::test]
-async fn a_connect_with_allow_fails_if_the_controller_is_too_old_for_it() {
-    let controller = Fake::start(|number, _| match number {
-        1 => json(r#"{"name":"k","namespace":"","held":true,"crashes":0,"backends":[]}"#),
-        3 => refusal(ApiErrorKind::NotFound),
-        _ => json(CONNECTED),
-    })
-    .await;
-    let connect = || holdfast(&controller, "connect --allow awake -- sh");
-    assert!(connect().await.status.success());
-    assert_fails(&connect().await, 1, "does not support --allow");
 }
 
 #[tokio::test]
@@ -274,48 +263,30 @@ async fn listings_show_templates_also_after_an_empty_page() {
 }
 
 #[tokio::test]
-async fn a_connect_fails_unless_the_response_has_its_template_and_key_url() {
-    let controller = Fake::start(|number, _| {
-        let more = ["", r#""template":"t","#, r#""template":"t","key_url":"http://k/","#];
-        match more.get(number) {
-            Some(more) => json(&format!(r#"{{{more}"ttl_ms":6000,{}"#, &CONNECTED[1..])),
-            None => refusal(ApiErrorKind::KeyUnheldNoSpawnConfig),
-        }
-    })
-    .await;
-    let connect = || holdfast(&controller, "connect --template t --key-url 1d");
-    assert_fails(&connect().await, 1, "does not support template");
-    assert_fails(&connect().await, 1, "does not support key_url_ttl_ms");
-    assert!(stdout(&connect().await).contains("key url        http://k/\n"));
-    assert_eq!(last_request(&controller).1["key_url_ttl_ms"], 86_400_000);
-    assert_fails(&connect().await, 1, "does not support template");
+async fn a_connect_asks_for_a_key_url_and_shows_it() {
+    let more = r#"{"template":"t","key_url":"http://k/","ttl_ms":6000,"#;
+    let controller = Fake::start(move |_, _| json(&CONNECTED.replacen('{', more, 1))).await;
+    let output = holdfast(&controller, "connect --template t --key-url 1d").await;
+    assert!(stdout(&output).contains("key url        http://k/\n"));
+    let request: Value = serde_json::from_str(&controller.asked()[0].body).unwrap();
+    assert_eq!(request["key_url_ttl_ms"], 86_400_000);
 }
 
 #[tokio::test]
-async fn a_token_whose_restriction_was_ignored_is_revoked_and_its_secret_not_shown() {
-    let controller = Fake::start(|number, _| {
-        let templates = (number == 0).then_some(["t", "u"]);
-        let token = value!({"secret": "hf-x", "name": "web", "role": "connect", "created_at": 0, "templates": templates});
-        if number < 4 { json(&token.to_string()) } else { refusal(ApiErrorKind::Forbidden) }
-    })
-    .await;
-    let create = || holdfast(&controller, "tokens create web --role connect --templates t,u");
-    assert_eq!(stdout(&create().await), "hf-x\n");
+async fn a_token_is_created_with_its_templates() {
+    let token = value!({"secret": "hf-x", "name": "web", "role": "connect", "created_at": 0, "templates": ["t", "u"]});
+    let controller = Fake::start(move |_, _| json(&token.to_string())).await;
+    let output = holdfast(&controller, "tokens create web --role connect --templates t,u").await;
+    assert_eq!(stdout(&output), "hf-x\n");
     assert_eq!(last_request(&controller).1["templates"], value!(["t", "u"]));
-    for ending in ["which is now revoked", "which you must revoke"] {
-        let output = create().await;
-        assert_fails(&output, 1, ending);
-        assert!(!stderr(&output).contains("hf-x"));
-        assert_eq!(last_request(&controller).0, "DELETE /ctrl/tokens?name=web");
-    }
 }
 
 #[tokio::test]
-async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
-    for is_released in [false, true] {
+async fn drain_and_lost_count_the_kept_keys_and_work_without_their_listing() {
+    for is_listed in [true, false] {
         let controller = Fake::start(move |_, asked| {
-            if is_released && asked.line.contains("/kept") {
-                return refusal(ApiErrorKind::NotFound);
+            if !is_listed && asked.line.contains("/kept") {
+                return refusal(ApiErrorKind::Other);
             }
             let mut keys = [kept("a", 1), kept("paused", 1), kept("elsewhere", 1), by_alarm(kept("job", 1))];
             keys[2]["backend"]["cluster"] = value!("other");
@@ -332,7 +303,7 @@ async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
             let output = holdfast(&controller, line).await;
             let is_said =
                 stderr(&output).contains(&format!("1 kept key, which will start on other drones {when}"));
-            assert!(output.status.success() && is_said != is_released, "{output:?}");
+            assert!(output.status.success() && is_said == is_listed, "{output:?}");
         }
     }
 }

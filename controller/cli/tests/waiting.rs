@@ -15,7 +15,7 @@ async fn add_with_wait_fails_if_the_member_does_not_vote_in_time() {
         0 => json(r#"{"id":4,"role":"learner","updated":true}"#),
         _ => json(
             r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,"checksum":{"index":1,"value":"2"},
-                "format_level":1,"members":[{"id":4,"peer_addr":"d:1","role":"learner"}]}"#,
+                "format_level":6,"members":[{"id":4,"peer_addr":"d:1","role":"learner"}]}"#,
         ),
     })
     .await;

@@ -133,7 +133,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Says what happens to a drone's kept keys. Ignores errors, since older controllers lack the listing.
+/// Says what happens to a drone's kept keys. Ignores errors, because a note must not fail the command.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
@@ -255,14 +255,11 @@ async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<Dr
 }
 
 fn state(drone: &DroneInfo) -> &str {
-    match (&drone.state, drone.ready) {
-        _ if drone.lost => "lost",
-        _ if drone.stopping => "stopping",
-        _ if drone.draining => "draining",
-        (Some(state), _) => state,
-        // A controller of version 0.3 does not say more.
-        (None, true) => "ready",
-        (None, false) => "not ready",
+    match drone {
+        DroneInfo { lost: true, .. } => "lost",
+        DroneInfo { stopping: true, .. } => "stopping",
+        DroneInfo { draining: true, .. } => "draining",
+        _ => drone.state.as_deref().unwrap_or_default(),
     }
 }
 

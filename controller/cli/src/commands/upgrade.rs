@@ -3,7 +3,6 @@
 use crate::common::{CliError, Out, progress};
 use crate::machine::args::DirArgs;
 use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
-use crate::machine::older_proxy;
 use crate::machine::record::Machine;
 use crate::machine::self_checks::{address_in, is_ready};
 use crate::machine::services::{self, Service, has_systemd};
@@ -78,12 +77,6 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
                             "nothing was restarted: {why}\nRepair that first, or add --force."
                         ))
                     })?;
-            }
-            if service == Service::Proxy
-                && let Some(listen) = address_in(&layout, &machine, PROXY_ENV, "HOLDFAST_LISTEN")?
-                && let Err(error) = older_proxy::keep_port_open(listen.port()).await
-            {
-                out.note(&format!("warning: the proxy may refuse connections while it restarts: {error}"));
             }
             progress::until(service.unit(), replace(client, &layout, &machine, service, args.force)).await?;
             out.note(&format!("{} is back", service.unit()));

@@ -2,9 +2,8 @@
 
 use crate::common::format::time;
 use crate::common::output::Out;
-use holdfast_api::ApiErrorKind;
-use holdfast_api::http::{ClockOffset, ClockOffsets};
-use holdfast_api::time::{ClusterTime, WallTime};
+use holdfast_api::http::ClockOffsets;
+use holdfast_api::time::ClusterTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 
 /// How long the request for the offsets is retried, in milliseconds.
@@ -27,16 +26,7 @@ impl Clock {
         }
         let client =
             client.with_options(RequestOptions { deadline_ms: DEADLINE_MS, ..client.options().clone() });
-        match client.clock_offsets().await {
-            // Controllers of version 0.3 lack the route. The present offset is right since their last outage.
-            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-                let offset_ms = cluster_now(&client).await.ok()?.offset_ms(WallTime::now());
-                let mut clock = Self::default();
-                clock.0.offsets.push(ClockOffset { from: 0, offset_ms });
-                Some(clock)
-            }
-            offsets => offsets.ok().map(Self),
-        }
+        client.clock_offsets().await.ok().map(Self)
     }
 
     pub(crate) fn time(&self, cluster_ms: u64) -> String {

@@ -55,7 +55,7 @@ pub(crate) async fn run(
         let mut done = [certificates().await?, controllers().await?].concat();
         match reporter.report().await {
             Ok(lines) => done.extend(lines),
-            // Controllers of version 0.4 take no reports.
+            // The renewals are done, so a failed report must not hide their result.
             Err(error) => out.note(&format!("warning: {}", plain(error))),
         }
         let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };

@@ -25,7 +25,7 @@ pub(crate) async fn problem() -> Option<String> {
     let why = match found {
         Ok(Some(guarantee)) if guarantee.is_good => return None,
         Ok(Some(guarantee)) => guarantee.says,
-        Ok(None) => "holdfast-drone is an earlier version".to_owned(),
+        Ok(None) => "holdfast-drone has not checked isolation".to_owned(),
         Err(why) => why,
     };
     Some(format!("this machine's drone cannot run with --isolate-backends: {why}"))

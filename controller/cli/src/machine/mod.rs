@@ -16,7 +16,6 @@ pub(crate) mod install;
 pub(crate) mod isolation;
 pub(crate) mod layout;
 pub(crate) mod members;
-pub(crate) mod older_proxy;
 pub(crate) mod record;
 pub(crate) mod renew;
 pub(crate) mod self_checks;

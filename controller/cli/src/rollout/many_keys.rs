@@ -8,7 +8,7 @@ use holdfast_api::files::PinnedKey;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
 use holdfast_api::templates::TemplateConfig;
-use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
+use holdfast_api::{BackendStatus, TerminationKind};
 use holdfast_client::ClientError;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -180,11 +180,7 @@ impl Restarter<'_> {
             Some(ended) => self.output(&ended.id).await,
             None => String::new(),
         };
-        let outcome = if !self.has_history {
-            "No further key is restarted. Put a working version, then roll again. To skip a key that fails under every version, \
-             suspend it with `holdfast keys prevent-renewal`."
-                .to_owned()
-        } else if setback.is_broken {
+        let outcome = if setback.is_broken {
             self.go_back(version, previous, &setback.text).await
         } else {
             format!(
@@ -198,18 +194,13 @@ impl Restarter<'_> {
     /// Rolls back from the version `broken`, and restarts its backends. Returns a summary for the operator.
     async fn go_back(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
         let mut text = String::new();
-        let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));
+        let mut request = RollbackRequest::default()
+            .with_from(broken)
+            .with_cause(format!("it {failure}"))
+            .with_spare_keys(true);
         request.to = to;
         let back = async {
-            let version =
-                match self.client.roll_back_template(self.name, &request.clone().with_spare_keys(true)).await
-                {
-                    // Controllers of version 0.6 refuse that field.
-                    Err(error) if error.kind() == Some(ApiErrorKind::InvalidRequest) => {
-                        self.client.roll_back_template(self.name, &request).await?.version
-                    }
-                    stored => stored?.version,
-                };
+            let version = self.client.roll_back_template(self.name, &request).await?.version;
             text += &format!("It is rolled back: version {version} has the earlier content. ");
             let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));

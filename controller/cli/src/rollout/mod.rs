@@ -10,7 +10,7 @@ use crate::common::listing::newest_backends;
 use crate::common::{Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
-use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable};
+use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, KeyHeld, NoDroneAvailable};
 use holdfast_api::files::FilesState;
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -74,23 +74,13 @@ pub(crate) struct Restarter<'a> {
     /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a
     /// key's starts share theirs.
     pub(crate) times_each_start: bool,
-    /// False below format level 3, where the cluster stores neither a template's versions nor a key's last
-    /// backends. The first failure then ends a rollout, since there is no version to go back to.
-    pub(crate) has_history: bool,
 }
 
 impl<'a> Restarter<'a> {
     /// For use after a first response: the controllers exist, so their restart is worth waiting for.
     pub(crate) fn new(client: &Client, name: &'a str, timeout_ms: u64, out: &'a Out) -> Self {
         let options = RequestOptions { all_unreachable_ms: timeout_ms, ..client.options().clone() };
-        Self {
-            client: client.with_options(options),
-            name,
-            out,
-            timeout_ms,
-            times_each_start: false,
-            has_history: true,
-        }
+        Self { client: client.with_options(options), name, out, timeout_ms, times_each_start: false }
     }
 
     /// How long a key may take for this many starts, if each is watched for `watch_ms`.
@@ -104,16 +94,7 @@ impl<'a> Restarter<'a> {
         query.template = Some(self.name.to_owned());
         query.key = only.map(|key| key.name.clone());
         query.namespace = only.map(|key| key.namespace.clone());
-        let mut backends = match newest_backends(&self.client, query).await {
-            // Controllers of version 0.3 refuse these filters.
-            Err(error) if error.kind() == Some(InvalidRequest) => {
-                newest_backends(&self.client, BackendQuery::default()).await?
-            }
-            backends => backends?,
-        };
-        backends.retain(|backend| backend.template.as_deref() == Some(self.name));
-        backends.retain(|backend| only.is_none_or(|key| key_id(key) == key_id(&backend.key)));
-        Ok(backends)
+        newest_backends(&self.client, query).await
     }
 
     /// The template's keys. Failures with the `suspect` version or an unreleased one do not count.
@@ -185,7 +166,7 @@ impl<'a> Restarter<'a> {
             return self.try_starts(key, watch_ms, STARTS_MAX).await;
         }
         match self.try_starts(key, watch_ms, 1).await? {
-            Restarted::Fails(first) if self.has_history => {
+            Restarted::Fails(first) => {
                 let key = TemplateKey { running: None, token: first.fencing_token, ..key.clone() };
                 self.try_starts(&key, watch_ms, STARTS_MAX - 1).await
             }
@@ -261,15 +242,10 @@ impl<'a> Restarter<'a> {
                 }
             }
             // Others may have started the key too.
-            let (mut failed, pin) = match self.has_history {
-                true => {
-                    let status = self.client.key_status(&key.key.name, &key.key.namespace).await?;
-                    (status.backends, status.pinned)
-                }
-                false => (self.backends(Some(&key.key)).await?, None),
-            };
+            let status = self.client.key_status(&key.key.name, &key.key.namespace).await?;
+            let mut failed = status.backends;
             failed.retain(|it| it.fencing_token > key.token && key.has_failed(it));
-            let goes_back = pin.is_some_and(|pin| {
+            let goes_back = status.pinned.is_some_and(|pin| {
                 failed.len() <= FIRST_STARTS_MAX
                     && failed.iter().all(|it| it.template_version == pin.failed_version)
             });

@@ -15,9 +15,6 @@ const DETAILED_MAX: usize = 5;
 
 impl Restarter<'_> {
     pub(crate) async fn pin_of(&self, key: &KeyConfig) -> Result<Option<PinnedKey>, ClientError> {
-        if !self.has_history {
-            return Ok(None);
-        }
         Ok(self.client.key_status(&key.name, &key.namespace).await?.pinned)
     }
 

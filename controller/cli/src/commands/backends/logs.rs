@@ -100,11 +100,9 @@ pub(crate) async fn of_key(
             out.note(&format!("[holdfast: {none}]"));
             follow_key(client, of, 0, TAIL_MAX, out).await
         }
-        None => match list_outputs(client, of, out).await.map(|mut outputs| outputs.pop()) {
-            Ok(Some(last)) => print_listed(client, of, &last, tail, out).await,
-            // Controllers of version 0.5 lack the route.
-            Err(error) if error.kind() != Some(ApiErrorKind::NotFound) => Err(error.into()),
-            _ => Err(CliError::Failed(none)),
+        None => match list_outputs(client, of, out).await?.pop() {
+            Some(last) => print_listed(client, of, &last, tail, out).await,
+            None => Err(CliError::Failed(none)),
         },
     }
 }

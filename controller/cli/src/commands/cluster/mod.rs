@@ -128,15 +128,6 @@ async fn init(
                          cluster ready` waits longer"
                     )));
                 }
-                if init.max_ttl_ms.is_some()
-                    && let Ok(view) = client.get_cluster_at(url.as_str()).await
-                    && view.lease.is_some()
-                    && view.max_ttl_ms != init.max_ttl_ms
-                {
-                    return Err(CliError::Failed(format!(
-                        "cluster {id} is formed, but without --max-ttl, which its controllers do not support"
-                    )));
-                }
                 if formed.members.len() == 2 {
                     out.note(TWO_VOTERS);
                 }
@@ -281,12 +272,12 @@ mod tests {
     #[test]
     fn the_format_level_is_shown_with_what_each_controller_knows() {
         let info = r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,"checksum":{"index":1,"value":"2"},
-            "lease":null,"format_level":1,"members":[
-                {"id":1,"url":null,"peer_addr":"a:1","role":"leader","version":"0.2.0","format_level_max":2},
+            "lease":null,"format_level":6,"members":[
+                {"id":1,"url":null,"peer_addr":"a:1","role":"leader","version":"0.8.0","format_level_max":6},
                 {"id":2,"url":null,"peer_addr":"b:1","role":"follower"}]}"#;
         let shown = format_levels(&serde_json::from_str(info).unwrap());
         let lines: Vec<&str> = shown.lines().map(str::trim_end).collect();
-        let rows = ["ID  VERSION  KNOWS UP TO", " 1  0.2.0              2", " 2  -                  -"];
-        assert_eq!(lines, [&["format level 1", ""][..], &rows[..]].concat());
+        let rows = ["ID  VERSION  KNOWS UP TO", " 1  0.8.0              6", " 2  -                  -"];
+        assert_eq!(lines, [&["format level 6", ""][..], &rows[..]].concat());
     }
 }

@@ -5,6 +5,7 @@
 use crate::common::format::{clean, count, or_dash, time, yes_no};
 use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
+use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{
     MemberLags, MemberProblem, MemberUnreachable, NoLeader, OtherCluster, RestoreWait, StatesDiffer,
@@ -12,7 +13,6 @@ use holdfast_api::health::FindingKind::{
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::{Client, DroneFilter, RequestOptions};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,12 +127,6 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut notes = Vec::new();
     match verdict {
         Ok(health) => notes.extend(health.notes.iter().map(Finding::to_string)),
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-            notes.push(
-                "this controller is older than version 0.4, so drones and kept keys are not checked"
-                    .to_owned(),
-            );
-        }
         Err(error) => {
             let unchecked = format!("the controller has not checked the cluster: {error}");
             handover_obstacles.push(unchecked.clone());
@@ -183,7 +177,7 @@ fn degrades(problem: &Finding) -> bool {
     )
 }
 
-/// The problems if the controller gives no verdict, as one of version 0.3 does during an upgrade.
+/// The problems that `view` itself shows, for when the request for the verdict fails.
 fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
     let compared = &view.checksum_agreement;
     let no_leader = view
@@ -499,7 +493,7 @@ mod tests {
     fn a_lost_drone_is_not_counted() {
         let drones = [(true, false), (false, false), (false, true)].map(|(ready, lost)| {
             let drone = serde_json::json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": ready, "lost": lost,
-                "draining": false, "backend_count": 0, "version": "0.5.0"});
+                "draining": false, "backend_count": 0, "version": "0.8.0"});
             serde_json::from_value(drone).unwrap()
         });
         assert_eq!(drone_counts(&drones), "1 of 2 ready, 0 backends");

@@ -1,22 +1,17 @@
 //! `--env-file`: the syntax that dotenv libraries share. No IO in here.
 //!
 //! The crate `dotenvy` does not fit, because it expands `$NAME` and refuses unquoted values with spaces.
-//! Errors and warnings give a line's number and nothing of its text, since even what looks like a name may be
+//! Errors give a line's number and nothing of its text, since even what looks like a name may be
 //! a part of a secret.
 
 const NOT_A_VARIABLE: &str = "is not NAME=VALUE; a value of several lines needs quotes around it";
 /// Tools wrap base64 at more characters than this.
 const WRAPPED_BYTES_MIN: usize = 60;
 
-#[derive(Debug, Default)]
-pub(crate) struct EnvFile {
-    pub(crate) variables: Vec<(String, String)>,
-    pub(crate) warnings: Vec<String>,
-}
-
-pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<EnvFile, String> {
+/// Returns the names and values of the variables, in their order.
+pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<Vec<(String, String)>, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let mut file = EnvFile::default();
+    let mut variables = Vec::new();
     let mut rest = text.as_str();
     let mut number = 1;
     let mut previous = "";
@@ -24,7 +19,7 @@ pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<EnvFile, St
         let (line, mut next) = split_line(rest);
         if !is_blank(line) {
             let failed = |problem: &str| format!("line {number} {problem}");
-            let (before, on_line) = line.split_once('=').unwrap_or_default();
+            let (before, _) = line.split_once('=').unwrap_or_default();
             let name = match before.split_whitespace().collect::<Vec<_>>()[..] {
                 [name] | ["export", name] if !continues_base64(previous, line.trim()) => name,
                 _ => return Err(failed(NOT_A_VARIABLE)),
@@ -33,20 +28,14 @@ pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<EnvFile, St
                 return Err(failed("has no valid name, which consists of letters, digits and '_'"));
             }
             let (value, after) = read_value(&rest[before.len() + 1..]).map_err(failed)?;
-            if value_in_0_5(on_line).is_some_and(|earlier| earlier != value) {
-                file.warnings.push(format!(
-                    "line {number} has a backslash escape or a comment that version 0.5 kept in the value; \
-                     to keep it, put the value in single quotes"
-                ));
-            }
-            file.variables.push((name.to_owned(), value));
+            variables.push((name.to_owned(), value));
             next = after;
         }
         number += rest[..rest.len() - next.len()].matches('\n').count();
         previous = line;
         rest = next;
     }
-    Ok(file)
+    Ok(variables)
 }
 
 fn split_line(text: &str) -> (&str, &str) {
@@ -77,12 +66,7 @@ fn read_value(text: &str) -> Result<(String, &str), &'static str> {
         let comment = line.match_indices('#').find(|(at, _)| line[..*at].ends_with([' ', '\t']));
         return Ok((comment.map_or(line, |(at, _)| &line[..at]).trim().to_owned(), next));
     };
-    // A backslash before the line's only closing quote is text, as in "C:\data\".
-    let on_line = read_quoted(&line.trim_start()[1..], quote).ok().map(|(value, _)| value);
-    match on_line.or_else(|| value_in_0_5(line).map(str::to_owned)) {
-        Some(value) => Ok((value, next)),
-        None => read_quoted(&text.trim_start()[1..], quote),
-    }
+    read_quoted(&text.trim_start()[1..], quote)
 }
 
 /// Like [`read_value`], for the text after an opening quote.
@@ -114,27 +98,9 @@ fn read_quoted(text: &str, quote: char) -> Result<(String, &str), &'static str> 
     Err("has a quote that is never closed")
 }
 
-/// How version 0.5 read the rest of a line after its `=`, unless it refused that.
-fn value_in_0_5(line: &str) -> Option<&str> {
-    match line.trim_start().split_at_checked(1) {
-        Some((quote @ ("\"" | "'"), rest)) => {
-            rest.split_once(quote).filter(|(_, after)| is_blank(after)).map(|(value, _)| value)
-        }
-        _ => line.split(" #").next().map(str::trim),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Checks the value of `A`, and that the next variable is unharmed. Returns the warnings.
-    fn read(text: &str, value: &str) -> Vec<String> {
-        let file = parse(&format!("# app\r\n\r\n{text}\r\nB=\"#\""), |_| true).unwrap();
-        let expected = [("A", value), ("B", "#")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(file.variables, expected, "{text}");
-        file.warnings
-    }
 
     #[test]
     fn values_are_read_as_people_write_them() {
@@ -149,25 +115,31 @@ mod tests {
             ("A='one\ntwo'", "one\ntwo"),
             (r#"A="{\"a\": 1}""#, r#"{"a": 1}"#),
             (r"A='it\'s'", "it's"),
-            (r#"A="C:\data\""#, r"C:\data\"),
+            (r#"A="C:\\data\\""#, r"C:\data\"),
+            (r#"A="one\n\t\\n""#, "one\n\t\\n"),
+            ("A=\"one\\\"\ntwo\"", "one\"\ntwo"),
+            ("A=one\t# March", "one"),
         ] {
-            assert!(read(text, value).is_empty(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_value_that_version_0_5_read_differently_gets_a_warning() {
-        for (text, value) in [(r#"A="secret\n\t\\n""#, "secret\n\t\\n"), ("A=secret\t# March", "secret")] {
-            let warning = read(text, value).concat();
-            assert!(warning.starts_with("line 3 ") && !warning.contains("secret"), "{text}: {warning}");
+            let variables = parse(&format!("# app\r\n\r\n{text}\r\nB=\"#\""), |_| true).unwrap();
+            let expected =
+                [("A", value), ("B", "#")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+            assert_eq!(variables, expected, "{text}");
         }
     }
 
     #[test]
     fn a_wrong_line_is_named_and_not_shown() {
         let before = format!("LINES='1\n2'\nWRAPPED={}", "YWJj".repeat(19));
-        for line in ["secret", "=secret", "A B=secret", "A=\"secret", "A='a'secret'", "secret/=1", "secretQ="]
-        {
+        for line in [
+            "secret",
+            "=secret",
+            "A B=secret",
+            "A=\"secret",
+            r#"A="secret\""#,
+            "A='a'secret'",
+            "secret/=1",
+            "secretQ=",
+        ] {
             let error = parse(&format!("{before}\n{line}\n"), |name| !name.contains('/')).unwrap_err();
             assert!(error.starts_with("line 4 ") && !error.contains("secret"), "{line}: {error}");
         }

@@ -10,7 +10,7 @@ use futures::{Stream, TryStreamExt};
 use holdfast_api::http::{
     BackendStatusMessage, ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, TOKEN_TTL_MS,
 };
-use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationReason};
+use holdfast_api::{BackendStatus, KeyConfig, TerminationReason};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
@@ -82,16 +82,6 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
     let mut response = client.connect_key(&request).await?;
-    // The response does not repeat `allow`. A controller of version 0.3 ignores it, and lacks the route of a key's status.
-    if request.spawn_config.as_ref().is_some_and(|config| !config.allow.is_empty())
-        && let Err(error) = client.key_status(&response.key.name, &response.key.namespace).await
-        && error.kind() == Some(ApiErrorKind::NotFound)
-    {
-        return Err(CliError::Failed(format!(
-            "the controller does not support --allow, and has connected to the backend {} without it. Upgrade the controllers",
-            response.backend_id
-        )));
-    }
     let asked_ms = request.spawn_config.and_then(|config| config.ttl_ms);
     if let Some((asked_ms, ttl_ms)) = asked_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got) {
         let why = if response.spawned { "the cluster's longest" } else { "the one it was acquired with" };

@@ -14,7 +14,6 @@ use holdfast_api::written::read_text;
 use holdfast_settings::{checked, duration_ms, size_bytes};
 use serde_json::{Map, Value, json};
 use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// What a new backend runs.
@@ -242,16 +241,12 @@ fn given(mut object: Value) -> Value {
     if fields.is_empty() { Value::Null } else { object }
 }
 
-/// Reads an `--env-file`, and prints its warnings.
+/// Reads the variables of an `--env-file`.
 pub(crate) fn read_env_file(
     path: &Path,
     is_name: fn(&str) -> bool,
 ) -> Result<Vec<(String, String)>, CliError> {
-    let file = from_file("--env-file", path, |text| env_file::parse(text, is_name))?;
-    for warning in file.warnings {
-        let _ = writeln!(std::io::stderr(), "warning: --env-file {}: {warning}", path.display());
-    }
-    Ok(file.variables)
+    from_file("--env-file", path, |text| env_file::parse(text, is_name))
 }
 
 fn credentials(path: &Path) -> Result<Value, CliError> {

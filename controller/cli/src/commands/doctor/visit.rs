@@ -44,7 +44,7 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
             None => {}
         }
     }
-    // A cluster below format level 4 cannot delete keys. The next run uses the same one.
+    // Only an administrator may delete a key. The next run reuses a key that is left.
     if client.delete_key(&name, NAMESPACE).await.is_err() {
         let _ = client.terminate(&backend.backend_id, TerminationKind::Hard).await;
     }
@@ -72,11 +72,7 @@ async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<C
     };
     let refusal = match connect(Some(json!({}))).await? {
         Ok(backend) => return Ok((backend, None)),
-        Err(error)
-            if matches!(error.kind(), Some(ApiErrorKind::NoDroneAvailable | ApiErrorKind::ChangeUnsafe)) =>
-        {
-            error
-        }
+        Err(error) if error.kind() == Some(ApiErrorKind::NoDroneAvailable) => error,
         Err(error) => return Err(unchecked(&error)),
     };
     let backend = connect(None).await?.map_err(|error| unchecked(&error))?;
@@ -97,9 +93,7 @@ async fn wait_until_ready(client: &Client, backend: &ConnectResponse) -> Diagnos
     let ended = client.get_backend(&backend.backend_id).await.ok().flatten();
     let ended = ended.filter(|ended| ended.status == BackendStatus::Terminated);
     let why = ended.as_ref().map_or_else(|| "it has not become ready in time".to_owned(), cause);
-    let is_elsewhere = ["No such file", "Permission denied"].iter().any(|error| why.contains(error));
-    // An earlier version takes the argument for wrong use.
-    if is_elsewhere || ended.is_some_and(|ended| ended.exit_code == Some(2)) {
+    if ["No such file", "Permission denied"].iter().any(|error| why.contains(error)) {
         return Grade::Warn.of(
             "backend",
             format!("not checked, since {drone} cannot run this program at the same path: {why}"),

@@ -164,7 +164,7 @@ async fn settings(
 /// Any machine's timer may be the one that begins the backup of `holdfast init --files-backup`.
 async fn initial_keep_ms(client: &Client, target: &Store) -> Result<u64, CliError> {
     let url = target.url().trim_end_matches('/');
-    let backups = status::recorded_backups(client).await?;
+    let backups = client.backups().await?;
     Ok(if backups.iter().any(|it| it.target == url && it.scheduled) { SCHEDULED_KEEP_MS } else { 0 })
 }
 

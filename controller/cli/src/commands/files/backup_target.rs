@@ -1,7 +1,6 @@
 //! Which stores a backup may change, and the lock that lets one command at a time do so.
 
 use super::source::SourceStore;
-use super::status::recorded_backups;
 use crate::commands::run::holder;
 use crate::common::format::clean;
 use crate::common::stores::refuse_copy;
@@ -42,7 +41,7 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
         return Ok(());
     }
     let url = target.url().trim_end_matches('/');
-    if !recorded_backups(client).await?.iter().any(|it| it.target == url && it.has_succeeded) {
+    if !client.backups().await?.iter().any(|it| it.target == url && it.has_succeeded) {
         return Ok(());
     }
     let advice = if target.directory().is_some() {

@@ -14,17 +14,11 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, KeptSaves, KeyStore, Progress, Store};
 use std::os::fd::OwnedFd;
 
-/// Below this format level a controller may be of version 0.6, which commits an upload only as an import,
-/// and does not stop the key's backend for it.
-const UPLOADED_RESTORES_LEVEL: u32 = 6;
-
 /// A save in a backup, and the cluster's store that is to get it.
 pub(super) struct BackupRestore {
     pub(super) save: Save,
     from: KeyStore,
     to: Store,
-    /// Whether the cluster is at [`UPLOADED_RESTORES_LEVEL`].
-    pub(super) is_upgraded: bool,
 }
 
 impl BackupRestore {
@@ -63,8 +57,7 @@ impl BackupRestore {
             Some(to) => to,
             None => source::choose(&stores, None, url)?.url.clone(),
         };
-        let is_upgraded = client.get_cluster().await?.format_level >= UPLOADED_RESTORES_LEVEL;
-        Ok(Self { save, from, to: store::open(&to, access)?, is_upgraded })
+        Ok(Self { save, from, to: store::open(&to, access)? })
     }
 
     /// `request` names the key, and says whether the controller is to stop its backend.
@@ -77,8 +70,7 @@ impl BackupRestore {
         let request = request.with_store(self.to.url());
         let (reader, writer) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
         let archive = OwnedFd::from(reader).into();
-        let kind = if self.is_upgraded { SaveKind::Restore } else { SaveKind::Import };
-        let origin = SaveOrigin { kind, as_of_ms: self.save.as_of_ms };
+        let origin = SaveOrigin { kind: SaveKind::Restore, as_of_ms: self.save.as_of_ms };
         let progress = Progress::default();
         // An export that fails leaves the archive without its end, which the import refuses.
         let (exported, imported) = tokio::join!(

@@ -13,7 +13,6 @@ mod list;
 mod moving;
 mod source;
 mod status;
-mod stopping;
 pub(crate) mod store;
 pub(crate) mod take_over;
 pub(crate) mod text;
@@ -27,7 +26,6 @@ use from_backup::BackupRestore;
 use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
 use holdfast_api::files_record::is_cluster_store;
-use holdfast_api::key_settings::KnownKey;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::pin::pin;
@@ -220,14 +218,8 @@ async fn restore_from(
     let restore = BackupRestore::find(client, access, url, args).await?;
     import::wait_for_abandoned_lock(client, of).await;
     let unsaved = if args.restart { None } else { unsaved_changes(client, of).await? };
-    let request =
-        FilesRequest::new(&of.name, &of.namespace).with_restart(args.restart && restore.is_upgraded);
-    let run = Box::pin(restore.run(client, request, out));
-    let info = if args.restart && !restore.is_upgraded {
-        stopping::while_stopped(client, of, run, out).await?
-    } else {
-        run.await?
-    };
+    let request = FilesRequest::new(&of.name, &of.namespace).with_restart(args.restart);
+    let info = Box::pin(restore.run(client, request, out)).await?;
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from the backup's save {}", saves::described(&restore.save)), out)
 }
@@ -254,10 +246,6 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
 
 /// Is `false` also if that cannot be read, as with a token that is restricted to templates.
 async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
-    matches!(known_key(client, of).await, Ok(Some(known)) if known.alarm.is_some())
-}
-
-async fn known_key(client: &Client, of: &KeyArgs) -> Result<Option<KnownKey>, ClientError> {
     let filter = KeyFilter {
         namespace: Some(of.namespace.clone()),
         prefix: Some(of.name.clone()),
@@ -265,7 +253,7 @@ async fn known_key(client: &Client, of: &KeyArgs) -> Result<Option<KnownKey>, Cl
     };
     // A name comes before all that begin with it.
     let first = pin!(client.list_all_keys(filter)).next().await;
-    Ok(first.transpose()?.filter(|known| known.name == of.name))
+    matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
 }
 
 fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {

@@ -2,13 +2,12 @@
 
 use crate::common::format::{clean, count, duration, yes_no};
 use crate::common::{Cell, CliError, Out, table};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::backend::message;
 use holdfast_api::files::FilesStoreInfo;
 use holdfast_api::files_backups::{BackupEvent, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
 use holdfast_api::files_record::CLUSTER_STORE;
-use holdfast_client::{Client, ClientError};
+use holdfast_client::Client;
 use indicatif::HumanBytes;
 use serde_json::json;
 
@@ -48,25 +47,11 @@ pub(super) async fn report(client: &Client, url: &str, run: BackupRun<'_>, out: 
     }
     if let Err(error) = client.report_backup(&report).await
         && report.event == BackupEvent::Succeeded
-        && !is_too_old(&error)
     {
         out.note(&format!(
             "warning: the cluster's status does not show this backup: {}",
             clean(&error.to_string())
         ));
-    }
-}
-
-/// Whether the controller lacks the route, or the cluster the format level.
-fn is_too_old(error: &ClientError) -> bool {
-    matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::ChangeUnsafe))
-}
-
-/// A cluster below format level 5 records none.
-pub(super) async fn recorded_backups(client: &Client) -> Result<Vec<BackupStatus>, ClientError> {
-    match client.backups().await {
-        Err(error) if is_too_old(&error) => Ok(Vec::new()),
-        backups => backups,
     }
 }
 
@@ -76,7 +61,7 @@ pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out)
         out.note(if was_recorded { FORGOTTEN } else { "no backup to that URL is on record" });
     }
     let status = client.files_status().await?;
-    let backups = recorded_backups(client).await?;
+    let backups = client.backups().await?;
     let stores = if status.in_use { Vec::new() } else { client.files_stores().await? };
     let mut text = shown(&status, &stores);
     if !backups.is_empty() {

@@ -5,7 +5,6 @@ use super::source::{SourceKey, counted};
 use crate::common::format::{clean, count};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::files_copies::CopyStatus;
 use holdfast_client::Client;
 use holdfast_files::{Backup, Store};
@@ -61,14 +60,7 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
             "the built-in store is not in use; to verify a backup, give its URL".to_owned(),
         ));
     }
-    let mut status = match client.verify_files().await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-            return Err(CliError::Failed(
-                "verifying the copies needs format level 5; upgrade the controllers".to_owned(),
-            ));
-        }
-        status => status?,
-    };
+    let mut status = client.verify_files().await?;
     let spinner = progress::spinner("the controllers are reading their copies");
     let mut faulty_polls = 0;
     // Under steady writes the replicas need not all be complete at the same moment.

@@ -1,7 +1,7 @@
 //! How kept keys are shown.
 
 use crate::common::Cell;
-use crate::common::format::{clean, duration, started_from};
+use crate::common::format::{clean, started_from};
 use holdfast_api::templates::KeptKeyInfo;
 
 pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
@@ -26,19 +26,14 @@ pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
 
 /// Completes "the key is".
 pub(crate) fn state(kept: &KeptKeyInfo) -> String {
-    if let Some(reason) = kept.reason.as_deref()
-        && !kept.suspended
-    {
-        return clean(reason);
-    }
-    // Controllers of version 0.3 give no reason.
-    match (&kept.backend, kept.starts_in_ms) {
+    match (&kept.reason, &kept.backend) {
         _ if kept.suspended => "suspended".to_owned(),
-        (Some(backend), _) if backend.ending => "terminating".to_owned(),
-        (Some(backend), _) if backend.from.template != kept.template => "held by another backend".to_owned(),
-        (Some(backend), _) => backend.status.to_string(),
-        (None, _) if kept.held => "held by a program".to_owned(),
-        (None, Some(ms @ 1..)) => format!("backing off for {}", duration(ms)),
-        (None, _) => "waiting for a drone".to_owned(),
+        (Some(reason), _) => clean(reason),
+        // The controller gives a reason unless a ready backend or a program holds the key.
+        (None, Some(backend)) if backend.from.template != kept.template => {
+            "held by another backend".to_owned()
+        }
+        (None, Some(backend)) => backend.status.to_string(),
+        (None, None) => "held by a program".to_owned(),
     }
 }

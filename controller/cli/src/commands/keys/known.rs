@@ -43,7 +43,7 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     let existed = client.delete_key(&of.name, &of.namespace).await?;
     drop(spinner);
     let text = if existed {
-        // The token may not read them, and a cluster below format level 5 knows of none.
+        // The key is deleted, so a failed listing must not fail the command.
         let backups = client.backups().await.unwrap_or_default();
         format!("{named} is deleted{}", backups.iter().map(retention).collect::<String>())
     } else {

@@ -139,7 +139,7 @@ pub(crate) async fn show(
         Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
         held => held,
     };
-    // Controllers of version 0.3 lack this route, and that of files.
+    // The holder is shown even if the requests for further details fail.
     let status = client.key_status(name, namespace).await.ok();
     let clock = Clock::read(client, out).await.unwrap_or_default();
     let mut lines = match &held {

@@ -13,10 +13,9 @@ use crate::machine::settings_files::variables;
 use crate::machine::shared::write_authority;
 use crate::machine::store::{CREDENTIALS, StoreAccess, StoreProbe, merged};
 use clap::Subcommand;
-use futures::TryStreamExt;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, SettingsVersion};
-use holdfast_client::{Client, DroneFilter};
+use holdfast_client::Client;
 use holdfast_joining::{AuthorityDir, RotationStep};
 use serde_json::json;
 use std::time::Duration;
@@ -124,7 +123,6 @@ impl<'a> Change<'a> {
     }
 
     async fn set_domain(mut self, domain: &str, prepare: bool, yes: bool) -> Result<String, CliError> {
-        self.check_versions().await?;
         let proxy_ca = self.layout.path(PROXY_CA).display().to_string();
         let old_ca = self.authority.cas.proxy.certificate.clone();
         let first = self.authority.clone().move_to(domain).map_err(CliError::Failed)?;
@@ -171,7 +169,6 @@ impl<'a> Change<'a> {
     }
 
     async fn rotate_cas(mut self, prepare: bool, yes: bool) -> Result<String, CliError> {
-        self.check_versions().await?;
         let files =
             format!("{} and {}", self.layout.path(CA).display(), self.layout.path(PROXY_CA).display());
         if !prepare && !yes && !self.authority.is_rotating() {
@@ -272,19 +269,6 @@ impl<'a> Change<'a> {
             self.out.note(
                 "without systemd, send each drone SIGHUP once its drone.env has changed, and start it again",
             );
-        }
-    }
-
-    /// Programs before version 0.5 read their CAs only when they start, and know only one domain.
-    async fn check_versions(&self) -> Result<(), CliError> {
-        let drones: Vec<_> = self.client.list_drones(DroneFilter::default()).try_collect().await?;
-        let is_old = |version: &str| ["0.1.", "0.4."].iter().any(|old| version.starts_with(old));
-        let old = drones.iter().filter(|drone| drone.ready && is_old(&drone.version));
-        match Vec::from_iter(old.map(|drone| clean(&drone.name))).as_slice() {
-            [] => Ok(()),
-            old => {
-                Err(failure(&[format!("run `holdfast upgrade` on the machines of {} first", old.join(", "))]))
-            }
         }
     }
 

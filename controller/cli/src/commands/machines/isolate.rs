@@ -8,14 +8,12 @@ use crate::machine::isolation;
 use crate::machine::record::Machine;
 use clap::Args;
 use holdfast_api::machine::{MachineRole, drone_name};
-use holdfast_api::machines::{MachineInfo, SETTINGS_LEVEL};
+use holdfast_api::machines::MachineInfo;
 use holdfast_client::Client;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// From this format level on, no controller is of a version that drops the setting when it passes it on.
-const FORMAT_LEVEL_ISOLATION: u32 = 5;
 /// How long a reloaded drone may take to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -40,11 +38,9 @@ pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result
         named => Some(named.iter().map(|text| isolation::network(text)).collect::<Result<_, _>>()?),
     };
     let mut change = Change::begin(client, &args.place, out).await?;
-    let mut problems = upgrade_problems(client).await?;
     if !args.off && Machine::read_existing(&change.layout)?.has(MachineRole::Drone) {
-        problems.extend(isolation::problem().await);
+        verdict(isolation::problem().await.as_slice())?;
     }
-    verdict(&problems)?;
 
     let mut next = change.authority.clone();
     let chosen = next.settings.isolation.get_or_insert_default();
@@ -72,27 +68,8 @@ pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result
     out.result(&json!({"updated": true}), &format!("{text}\n{SAVE_ARCHIVE}"))
 }
 
-/// Why the controllers could not pass the setting on.
-async fn upgrade_problems(client: &Client) -> Result<Vec<String>, CliError> {
-    let outdated = outdated(&client.list_machines().await?, MachineRole::Controller);
-    let mut problems =
-        Vec::from_iter(outdated.map(|names| format!("run `holdfast upgrade` on {names} first")));
-    if client.get_cluster().await?.format_level < FORMAT_LEVEL_ISOLATION {
-        problems.push(format!(
-            "finish the upgrade with `holdfast cluster format-level {FORMAT_LEVEL_ISOLATION}` first"
-        ));
-    }
-    Ok(problems)
-}
-
 /// Reports the drones that the setting has not reached, although every machine has its version.
 async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> Result<(), CliError> {
-    if let Some(names) = outdated(machines, MachineRole::Drone) {
-        return Err(CliError::Failed(format!(
-            "these machines cannot isolate backends until you run `holdfast upgrade` there: {names}\n\
-             {WILL_FOLLOW}\n{SAVE_ARCHIVE}"
-        )));
-    }
     let until = Instant::now() + REGISTER_TIMEOUT;
     let mut drones = sharing::drones(client).await;
     while let Some(machine) = machines.iter().find(|machine| {
@@ -112,14 +89,4 @@ async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> R
         out.note(&format!("warning: {warning}"));
     }
     Ok(())
-}
-
-/// Names the machines with this role whose version does not know all shared settings, if there are any.
-fn outdated(machines: &[MachineInfo], role: MachineRole) -> Option<String> {
-    let is_outdated = |machine: &&MachineInfo| {
-        machine.roles.contains(&role)
-            && machine.report.as_ref().is_some_and(|it| it.settings_level < SETTINGS_LEVEL)
-    };
-    let names = Vec::from_iter(machines.iter().filter(is_outdated).map(|machine| machine.name.as_str()));
-    (!names.is_empty()).then(|| names.join(", "))
 }

@@ -23,8 +23,6 @@ use serde_json::json;
 
 /// Longer than an election takes, in milliseconds.
 const ELECTION_MS_MAX: u64 = 4_000;
-/// From this format level on, key URLs outlast the machine on which they were requested.
-const FORMAT_LEVEL_KEEPS_URLS: u32 = 4;
 const AFTER_THEFT: &str =
     "Now replace what it has known: see \"A stolen machine\" in docs/operating/machines.md.";
 
@@ -131,13 +129,13 @@ struct Removal {
     yes: bool,
 }
 
-/// Returns the format level. Without a majority it fails at once, and says what to do instead.
-async fn require_majority(client: &Client) -> Result<u32, CliError> {
+/// Fails at once if the controllers have no majority, and says what to do instead.
+async fn require_majority(client: &Client) -> Result<(), CliError> {
     let options = client.options().clone();
     let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
     let brief = client.with_options(RequestOptions { deadline_ms, attempt_ms: deadline_ms, ..options });
     match brief.get_cluster().await {
-        Ok(cluster) => Ok(cluster.format_level),
+        Ok(_) => Ok(()),
         Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
             Err(CliError::Failed(
                 "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
@@ -155,20 +153,17 @@ async fn remove(
     Removal { accept_loss, stolen, yes }: Removal,
     out: &Out,
 ) -> Result<(), CliError> {
-    let keeps_urls = require_majority(client).await? >= FORMAT_LEVEL_KEEPS_URLS && !stolen;
+    require_majority(client).await?;
     let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
         return Err(CliError::Failed(format!(
             "there is no machine {name}; `holdfast machines list` shows them"
         )));
     };
     let is_controller = machine.roles.contains(&MachineRole::Controller);
-    let urls = match (is_controller, keeps_urls) {
+    let urls = match (is_controller, stolen) {
         (false, _) => "",
-        (true, true) => " Key URLs that were requested with its command line stay valid.",
-        (true, false) if stolen => " Key URLs that were requested with its command line stop working.",
-        (true, false) => {
-            " Below format level 4, key URLs that were requested with its command line stop working."
-        }
+        (true, false) => " Key URLs that were requested with its command line stay valid.",
+        (true, true) => " Key URLs that were requested with its command line stop working.",
     };
     if !yes {
         let drone =

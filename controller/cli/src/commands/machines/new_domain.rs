@@ -4,7 +4,6 @@ use crate::common::certificates::{acme_requirements, names_of};
 use crate::common::format::clean;
 use crate::common::{CliError, Out};
 use futures::TryStreamExt;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::certificates::{CertificateInfo, CertificateState};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_client::Client;
@@ -22,11 +21,7 @@ pub(super) async fn wait_for_certificates(
     new: &str,
     out: &Out,
 ) -> Result<(), CliError> {
-    let is_ordering = match client.acme().await {
-        // Controllers of version 0.5 store no certificates.
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => return Ok(()),
-        status => status?.enabled,
-    };
+    let is_ordering = client.acme().await?.enabled;
     if is_ordering {
         out.note(&acme_requirements(&names_of(new)));
     }

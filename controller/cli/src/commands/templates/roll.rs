@@ -1,5 +1,5 @@
-//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. `deploy` supersedes it,
-//! but it also works below format level 3.
+//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. Unlike `deploy`, it
+//! stores no version, and leaves the keys alone that are not kept.
 //!
 //! The cluster's state alone says what is left to restart, so the command can be interrupted and rerun.
 
@@ -16,7 +16,7 @@ use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::{TemplateHistory, watch_ms};
 use holdfast_api::templates::{KeptKeyInfo, TemplateConfig};
 use holdfast_api::time::ClusterTime;
-use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
+use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_client::Client;
 use holdfast_settings::duration_ms;
 use serde_json::json;
@@ -55,30 +55,21 @@ struct KeptKeys {
 
 pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<(), CliError> {
     let RollArgs { name, settle_ms, timeout_ms } = args;
-    let history = match client.template_versions(&name).await {
-        Err(error) if matches!(error.kind(), Some(ApiErrorKind::ChangeUnsafe | ApiErrorKind::NotFound)) => {
-            None
-        }
-        history => Some(history?),
-    };
-    if let Some(history) = &history {
-        prefetch::run(client, &name, history.spawn_config(history.current), timeout_ms, out).await?;
-    }
-    let live =
-        history.as_ref().and_then(|it| TemplateConfig::of_shown(it.spawn_config(it.current)).spawn.live);
+    let history = client.template_versions(&name).await?;
+    let config = history.spawn_config(history.current);
+    prefetch::run(client, &name, config, timeout_ms, out).await?;
+    let live = TemplateConfig::of_shown(config).spawn.live;
     let settle_ms = settle_ms.unwrap_or(watch_ms(live.as_ref()));
     let mut restarter = Restarter::new(client, &name, timeout_ms, out);
     restarter.times_each_start = true;
-    restarter.has_history = history.is_some();
     let mut restarted = 0;
     let mut failing = FailingKeys::new();
     // How many of the failing keys were not failing before.
     let mut blamed = 0;
     loop {
-        let kept = KeptKeys::read(&restarter, history.as_ref(), &failing).await?;
+        let kept = KeptKeys::read(&restarter, &history, &failing).await?;
         let version = kept.version;
-        if restarter.has_history && skip_pinned(&client.template_versions(&name).await?, &kept, &mut failing)
-        {
+        if skip_pinned(&client.template_versions(&name).await?, &kept, &mut failing) {
             continue;
         }
         let working = kept.keys.iter().filter(|key| kept.has_settled(key, settle_ms)).count();
@@ -106,7 +97,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
                 }
                 Restarted::Fails(ended) => {
                     blamed += 1;
-                    if history.is_none() || is_broken(blamed, working) {
+                    if is_broken(blamed, working) {
                         return Err(restarter.give_up(version, None, &Setback::of(&ended)).await);
                     }
                     failing.insert(key.key, cause(&ended));
@@ -155,7 +146,7 @@ impl KeptKeys {
     /// Reads the backends before the version, so that none is newer than that. Leaves out the `failing` keys.
     async fn read(
         restarter: &Restarter<'_>,
-        history: Option<&TemplateHistory>,
+        history: &TemplateHistory,
         failing: &FailingKeys,
     ) -> Result<Self, CliError> {
         let Restarter { client, name, .. } = restarter;
@@ -171,8 +162,8 @@ impl KeptKeys {
         let (skipped, listed): (Vec<_>, Vec<_>) = listed.into_iter().partition(|kept| {
             kept.suspended || kept.backend.as_ref().map_or(kept.held, |it| it.from.template != kept.template)
         });
-        let suspect = history.map(|history| suspect_versions(history, Some(template.version)));
-        let mut on_record = keys_of(backends, |_| true, suspect.as_deref().unwrap_or_default(), now);
+        let suspect = suspect_versions(history, Some(template.version));
+        let mut on_record = keys_of(backends, |_| true, &suspect, now);
         let key = |kept: KeptKeyInfo| {
             let key = on_record.remove(&key_id(&kept.key)).unwrap_or_default();
             TemplateKey {
@@ -180,8 +171,7 @@ impl KeptKeys {
                 key: kept.key,
                 is_kept: true,
                 token: key.token,
-                // Without a history, an earlier failure may be that of another broken version.
-                was_failing: key.was_failing && history.is_some(),
+                was_failing: key.was_failing,
                 pin: None,
             }
         };

@@ -33,16 +33,11 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// The format level at which a key can move with unsaved changes, and all controllers know of former stores.
-const UNSAVED_MOVES_LEVEL: u32 = 5;
 /// How long the keys may take to stop, after the last one that did.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL: Duration = Duration::from_secs(1);
 /// A key that was starting when its drone was drained is stopped only in the next round.
 const ROUNDS_MAX: u32 = 5;
-const UPGRADE_ADVICE: &str = "\
-Once all programs are upgraded and the format level is raised, a move takes unsaved keys along, and switches the machines of \
-`holdfast init` by itself.";
 const NOT_COPIED_ADVICE: &str = "\
 No key was switched. Run this command again; if a key's last save is damaged, restore an earlier one or delete its files first.";
 
@@ -55,8 +50,6 @@ struct Mover<'a> {
     target: Store,
     /// Of the target.
     epoch: u64,
-    /// Whether the controllers and all drones can follow a key that moves with unsaved changes.
-    is_upgraded: bool,
     /// Whether keys may be in the target, where they cannot start until the machines have it too.
     is_half_done: AtomicBool,
     out: &'a Out,
@@ -96,9 +89,8 @@ pub(super) async fn run(
         source.store.check_owner(&source.cluster_id, source.epoch).await?;
         claims = source.store.claims().await?;
     }
-    let is_upgraded = is_upgraded(client).await?;
     // A script that has not consented gets neither its backends terminated nor its machines changed.
-    let machines = if is_upgraded && (args.yes || std::io::stdin().is_terminal()) {
+    let machines = if args.yes || std::io::stdin().is_terminal() {
         MovingMachines::find(client, &args.place, source.store.url(), target.url(), out).await?
     } else {
         None
@@ -107,8 +99,7 @@ pub(super) async fn run(
     let epoch = claim(&source, claims, &target, &stores, &records).await?;
     let is_half_done =
         AtomicBool::new(stores.iter().any(|store| store.url == target.url() && store.keys > 0));
-    let mover =
-        Mover { client, source, target, epoch, is_upgraded, is_half_done, out, warnings: Mutex::default() };
+    let mover = Mover { client, source, target, epoch, is_half_done, out, warnings: Mutex::default() };
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
@@ -178,14 +169,10 @@ impl Mover<'_> {
                 next_steps(self.source.store.url(), self.target.url()),
             ));
         }
-        let shortcut = if self.is_upgraded {
-            "After `holdfast init`, run it with --yes as root on a controller's machine instead, where it does all that by itself."
-        } else {
-            UPGRADE_ADVICE
-        };
         Err(CliError::Failed(format!(
             "the saves of {} are copied to {}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones drain NAME \
-             --deadline 0s`, and run this command again once its backends have ended. It then copies only what is new.\n{shortcut}",
+             --deadline 0s`, and run this command again once its backends have ended. It then copies only what is new.\n\
+             After `holdfast init`, run it with --yes as root on a controller's machine instead, where it does all that by itself.",
             count(present.len() as u64, "key"),
             self.target.url()
         )))
@@ -255,7 +242,7 @@ impl Mover<'_> {
     /// The keys of the source that cannot be switched yet.
     fn busy_keys<'r>(&self, records: &'r [FilesInfo]) -> Vec<&'r FilesInfo> {
         let mut open = open_keys(records, self.source.store.url());
-        open.retain(|it| !self.is_upgraded || !matches!(it.state, FilesState::Unsaved | FilesState::Lost));
+        open.retain(|it| !matches!(it.state, FilesState::Unsaved | FilesState::Lost));
         open
     }
 
@@ -327,8 +314,9 @@ impl Mover<'_> {
         if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
             return Ok(Vec::new());
         }
-        let mut drones = drones_with_files(self.client).await?;
-        drones.retain(|it| it.state.as_deref() != Some("silent"));
+        let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
+        let mut drones: Vec<DroneInfo> = self.client.list_drones(filter).try_collect().await?;
+        drones.retain(|it| it.unsaved_files.is_some() && !it.lost && it.state.as_deref() != Some("silent"));
         Ok(drones)
     }
 
@@ -379,21 +367,6 @@ impl Mover<'_> {
         }
         Ok(problems)
     }
-}
-
-async fn drones_with_files(client: &Client) -> Result<Vec<DroneInfo>, CliError> {
-    let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
-    let mut drones: Vec<DroneInfo> = client.list_drones(filter).try_collect().await?;
-    drones.retain(|it| it.unsaved_files.is_some() && !it.lost);
-    Ok(drones)
-}
-
-/// An older drone would set aside a moved key's unsaved files, and its machine would ignore the new store.
-async fn is_upgraded(client: &Client) -> Result<bool, CliError> {
-    let is_old =
-        |drone: &DroneInfo| ["0.1.", "0.4.", "0.5."].iter().any(|old| drone.version.starts_with(old));
-    Ok(client.get_cluster().await?.format_level >= UNSAVED_MOVES_LEVEL
-        && !drones_with_files(client).await?.iter().any(is_old))
 }
 
 /// Claims the target unless an earlier run has, and returns the epoch. `earlier` are the source's claims.
@@ -496,8 +469,8 @@ fn next_steps(from: &str, to: &str) -> String {
         "They start only on drones of that store, so now:\n\
          1. Set HOLDFAST_FILES_STORE={to} on each drone, with the AWS_* variables for S3, and reload it. It then saves what is unsaved.\n\
          2. Undo each drain with `holdfast drones undrain NAME`.\n\
-         3. If `holdfast init` has set the cluster up, run this again with --yes as root on a controller's machine, at format level \
-         {UNSAVED_MOVES_LEVEL} or later, for the machines that join later.{last}"
+         3. If `holdfast init` has set the cluster up, run this again with --yes as root on a controller's machine, \
+         for the machines that join later.{last}"
     )
 }
 

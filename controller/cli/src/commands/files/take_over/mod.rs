@@ -12,7 +12,6 @@ use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, confirm};
 use branch::BranchChoice;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
@@ -137,12 +136,9 @@ async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError
     Ok(())
 }
 
-/// Lists the keys that go back, unless the controllers are of version 0.5.
+/// Lists the keys that go back to an earlier save.
 async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
-    let plan = match when_done(|| client.prepare_files_take_over()).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => return Ok(()),
-        plan => plan?,
-    };
+    let plan = when_done(|| client.prepare_files_take_over()).await?;
     if let Some(text) = losses::text(&plan, &records(client).await?) {
         out.note(&text);
         if !has_backup {

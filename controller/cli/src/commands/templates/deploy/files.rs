@@ -1,5 +1,5 @@
-//! The files of the key that tries a version. From format level 4 on, the cluster restores them if the
-//! version never becomes ready. Otherwise a failed deploy names the save from before the trial.
+//! The files of the key that tries a version. The cluster restores them if the version never becomes ready.
+//! Otherwise a failed deploy names the save from before the trial.
 
 use crate::common::format::{named, shell_word};
 use crate::common::saves::described;
@@ -57,9 +57,8 @@ impl TrialFiles {
         Ok(())
     }
 
-    /// Waits for the final save of the terminated backend `old`, which the next start would abort. Below
-    /// format level 4 the cluster does not: the leader starts a kept key without waiting, and so does a
-    /// request to a key URL.
+    /// Waits for the final save of the terminated backend `old`, and records it, so that a failed deploy can
+    /// name it.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
         while began.elapsed() < SAVE_WAIT
