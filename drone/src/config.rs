@@ -61,7 +61,7 @@ pub struct Config {
     /// Maximum number of backends that this drone runs at a time
     #[arg(long, value_name = "NUMBER", value_parser = number("max-backends", MAX_BACKENDS))]
     pub max_backends: Option<u32>,
-    /// Maximum sum of the memory limits of this drone's backends, in bytes or with KiB, MiB or GiB; needs format level 3
+    /// Maximum sum of the memory limits of this drone's backends, in bytes or with KiB, MiB or GiB
     #[arg(long, value_name = "SIZE", value_parser = size_bytes("max-memory", u64::MAX))]
     pub max_memory: Option<u64>,
     /// Directory for this drone's journal and its backends' files and output; must not be shared
@@ -188,11 +188,7 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        let config: Self = holdfast_settings::read(
-            CONFIG_VARIABLE,
-            args,
-            holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
-        )?;
+        let config: Self = holdfast_settings::read(CONFIG_VARIABLE, args, env)?;
         match config.controllers.len() {
             0..=CONTROLLERS_MAX => Ok(config),
             count => Err(holdfast_settings::usage_error(&format!(
@@ -219,7 +215,7 @@ fn backend_ip(text: &str) -> Result<IpAddr, FieldError> {
     }
 }
 
-/// Turns `010.000.0.0/8` into `10.0.0.0/8`. Released versions read such a network as decimal, and `IpNet` refuses it.
+/// Turns `010.000.0.0/8` into `10.0.0.0/8`. Stored settings may have that form, which `IpNet` refuses.
 fn without_leading_zeros(network: &str) -> String {
     let Some((address, prefix)) = network.split_once('/') else { return network.to_owned() };
     let octet = |text: &str| match text.parse::<u8>() {

@@ -242,7 +242,6 @@ pub(crate) fn read(
     let texts: Vec<_> =
         args.iter().skip(1).take_while(|arg| *arg != "--").map(|arg| arg.to_string_lossy()).collect();
     let words: Vec<&str> = texts.iter().map(AsRef::as_ref).collect();
-    let env = holdfast_settings::with_shared_config(CONFIG_VARIABLE, env);
     holdfast_settings::read_adapted(CONFIG_VARIABLE, &args, env, |command| spellings::adapt(command, &words))
         .map_err(|error| guesses::with_tips(error, &Cli::command(), &words))
 }
@@ -274,9 +273,7 @@ fn names_a_cluster(args: &[OsString], env: impl Fn(&str) -> Option<OsString>) ->
     let mut flags =
         args.iter().take_while(|arg| *arg != "--").filter_map(|arg| arg.to_str()?.split('=').next());
     flags.any(|flag| flag == "--controller" || flag == "--config")
-        || ["HOLDFAST_CONTROLLER", "HOLDFAST_CONFIG", CONFIG_VARIABLE]
-            .into_iter()
-            .any(|name| env(name).is_some())
+        || ["HOLDFAST_CONTROLLER", CONFIG_VARIABLE].into_iter().any(|name| env(name).is_some())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use holdfast_logging::{Filter, Format};
 use holdfast_raft_store::disk::{DISK_RESERVE_BYTES_DEFAULT, has_log};
 use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
 use holdfast_settings::{
-    ControllerAccess, checked, duration_ms, duration_text, number, size_bytes, size_text, with_shared_config,
+    ControllerAccess, checked, duration_ms, duration_text, number, size_bytes, size_text,
 };
 use holdfast_state::backends::TERMINATED_KEEP_MS_DEFAULT;
 use reqwest::Url;
@@ -367,7 +367,7 @@ impl Flags {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        holdfast_settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
+        holdfast_settings::read(CONFIG_VARIABLE, args, env)
     }
 
     /// Fills in what follows from other flags, and checks that they fit together.

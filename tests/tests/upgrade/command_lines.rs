@@ -1,7 +1,7 @@
-//! The command lines of commit 8c4fa31 still form, grow and restore a cluster.
+//! Controllers with `--id` and `--initial-cluster` form, grow and restore a cluster.
 
-use crate::cli::{json, said};
-use holdfast_tests::harness::{Cluster, LONG, binary, command, wait_until};
+use crate::cli::json;
+use holdfast_tests::harness::{Cluster, LONG, wait_until};
 
 const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 
@@ -79,13 +79,6 @@ async fn members_get_the_ids_that_are_chosen_and_keep_them_in_a_restore() {
     cluster.controllers[joins].set_flag("--id", "7");
     cluster.restart_controller(joins);
     assert_voters(&mut cluster, &[20, 5, 31, 7]).await;
-    let added = cluster.new_controller(&[]);
-    cluster.controllers[added].unset_flag("--initial-cluster");
-    cluster.controllers[added].set_flag("--id", "9");
-    cluster.restart_controller(added);
-    cluster.controllers[added].wait_log(0, "listening", LONG).await;
-    json(&["--controller", &url, "cluster", "add", "9", &cluster.peer_addr(added), "--wait"]).await;
-    assert_voters(&mut cluster, &[20, 5, 31, 7, 9]).await;
 
     json(&["--controller", &url, "snapshot", "save", &backup]).await;
     let old = cluster.info().await.cluster_id;
@@ -149,18 +142,4 @@ async fn the_bootstrap_token_administers_an_initial_cluster() {
         })
     })
     .await;
-}
-
-#[test]
-fn holdfast_config_applies_unless_the_programs_own_variable_is_set() {
-    for (program, own) in [
-        ("holdfast", "HOLDFAST_CLI_CONFIG"),
-        ("holdfast-controller", "HOLDFAST_CONTROLLER_CONFIG"),
-        ("holdfast-drone", "HOLDFAST_DRONE_CONFIG"),
-    ] {
-        let mut run = command(&binary(program), None);
-        run.arg("--log=off").env("HOLDFAST_CONFIG", "/missing/shared");
-        assert!(said(&run.output().unwrap()).contains("/missing/shared"), "{program}");
-        assert!(said(&run.env(own, "/missing/own").output().unwrap()).contains("/missing/own"));
-    }
 }

@@ -118,17 +118,6 @@ fn with_bounded_value(mut error: Error) -> Error {
     error
 }
 
-/// An environment in which `HOLDFAST_CONFIG` stands in for `config_variable`. Deprecated: it names one file for all programs.
-pub fn with_shared_config(
-    config_variable: &str,
-    env: impl Fn(&str) -> Option<OsString>,
-) -> impl Fn(&str) -> Option<OsString> {
-    move |name| match env(name).filter(|value| !value.is_empty()) {
-        None if name == config_variable => env("HOLDFAST_CONFIG"),
-        value => value,
-    }
-}
-
 /// A program's command line as help and completions show it: with `--config`, and with what [`read`] does.
 pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     let command = P::command().version(Build::current().to_string()).mut_args(as_switch);

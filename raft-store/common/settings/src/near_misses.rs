@@ -19,7 +19,9 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        let meant = setting_meant(&name, &settings)?;
+        // `--config` has a variable for each program. Ignoring the natural guess could address another cluster.
+        let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
+        let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))
     };
     names.filter_map(problem).collect()
@@ -194,5 +196,13 @@ mod tests {
         let names = ["HOLDFAST_CLI_CONFG", "HOLDFAST_EXPORT_STOR", "HOLDFAST_FILE_STORE", "RUST_LOGS"];
         let problems = near_misses(&command, "HOLDFAST_CLI_CONFIG", names.into_iter().map(str::to_owned));
         assert_eq!(problems.len(), 3, "{problems:?}");
+    }
+
+    #[test]
+    fn the_natural_guess_for_the_variable_of_the_settings_file_is_refused() {
+        let names = [variable(PREFIX, "config"), "HOLDFAST_CLI_CONFIG".to_owned()];
+        let problems = near_misses(&Command::new("p"), "HOLDFAST_CLI_CONFIG", names.into_iter());
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains("rename it to HOLDFAST_CLI_CONFIG"), "{problems:?}");
     }
 }

@@ -11,7 +11,6 @@ use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Lines that `backends logs` prints unless `--tail` says otherwise.
@@ -28,20 +27,16 @@ pub(crate) struct LogsArgs {
     /// Number of lines to print from the end of the existing output
     #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
     pub(crate) tail: usize,
-    /// Deprecated: requests as many lines as the API allows
-    #[arg(long, hide = true)]
-    pub(crate) data_dir: Vec<PathBuf>,
     /// Keep printing new output until the backend terminates
     #[arg(long, short)]
     pub(crate) follow: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<(), CliError> {
-    let tail = if args.data_dir.is_empty() { args.tail } else { TAIL_MAX };
-    let mut output = client.logs(&args.id, tail, args.follow).await;
+    let mut output = client.logs(&args.id, args.tail, args.follow).await;
     if args.follow && output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound)) {
         // All the output of a backend that starts after this command is new.
-        let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { tail };
+        let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { args.tail };
         output = client.logs(&args.id, tail, true).await;
     }
     if output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound))

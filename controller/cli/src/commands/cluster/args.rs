@@ -47,14 +47,8 @@ Example:
         max_ttl_ms: Option<u64>,
     },
     /// Add a waiting controller to the cluster; it gets a new id
-    #[command(
-        after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait",
-        allow_missing_positional = true
-    )]
+    #[command(after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait")]
     Add {
-        /// Deprecated: id of the new member
-        #[arg(hide = true)]
-        id: Option<u64>,
         /// Peer address at which the members reach the controller
         #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
         peer_addr: String,

@@ -42,8 +42,9 @@ pub(crate) async fn run(
             request.max_ttl_ms = max_ttl_ms;
             init(client, urls, &request, out).await
         }
-        ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms, accept_loss } => {
-            add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), accept_loss, out).await
+        ClusterCommand::Add { peer_addr, wait, wait_timeout_ms, accept_loss } => {
+            let change = SetMember { id: None, peer_addr };
+            add(client, change, wait.then_some(wait_timeout_ms), accept_loss, out).await
         }
         ClusterCommand::Move { id, peer_addr } => {
             let text = format!("member {id} is now reached at {peer_addr}");

@@ -99,10 +99,10 @@ pub(crate) struct RestoreArgs {
     /// Peer address at which members added later reach the new member
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
     pub(crate) advertise_peer: Option<String>,
-    /// Deprecated: id of the member
+    /// Id of the member, for a backup of version 0.1
     #[arg(long, hide = true)]
     pub(crate) id: Option<String>,
-    /// Deprecated: all members, as passed to their controllers
+    /// All members as they are passed to their controllers, for a backup of version 0.1
     #[arg(long, hide = true)]
     pub(crate) initial_cluster: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one

@@ -103,7 +103,7 @@ pub(crate) enum TemplatesCommand {
         yes: bool,
     },
     /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
-    #[command(hide = true)]
+    #[command(after_help = "Example:\n  holdfast templates roll app")]
     Roll(RollArgs),
 }
 
