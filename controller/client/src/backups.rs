@@ -1,4 +1,4 @@
-//! The age and the result of backups, which need format level 5.
+//! The age and the result of backups.
 
 use crate::client::Client;
 use crate::error::ClientError;

@@ -1,4 +1,4 @@
-//! The certificates that proxies serve. Changes need format level 5.
+//! The certificates that proxies serve.
 
 use crate::client::Client;
 use crate::error::ClientError;

@@ -112,10 +112,9 @@ impl Client {
     /// `Idempotency-Key` prevents that and returns the first answer again. One attempt may take `wait_ms` and some seconds more.
     ///
     /// The ttl in the response may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
-    /// own. A controller that is too old to know a field of the request ignores it, which is a [`ClientError::BadResponse`].
-    /// A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
+    /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
-        // A `Value` sorts the fields, like version 0.3. Retries with one `Idempotency-Key` need equal bytes.
+        // A `Value` sorts the fields. Retries with one `Idempotency-Key` need equal bytes, also across an upgrade.
         let mut call = self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?;
         if request.key.is_none() && call.idempotency_key.is_none() {
             call.idempotency_key = Some(random_idempotency_key());
@@ -130,22 +129,11 @@ impl Client {
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
                         && wait.left_ms() > 0 => {}
-                Err(ClientError::Refused(mut error, status))
-                    if error.kind == ApiErrorKind::KeyUnheldNoSpawnConfig && request.template.is_some() =>
-                {
-                    error.message =
-                        "this controller's version does not support template. Upgrade the controllers; \
-                                     `holdfast cluster status` shows their versions"
-                            .to_owned();
-                    return Err(ClientError::Refused(error, status));
-                }
                 reply => break reply?,
             }
         };
         let connected: ConnectResponse = reply.json()?;
-        let lacks_files =
-            request.spawn_config.as_ref().is_some_and(|it| it.files.is_some()) && connected.files.is_none();
-        if lacks_files && !connected.spawned && !attempts.any_unknown {
+        if request.spawn_config.as_ref().is_some_and(|it| it.files.is_some()) && connected.files.is_none() {
             let message = format!(
                 "the key is held by the backend {0}, which was started without files, so what it writes is not saved. \
                  Terminate it with `holdfast backends terminate {0}`, or omit files",
@@ -153,25 +141,6 @@ impl Client {
             );
             let error = ApiError { id: String::new(), kind: ApiErrorKind::KeyHeld, message };
             return Err(ClientError::Refused(error, ApiErrorKind::KeyHeld.http_status()));
-        }
-        let ignored = if connected.template != request.template {
-            Some("template")
-        } else if lacks_files {
-            Some("files")
-        } else if request.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
-            Some("key_url_ttl_ms")
-        } else if connected.ttl_ms.is_none() {
-            request.field_unknown_to_0_2()
-        } else {
-            None
-        };
-        if let Some(field) = ignored {
-            let detail = format!(
-                "its version does not support {field}, and has connected to the backend {} without it. Upgrade the \
-                 controllers, or omit the field",
-                connected.backend_id
-            );
-            return Err(ClientError::BadResponse { url: reply.url, detail });
         }
         Ok(connected)
     }
@@ -453,27 +422,11 @@ impl Client {
 
     /// Creates an access token. Its secret is in the answer and nowhere else. If an attempt was lost after it had taken effect,
     /// the next one is refused, since the name is in use: revoke that token, and create it again.
-    ///
-    /// If the controller ignores `templates`, the token is revoked, its secret is dropped, and the result is a
-    /// [`ClientError::BadResponse`].
     pub async fn issue_access_token(
         &self,
         request: &CreateAccessToken,
     ) -> Result<CreatedAccessToken, ClientError> {
-        let reply = self.run(&self.post(["ctrl", "tokens"], request)?).await?;
-        let created: CreatedAccessToken = reply.json()?;
-        if created.token.templates == request.templates {
-            return Ok(created);
-        }
-        let outcome = match self.revoke_access_token(&request.name).await {
-            Ok(()) => "which is now revoked".to_owned(),
-            Err(error) => format!("which you must revoke, since that failed here ({error})"),
-        };
-        let detail = format!(
-            "its version does not support templates, and has created the unrestricted token {:?}, {outcome}. Upgrade the controllers",
-            request.name
-        );
-        Err(ClientError::BadResponse { url: reply.url, detail })
+        self.run(&self.post(["ctrl", "tokens"], request)?).await?.json()
     }
 
     /// Streams all access tokens, in the order of their names.
@@ -609,7 +562,6 @@ pub(crate) fn key_query(name: &str, namespace: &str) -> Vec<(&'static str, Strin
     vec![("name", name.to_owned()), ("namespace", namespace.to_owned())]
 }
 
-/// The parameter is sent only if it is set, because controllers before version 0.5 do not know it.
 pub(crate) fn loss_query(accept_loss: bool) -> Vec<(&'static str, String)> {
     Vec::from_iter(accept_loss.then(|| ("accept_loss", "true".to_owned())))
 }

@@ -1,9 +1,8 @@
-//! The code of templates. It needs format level 5.
+//! The code of templates.
 
 use crate::client::Client;
 use crate::error::ClientError;
 use futures::TryStreamExt;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::code::{CodeCommit, CodeFetch, CodeUpload};
 use holdfast_api::files::{FilesInfo, Save};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -35,22 +34,10 @@ impl Client {
         self.ask_store(self.post(path(template, "fetch")?, spawn_config)?).await
     }
 
-    /// Gets all that [`Self::list_files`] has, and the reserved keys that hold code. It works at any level.
+    /// Gets all that [`Self::list_files`] has, and the reserved keys that hold code.
     pub async fn list_files_and_code(&self) -> Result<Vec<FilesInfo>, ClientError> {
-        let list = |code: Option<String>| {
-            let rows = self.listing::<FilesInfo>(
-                &["ctrl", "files"],
-                "files",
-                vec![("code", code)],
-                Some(LIST_LIMIT_MAX),
-            );
-            rows.try_collect::<Vec<FilesInfo>>()
-        };
-        match list(Some("true".to_owned())).await {
-            // A controller of version 0.5 refuses the parameter, and its cluster cannot have code.
-            Err(error) if error.kind() == Some(ApiErrorKind::InvalidRequest) => list(None).await,
-            listed => listed,
-        }
+        let filter = vec![("code", Some("true".to_owned()))];
+        self.listing(&["ctrl", "files"], "files", filter, Some(LIST_LIMIT_MAX)).try_collect().await
     }
 }
 

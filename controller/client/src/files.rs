@@ -1,4 +1,4 @@
-//! Keys' files and stores. All need format level 3; the built-in store, moves, checkpoints and forks need 4.
+//! Keys' files and stores.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -11,15 +11,12 @@ use holdfast_api::files::{
     Save, TakeOver,
 };
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
-use holdfast_api::{ApiError, ApiErrorKind};
 use serde::de::DeserializeOwned;
 
 /// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
 /// The same for a restore that waits for a backend's end, and for a fork. The controller allows 5 minutes.
 const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
-/// The format level that has the fields `checkpoint`, `at` and `restart`.
-const CHECKPOINTS_LEVEL: u32 = 4;
 
 impl Client {
     /// Gets how far a key's files are saved. Refused as `NotFound` if the key has never had files.
@@ -48,7 +45,6 @@ impl Client {
     /// kept until [`Self::forget_files_save`]; one that is not done yet is then
     /// [`ClientError::OutcomeUnknown`], and the request can be repeated.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
-        self.check_checkpoints(request).await?;
         self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
     }
 
@@ -59,7 +55,6 @@ impl Client {
     /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
     /// backend has written since. [`Self::files`] shows what happened.
     pub async fn restore_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
-        self.check_checkpoints(request).await?;
         let call = self.post(["ctrl", "key", "files", "restore"], request)?;
         self.ask_store_once(if request.restart { with_long_timeout(call) } else { call }).await
     }
@@ -83,7 +78,7 @@ impl Client {
     /// Locks a free key, so that this program can write a save to its store. [`Lease::adopt`](crate::Lease::adopt) renews the lock.
     /// If the outcome is unknown, the key may stay locked until its lease expires.
     ///
-    /// From format level 6 on, `restart` first terminates the key's backend and waits for its final save.
+    /// `restart` first terminates the key's backend and waits for its final save.
     pub async fn begin_files_import(&self, request: &FilesRequest) -> Result<FilesImport, ClientError> {
         let call = self.post(["ctrl", "key", "files", "import"], request)?;
         self.ask_store_once(if request.restart { with_long_timeout(call) } else { call }).await
@@ -124,13 +119,13 @@ impl Client {
     }
 
     /// Has every controller begin to read and repair its whole replica. [`Self::files_status`] shows when
-    /// each is done. Needs format level 5.
+    /// each is done.
     pub async fn verify_files(&self) -> Result<FilesStatus, ClientError> {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
 
     /// Gathers each key's newest save in the built-in store, and gets what a take-over would lose. Repeat the
-    /// request while it is refused as `ChangeInProgress`. Controllers of version 0.5 refuse it as `NotFound`.
+    /// request while it is refused as `ChangeInProgress`.
     pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
         self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
@@ -153,19 +148,6 @@ impl Client {
             call.query.push(("code", "true".to_owned()));
         }
         self.ask_store(call).await
-    }
-
-    /// A controller of version 0.4 ignores these fields, and would restore the wrong save.
-    async fn check_checkpoints(&self, request: &FilesRequest) -> Result<(), ClientError> {
-        let uses_them = request.checkpoint.is_some() || request.at.is_some() || request.restart;
-        if !uses_them || self.get_cluster().await?.format_level >= CHECKPOINTS_LEVEL {
-            return Ok(());
-        }
-        let message = format!(
-            "named saves, and a restore by time or with a restart, need format level {CHECKPOINTS_LEVEL}; see `holdfast cluster format-level`"
-        );
-        let kind = ApiErrorKind::ChangeUnsafe;
-        Err(ClientError::Refused(ApiError { id: String::new(), kind, message }, kind.http_status()))
     }
 
     pub(crate) async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {

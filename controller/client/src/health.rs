@@ -6,8 +6,7 @@ use crate::targets::normal_url;
 use holdfast_api::health::Health;
 
 impl Client {
-    /// Asks the controller at `url` whether the cluster is healthy, which needs no leader. Makes one attempt. Controllers of
-    /// version 0.3 refuse it as `NotFound`.
+    /// Asks the controller at `url` whether the cluster is healthy, which needs no leader. Makes one attempt.
     pub async fn verdict_at(&self, url: &str) -> Result<Health, ClientError> {
         self.transport.once(&self.get(["ctrl", "health"]), &normal_url(url)?).await?.json()
     }

@@ -79,7 +79,7 @@ impl Client {
     ///
     /// A backend is terminated gracefully. A program learns of the stop at its next renewal, and its key is free
     /// when it releases it or its lease expires. Later holders are not affected. The wait lasts through outages;
-    /// dropping the future ends the wait, but not the stop. Stopping a program needs format level 6.
+    /// dropping the future ends the wait, but not the stop.
     pub async fn stop_key(&self, name: &str, namespace: &str) -> Result<Option<Holder>, ClientError> {
         let Some((holder, client)) = self.holder_and_cluster(name, namespace).await? else { return Ok(None) };
         let wait = Wait::from_now(u64::MAX);
@@ -97,11 +97,6 @@ impl Client {
             {
                 Ok(_) => return Ok(Some(holder)),
                 Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {}
-                Err(ClientError::Refused(mut error, status)) if error.kind == ApiErrorKind::NotFound => {
-                    error.message =
-                        "this controller's version cannot stop a key. Upgrade the controllers".to_owned();
-                    return Err(ClientError::Refused(error, status));
-                }
                 Err(error) if !is_transient(&error) => return Err(error),
                 Err(error) if boot_ms() >= warn_at_ms => {
                     tracing::warn!(key = name, %error, "still waiting to stop the key");

@@ -1,4 +1,4 @@
-//! A key's variables and host names, sleeping keys, and the deletion of a key. Changes need format level 4.
+//! A key's variables and host names, sleeping keys, and the deletion of a key.
 
 use crate::client::Client;
 use crate::error::ClientError;

@@ -21,7 +21,7 @@ pub struct KeyFilter {
 pub struct BackendQuery {
     /// Only ids that begin with this.
     pub prefix: Option<String>,
-    /// Only those of the key with this name. Controllers of version 0.3 refuse this filter and the next two.
+    /// Only those of the key with this name.
     pub key: Option<String>,
     /// Only this namespace. With `key` it defaults to that of the access token, or else to the empty one.
     pub namespace: Option<String>,

@@ -47,7 +47,7 @@ struct Unsettled {
     client: Client,
     /// `None` if there is nothing to take back.
     claim: Option<WithdrawClaim>,
-    /// Once it is known the key is released by it, which released controllers and format level 1 can do too.
+    /// Once the token is known, the key is released by it. Unlike a withdrawal, that leaves no record in the cluster.
     token: Option<u64>,
 }
 
@@ -160,8 +160,6 @@ impl Client {
         wait: Wait,
         attempts: &mut Attempts,
     ) -> Result<Reply, ClientError> {
-        // Released controllers, and format level 1, know only the `Idempotency-Key`.
-        call.idempotency_key = call.idempotency_key.or(claim.clone());
         call.claim = claim;
         let mut warn_at_ms = 0;
         loop {
@@ -190,7 +188,7 @@ impl Client {
     }
 
     /// The deadlines of an acquisition, counted from `called_ms`. It is renewed first if the response is late, or may be a replay,
-    /// for which released controllers promise the time of the first response again.
+    /// whose deadlines the API counts from the first attempt.
     async fn confirm(
         &self,
         request: &AcquireLock,

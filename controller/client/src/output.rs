@@ -1,5 +1,4 @@
-//! A key's output of the last week, and a backend's last probe and slow files. Controllers of version 0.5
-//! refuse these requests as `NotFound`.
+//! A key's output of the last week, and a backend's last probe and slow files.
 
 use crate::client::{Client, OutputStream, key_query};
 use crate::error::ClientError;

@@ -13,14 +13,14 @@ const PATHS_ATTEMPT_MS: u64 = 45_000;
 
 impl Client {
     /// Has every connected proxy try every drone of its cluster, which can take 40 s. It needs an `admin`
-    /// token. Controllers of version 0.5 refuse it as `NotFound`.
+    /// token.
     pub async fn proxy_paths(&self) -> Result<ProxyPaths, ClientError> {
         let call = Call { attempt_ms: PATHS_ATTEMPT_MS, ..self.get(["ctrl", "cluster", "paths"]) };
         self.transport.run(&call, self.options()).await?.json()
     }
 
     /// Has every connected drone and proxy try the controllers that it knows, which can take 16 s. It needs
-    /// an `admin` token. Controllers of version 0.5 refuse it as `NotFound`.
+    /// an `admin` token.
     pub async fn reach(&self) -> Result<Reach, ClientError> {
         let call = Call { attempt_ms: ATTEMPT_MS, ..self.get(["ctrl", "cluster", "reach"]) };
         self.transport.run(&call, self.options()).await?.json()

@@ -1,4 +1,4 @@
-//! Templates, kept keys and key URLs, which need format level 2, and alarms and versions, which need 3.
+//! Templates and their versions, kept keys, key URLs and alarms.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -126,13 +126,13 @@ impl Client {
         self.listing(&["ctrl", "keys", "kept"], "keys", vec![("template", template)], page_rows)
     }
 
-    /// Gets a key URL without starting the key. Needs controllers of version 0.4.
+    /// Gets a key URL without starting the key.
     pub async fn key_url(&self, request: &KeyUrlRequest) -> Result<KeyUrlInfo, ClientError> {
         self.run(&Call { changes_state: false, ..self.post(["ctrl", "key", "url"], request)? }).await?.json()
     }
 
     /// Revokes the key URLs and connection tokens that were issued for a key until now. With the role `connect`, it revokes only
-    /// those that this access token has issued. Controllers of version 0.3 refuse `close_connections`.
+    /// those that this access token has issued.
     pub async fn revoke_tokens_of_key(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
         self.change_key("revoke", request).await.map(drop)
     }

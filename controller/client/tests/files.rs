@@ -1,4 +1,4 @@
-//! A key's files, with controllers that ignore them, are slow, or lose a response.
+//! A key's files, with controllers that are slow or lose a response.
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
@@ -24,10 +24,6 @@ async fn connect_with_files(response: String) -> Result<ConnectResponse, ClientE
 
 #[tokio::test]
 async fn a_connect_fails_unless_the_response_repeats_files() {
-    let ignored = connect_with_files(CONNECTED.to_owned()).await.unwrap_err();
-    assert!(matches!(ignored, ClientError::BadResponse { .. }), "{ignored:?}");
-    assert!(ignored.to_string().contains("does not support files"), "{ignored}");
-
     let held = CONNECTED.replace(r#""spawned":true"#, r#""spawned":false"#);
     let held = connect_with_files(held).await.unwrap_err();
     assert_eq!(held.kind(), Some(ApiErrorKind::KeyHeld));

@@ -20,6 +20,8 @@ pub struct Asked {
     pub line: String,
     /// The header of that name.
     pub idempotency_key: Option<String>,
+    /// The header `x-holdfast-claim`.
+    pub claim: Option<String>,
     /// The header of that name.
     pub last_event_id: Option<String>,
     /// The header of that name.
@@ -61,11 +63,12 @@ impl Fake {
                 };
                 let line = format!("{} {}", head.method, head.uri);
                 let idempotency_key = text("idempotency-key");
+                let claim = text("x-holdfast-claim");
                 let last_event_id = text("last-event-id");
                 let body = axum::body::to_bytes(body, 1 << 20).await.unwrap();
                 let body = String::from_utf8(body.to_vec()).unwrap();
                 let authorization = text("authorization");
-                let asked = Asked { line, idempotency_key, last_event_id, authorization, body };
+                let asked = Asked { line, idempotency_key, claim, last_event_id, authorization, body };
                 let number = {
                     let mut log = log.lock();
                     log.push(asked.clone());
@@ -95,6 +98,7 @@ impl Fake {
                 log.lock().push(Asked {
                     line: head.lines().next().unwrap_or_default().trim_end_matches(" HTTP/1.1").to_owned(),
                     idempotency_key: header("idempotency-key"),
+                    claim: header("x-holdfast-claim"),
                     last_event_id: header("last-event-id"),
                     authorization: header("authorization"),
                     body: String::new(),

@@ -70,8 +70,7 @@ export class Acquisition {
 
   /** @param {string} claim @returns {Promise<Grant>} */
   async #ask(claim) {
-    // Released controllers, and format level 1, know only the `Idempotency-Key`.
-    const headers = { "x-holdfast-claim": claim, "idempotency-key": claim, "x-holdfast-managed": "true" };
+    const headers = { "x-holdfast-claim": claim, "x-holdfast-managed": "true" };
     const call = { method: "POST", path: ["ctrl", "key", "acquire"], body: this.#request, headers };
     // A request that waits for a held key would block those behind it in the queue.
     const isQueued = this.#wait.wholeMs === 0;
@@ -80,8 +79,7 @@ export class Acquisition {
   }
 
   /**
-   * Renews the key first if the response is late, or may be a replay, for which released controllers promise the time of the
-   * first response again.
+   * Renews the key first if the response is late, or may be a replay, whose deadlines the API counts from the first attempt.
    *
    * @param {Grant} granted
    */
@@ -101,7 +99,7 @@ export class Acquisition {
   }
 
   /**
-   * Frees a key that the caller has not got: by its token if that is known, which released controllers can do too.
+   * Frees a key that the caller has not got: by its token if that is known, and otherwise by its claim.
    *
    * @param {string} claim
    * @param {Grant | undefined} granted

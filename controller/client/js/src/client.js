@@ -64,8 +64,6 @@ export class Client extends Management {
       template,
       key_url_ttl_ms: keyUrlTtlMs,
     };
-    const more = { "spawn_config.ttl_ms": spawnConfig?.ttl_ms, "spawn_config.live": spawnConfig?.live, token_ttl_ms: tokenTtlMs };
-    const added = Object.keys(more).find((field) => more[field] != null);
     // Without a key, a repetition would start another backend.
     const headers = hasKey ? {} : { "idempotency-key": randomUUID() };
     if (requestId !== undefined) headers["x-request-id"] = requestId;
@@ -76,25 +74,12 @@ export class Client extends Management {
         const connection = parse(text, { backend_id: "string", key: "object" }, "a controller");
         if (spawnConfig?.files && !connection.files) {
           throw new BadAnswer(
-            `the backend ${connection.backend_id} does not have the key's files: it was started without them, or the ` +
-              "controller does not support spawn_config.files. Terminate it, and upgrade controllers older than version 0.4",
-          );
-        }
-        const ignored =
-          (connection.ttl_ms === undefined && added) ||
-          (template != null && connection.template !== template && "template") ||
-          (keyUrlTtlMs != null && !connection.key_url && "key_url_ttl_ms");
-        if (ignored) {
-          throw new BadAnswer(
-            `the controller does not support ${ignored}, and has connected to the backend ${connection.backend_id} ` +
-              "without it. Upgrade the controllers, or omit the field",
+            `the backend ${connection.backend_id} does not have the key's files: it was started without them. ` +
+              "Terminate it, or omit spawn_config.files",
           );
         }
         return connection;
       } catch (error) {
-        if (template != null && error?.code === "KeyUnheldNoSpawnConfig") {
-          throw new BadAnswer("the controller does not support template. Upgrade the controllers");
-        }
         // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
         const hasWaited =
           ["KeyHeld", "NoDroneAvailable", "FilesUnavailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;

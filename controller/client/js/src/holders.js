@@ -51,10 +51,6 @@ export class Holders {
       parse(text, { updated: "boolean" }, "a controller");
       return holder;
     } catch (error) {
-      if (error instanceof Refused && error.code === "NotFound") {
-        const message = "this controller's version cannot stop a key. Upgrade the controllers";
-        throw new Refused(error.status, error.code, message);
-      }
       // After `KeyHeld` the stop is in force, which `Unreachable` would deny.
       throw (isTransient(error) && waiter.lastHeld) || error;
     }

@@ -40,7 +40,7 @@ export interface ConnectOptions extends Cancellable {
   waitMs?: number;
   /** How long the URL is valid (an hour). */
   tokenTtlMs?: number;
-  /** A stored spawn config to start, in place of `spawnConfig`. If the controller is too old for it, `BadAnswer` is thrown. */
+  /** A stored spawn config to start, in place of `spawnConfig`. */
   template?: string;
   /** With `template`: asks for a `key_url` that is valid this long (at most 30 days). */
   keyUrlTtlMs?: number;
@@ -143,7 +143,7 @@ export class Client {
   /**
    * Asks the present holder of a key to end, and returns it once it no longer holds the key; `null` if the
    * key was free. A backend is terminated softly, and a program loses its lease. After `waitMs` (`Infinity`)
-   * it throws `Refused` with the code `KeyHeld`, and the stop stays in force. A lock needs format level 6.
+   * it throws `Refused` with the code `KeyHeld`, and the stop stays in force.
    */
   stopKey(name: string, options?: InNamespace & { waitMs?: number }): Promise<Holder | null>;
 
@@ -238,7 +238,7 @@ export class Client {
   /**
    * Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all. With the role
    * `connect`, it revokes only those that this access token has issued. `closeConnections` also closes their WebSockets and
-   * streams; controllers of version 0.3 refuse it.
+   * streams.
    */
   revokeKeyTokens(name: string, options?: InNamespace & { user?: string; closeConnections?: boolean }): Promise<void>;
   /** Revokes the connection tokens that `user` has for a backend. */
@@ -412,7 +412,7 @@ export interface Connection {
   drone: string | null;
   /** Lets the backend check that a request came through a proxy. */
   secret_token: string | null;
-  /** The longest time for which a dead machine blocks the key. Absent if the controllers are too old to say. */
+  /** The longest time for which a dead machine blocks the key. */
   ttl_ms?: number;
   /** When `token` and `url` expire, in cluster time. Absent for a static token. */
   token_expires_at_ms?: number;
@@ -457,7 +457,7 @@ export interface HeldKey extends Key {
 
 export interface KeyList {
   keys: HeldKey[];
-  /** From here a watch continues without a gap. Absent if the controllers are too old to have one. */
+  /** From here a watch continues without a gap. */
   index?: number;
 }
 
@@ -484,17 +484,17 @@ export type TemplateConfig = SpawnConfig & {
   allowed_origins?: string[];
   /** The namespaces whose keys may use it; by default all. */
   namespaces?: string[];
-  /** The variables that a backend gets from its key's own, in place of those in `env`. Needs format level 4. */
+  /** The variables that a backend gets from its key's own, in place of those in `env`. */
   key_env?: string[];
   /** The id of code from `holdfast templates put --code`. Absent keeps the current code; `null` removes it. */
   code?: string | null;
-  /** Whether `connect` tokens may add and remove host names for its keys. Needs format level 4. */
+  /** Whether `connect` tokens may add and remove host names for its keys. */
   hosts?: boolean;
-  /** Whether `connect` tokens may save, name, restore and copy the files of its keys. Needs `files`, and format level 4. */
+  /** Whether `connect` tokens may save, name, restore and copy the files of its keys. Needs `files`. */
   checkpoints?: boolean;
   /**
    * What its backends may connect to: nothing, or also destinations such as `10.0.0.5:5432`. Needs drones with
-   * `--isolate-backends`, and format level 5.
+   * `--isolate-backends`.
    */
   egress?: "none" | string[];
 };
@@ -650,20 +650,20 @@ export interface FilesStore {
 export interface FilesConfig {
   /**
    * What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
-   * or every byte, also of reads, streams and WebSockets. `always` needs format level 4.
+   * or every byte, also of reads, streams and WebSockets.
    */
   save?: "response" | "interval" | "always";
   /** What has changed is saved this often while the backend runs: 1 to 86,400, by default 10. */
   every_seconds?: number;
   /** If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`. */
   on_loss?: "resume" | "wait";
-  /** Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4. */
+  /** Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. */
   exclude?: string[];
-  /** A backend is killed if the directory grows beyond so many bytes, excluded files included. Needs format level 4. */
+  /** A backend is killed if the directory grows beyond so many bytes, excluded files included. */
   max_bytes?: number;
   /** The same for the number of files, directories and links. */
   max_files?: number;
-  /** Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4. */
+  /** Makes the directory the backend's `HOME`, unless `env` sets that. */
   home?: boolean;
 }
 
@@ -687,7 +687,7 @@ export interface SpawnConfig {
   live?: { http: string; every_seconds?: number; failures?: number };
   /**
    * The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster. It is lowered
-   * to the cluster's ceiling, and a held key keeps its own. If the controller is too old to know ttls, `BadAnswer` is thrown.
+   * to the cluster's ceiling, and a held key keeps its own.
    */
   ttl_ms?: number;
   /**
@@ -695,7 +695,7 @@ export interface SpawnConfig {
    * `BadAnswer` is thrown.
    */
   files?: boolean | FilesConfig;
-  /** What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`. Controllers of version 0.3 ignore it. */
+  /** What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`. */
   allow?: ("awake" | "alarm")[];
 }
 

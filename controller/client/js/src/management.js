@@ -14,8 +14,6 @@ const FILES_FIELDS = { name: "string", state: "string" };
 const FILES_ATTEMPT_MS = 120_000;
 /** The same for a restore with a restart and for a copy, to which the controller gives 5 minutes. */
 const LONG_ATTEMPT_MS = 360_000;
-/** The format level that has the fields `checkpoint`, `at` and `restart`. */
-const CHECKPOINTS_LEVEL = 4;
 /** A controller waits 12 s for a deleted key's backend to end, and 15 s each for a drone to save and to delete its files. */
 const DELETE_ATTEMPT_MS = 50_000;
 /** Enough for the backend of a dead drone to expire, at a ttl of ten minutes. */
@@ -265,7 +263,7 @@ export class Management {
   /** @type {Client["saveFiles"]} */
   async saveFiles(name, options = {}) {
     const { namespace, checkpoint, signal } = options;
-    const body = { name, namespace, ...(await this.#checkpointFields({ checkpoint }, signal)) };
+    const body = { name, namespace, ...given({ checkpoint }) };
     return this.#json({ ...filesChange(["key", "files", "save"], body), isRepeatable: true }, FILES_FIELDS, signal);
   }
 
@@ -287,8 +285,8 @@ export class Management {
     const { namespace, save, store, checkpoint, at, restart, signal } = options;
     // JSON has null for an invalid date, which would restore the last save. `toISOString` throws instead.
     const time = at instanceof Date ? at.toISOString() : at;
-    const added = await this.#checkpointFields({ checkpoint, at: time, restart: restart || undefined }, signal);
-    const call = filesChange(["key", "files", "restore"], { name, namespace, save, store, ...added });
+    const optional = given({ checkpoint, at: time, restart: restart || undefined });
+    const call = filesChange(["key", "files", "restore"], { name, namespace, save, store, ...optional });
     return this.#json(restart ? { ...call, attemptMs: LONG_ATTEMPT_MS } : call, FILES_FIELDS, signal);
   }
 
@@ -326,18 +324,6 @@ export class Management {
   /** @param {object} call @param {Signal} signal @returns {Promise<boolean>} */
   async #updated(call, signal) {
     return (await this.#json(call, { updated: "boolean" }, signal)).updated;
-  }
-
-  /**
-   * Returns those that are given. A controller of version 0.4 would ignore them, and restore another save than was meant.
-   *
-   * @param {object} fields @param {Signal} signal
-   */
-  async #checkpointFields(fields, signal) {
-    const used = given(fields);
-    const [first] = Object.keys(used);
-    if (!first || (await this.#json({ path: ["ctrl", "cluster"] }, {}, signal)).format_level >= CHECKPOINTS_LEVEL) return used;
-    throw new Refused(409, "ChangeUnsafe", `${first} needs format level ${CHECKPOINTS_LEVEL}; see \`holdfast cluster format-level\``);
   }
 
   /** @param {string[]} path @param {string} field @param {object} filters @param {Signal} signal */

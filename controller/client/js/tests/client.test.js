@@ -33,27 +33,12 @@ test("another controller answers, and a repetition has the same key", async (t) 
   assert.equal(two.authorization, "Bearer secret");
 });
 
-test("a ttl that the controller ignores is an error", async (t) => {
-  const answer = { ...CONNECTION, key: { name: "k" } };
-  const { url, requests } = await fakeController(t, () => [200, answer]);
-  const connect = (ttl_ms) => new Client(url).connect("k", { executable: {}, ttl_ms });
-  assert.equal((await connect(undefined)).ttl_ms, undefined);
-  await assert.rejects(connect(90_000), { name: "BadAnswer", message: /does not support.*backend b without it/ });
-  answer.ttl_ms = 60_000;
-  assert.equal((await connect(90_000)).ttl_ms, 60_000);
+test("a connect sends its ttls and its template", async (t) => {
+  const { url, requests } = await fakeController(t, () => [200, { ...CONNECTION, key: { name: "k" }, ttl_ms: 60_000 }]);
+  assert.equal((await new Client(url).connect("k", { executable: {}, ttl_ms: 90_000 })).ttl_ms, 60_000);
   assert.equal(requests.at(-1).body.spawn_config.ttl_ms, 90_000);
-});
-
-test("a template or key URL that the controller ignores is an error", async (t) => {
-  const held = { ...CONNECTION, key: { name: "k" }, ttl_ms: 6000 };
-  for (const [reply, message] of [
-    [refused(409, "KeyUnheldNoSpawnConfig"), /does not support template/],
-    [[200, held], /does not support template/],
-    [[200, { ...held, template: "t" }], /does not support key_url_ttl_ms/],
-  ]) {
-    const { url } = await fakeController(t, () => reply);
-    await assert.rejects(new Client(url).connect("k", undefined, { template: "t", keyUrlTtlMs: 1000 }), { name: "BadAnswer", message });
-  }
+  await new Client(url).connect("k", undefined, { template: "t", keyUrlTtlMs: 1000 });
+  assert.deepEqual([requests.at(-1).body.template, requests.at(-1).body.key_url_ttl_ms], ["t", 1000]);
 });
 
 test("a listing continues after an empty page", async (t) => {

@@ -31,7 +31,8 @@ test("an endless wait outlasts an outage, with one claim and one body", async (t
   assert.deepEqual(verbs(fake), ["acquire", "acquire", "renew", "release"]);
   const [first, second] = fake.requests;
   assert.deepEqual([first.body.wait_ms, second.body], [Number.MAX_SAFE_INTEGER, first.body]);
-  assert.equal(second.headers["x-holdfast-claim"], first.headers["idempotency-key"]);
+  assert.ok(first.headers["x-holdfast-claim"] && !first.headers["idempotency-key"]);
+  assert.equal(second.headers["x-holdfast-claim"], first.headers["x-holdfast-claim"]);
   assert.ok(Number(second.headers["x-holdfast-waited-ms"]) >= 300);
   assert.equal(process.emitWarning.mock.callCount(), 1);
 });

@@ -275,14 +275,6 @@ test("lost resolves to the cause of a loss, also after the signal of hold has ab
   assert.equal(await draining.end(), loss);
 });
 
-test("stopKey says to upgrade a controller that lacks the route", async (t) => {
-  const { fake, routes } = await setUp(t);
-  routes.key = () => [200, { token: 9 }];
-  routes.stop = () => refused(404, "NotFound");
-  const expected = { name: "Refused", status: 404, code: "NotFound", message: /Upgrade the controllers/ };
-  await assert.rejects(new Client(fake.url).stopKey("k"), expected);
-});
-
 test("hold throws the cause of an AbortError, and any other error as it is", async (t) => {
   const { clock, fake } = await setUp(t);
   const outcome = (act) => {

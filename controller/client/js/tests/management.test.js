@@ -1,4 +1,4 @@
-/** Templates, kept keys, backends and output with a controller that is old, or loses its responses. */
+/** Templates, kept keys, backends and output with a controller that loses its responses. */
 
 import assert from "node:assert/strict";
 import { once } from "node:events";

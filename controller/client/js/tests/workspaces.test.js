@@ -1,4 +1,4 @@
-/** Commands, checkpoints and the deletion of keys, with a controller that is old, refuses, or loses its responses. */
+/** Commands, checkpoints and the deletion of keys, with a controller that refuses, or loses its responses. */
 
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
@@ -81,9 +81,7 @@ test("an aborted call closes its command", async (t) => {
 });
 
 test("what may have taken effect is not sent again", async (t) => {
-  const { url, requests } = await fakeController(t, ({ method }) =>
-    method === "GET" ? [200, { format_level: 4 }] : refused(504, "OutcomeUnknown"),
-  );
+  const { url, requests } = await fakeController(t, () => refused(504, "OutcomeUnknown"));
   const client = new Client(url);
   const unknown = { name: "OutcomeUnknown" };
   await assert.rejects(client.exec("k", ["true"]), unknown);
@@ -91,17 +89,8 @@ test("what may have taken effect is not sent again", async (t) => {
   await assert.rejects(client.copyFiles("k", "fork"), unknown);
   await assert.rejects(client.restoreFiles("k", { at: new Date("2030-01-02Z"), restart: true }), unknown);
   await assert.rejects(client.restoreFiles("k", { at: new Date(NaN) }), RangeError);
-  assert.deepEqual(requests.map(({ path }) => path.split("/").at(-1)), ["exec", "forget", "copy", "cluster", "restore"]);
+  assert.deepEqual(requests.map(({ path }) => path.split("/").at(-1)), ["exec", "forget", "copy", "restore"]);
   assert.deepEqual(requests.at(-1).body, { name: "k", at: "2030-01-02T00:00:00.000Z", restart: true });
-});
-
-test("checkpoints are not sent to a controller that would ignore them", async (t) => {
-  const { url, requests } = await fakeController(t, () => [200, { format_level: 3 }]);
-  await assert.rejects(new Client(url).saveFiles("k", { checkpoint: "good" }), { code: "ChangeUnsafe" });
-  for (const options of [{ checkpoint: "good" }, { at: "2030-01-02T00:00:00Z" }, { restart: true }]) {
-    await assert.rejects(new Client(url).restoreFiles("k", options), { code: "ChangeUnsafe" });
-  }
-  assert.ok(requests.every(({ path }) => path === "/ctrl/cluster"));
 });
 
 test("a deletion is repeated only while it is in progress", async (t) => {

@@ -40,27 +40,15 @@ class RequestsTest(unittest.TestCase):
             self.assertEqual(sent[1]["x-request-id"], "r-1")
             self.assertEqual(sent[1]["authorization"], "Bearer secret")
 
-    def test_a_ttl_that_the_controller_ignores_is_an_error(self) -> None:
+    def test_a_connect_sends_its_ttls_and_its_template(self) -> None:
         answer: dict[str, Any] = {"backend_id": "b", "spawned": True, "status": "loading", "url": "u", "token": "t"}
-        answer |= {"fencing_token": 3, "key": {"name": "k"}}
+        answer |= {"fencing_token": 3, "key": {"name": "k"}, "ttl_ms": 60_000}
         with FakeController(lambda _: (200, answer)) as fake:
             client = holdfast.Client(fake.url)
-            self.assertIsNone(client.connect("k", {"executable": {}}).ttl_ms)
-            with self.assertRaisesRegex(holdfast.BadAnswer, "does not support.*backend b without it"):
-                client.connect("k", {"executable": {}, "ttl_ms": 90_000})
-            answer["ttl_ms"] = 60_000
             self.assertEqual(client.connect("k", {"executable": {}, "ttl_ms": 90_000}).ttl_ms, 60_000)
             self.assertEqual(fake.requests[-1].body["spawn_config"]["ttl_ms"], 90_000)
-
-    def test_a_template_or_key_url_that_the_controller_ignores_is_an_error(self) -> None:
-        held: dict[str, Any] = {"backend_id": "b", "spawned": False, "status": "ready", "url": "u", "token": "t"}
-        held |= {"fencing_token": 3, "key": {"name": "k"}, "ttl_ms": 6000}
-        replies = [refused(409, "KeyUnheldNoSpawnConfig"), (200, held), (200, {**held, "template": "t"})]
-        with FakeController(lambda _: replies.pop(0)) as fake:
-            for field in ("template", "template", "key_url_ttl_ms"):
-                with self.assertRaisesRegex(holdfast.BadAnswer, f"does not support {field}"):
-                    holdfast.Client(fake.url).connect("k", template="t", key_url_ttl_s=1.5)
-            self.assertEqual(fake.requests[-1].body["key_url_ttl_ms"], 1500)
+            client.connect("k", template="t", key_url_ttl_s=1.5)
+        self.assertEqual((fake.requests[-1].body["template"], fake.requests[-1].body["key_url_ttl_ms"]), ("t", 1500))
 
     def test_a_listing_continues_after_an_empty_page(self) -> None:
         key = {"name": "k", "namespace": "", "tag": "", "token": 1, "allow_renew": True, "acquired_at": 0, "expires_at": 1}

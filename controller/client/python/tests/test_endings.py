@@ -293,12 +293,3 @@ class CloseTest(unittest.TestCase):
             with holdfast.Client(fake.url) as client:
                 self.assertRaises(holdfast.Refused, client.hold("k").release)
             self.assertEqual(replies, [])
-
-
-class StopTest(unittest.TestCase):
-    def test_a_controller_without_the_route_must_be_upgraded(self) -> None:
-        replies = [(200, {"token": 9, "holder": "h", "expires_in_ms": 1_000}), refused(404, "NotFound")]
-        with FakeController(lambda _: replies.pop(0)) as fake:
-            with self.assertRaisesRegex(holdfast.Refused, "Upgrade the controllers") as raised:
-                holdfast.Client(fake.url).stop_key("k")
-        self.assertEqual((raised.exception.status, raised.exception.code), (404, "NotFound"))

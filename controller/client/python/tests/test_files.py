@@ -1,4 +1,4 @@
-"""Keys with files, with a controller that is old, refuses, or loses its responses."""
+"""Keys with files, with a controller that refuses, or loses its responses."""
 
 from __future__ import annotations
 

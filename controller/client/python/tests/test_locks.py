@@ -54,6 +54,7 @@ class WaitTest(unittest.TestCase):
         self.assertEqual(verbs(fake), ["acquire"] * 5 + ["renew", "release"])
         sent = fake.requests[:5]
         self.assertEqual(len({(r.headers["x-holdfast-claim"], json.dumps(r.body)) for r in sent}), 1)
+        self.assertNotIn("idempotency-key", sent[0].headers)
         waited_ms = [int(r.headers["x-holdfast-waited-ms"]) for r in sent]
         self.assertEqual(waited_ms, sorted(waited_ms))
         self.assertGreaterEqual(waited_ms[-1], 150)

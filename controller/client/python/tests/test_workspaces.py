@@ -1,4 +1,4 @@
-"""Commands, checkpoints and the deletion of keys, with a controller that is old, refuses, or loses its responses."""
+"""Commands, checkpoints and the deletion of keys, with a controller that refuses, or loses its responses."""
 
 from __future__ import annotations
 
@@ -117,22 +117,14 @@ class WorkspacesTest(unittest.TestCase):
             self.assertTrue(seen["DELETE"].wait(60))
 
     def test_what_may_have_taken_effect_is_not_sent_again(self) -> None:
-        with FakeController(lambda request: (200, {"format_level": 4}) if request.method == "GET" else b"") as fake:
+        with FakeController(lambda _: b"") as fake:
             client = holdfast.Client(fake.url)
             self.assertRaises(holdfast.OutcomeUnknown, client.exec, "k", ["true"])
             self.assertRaises(holdfast.OutcomeUnknown, client.forget_files_save, "k", "good")
             self.assertRaises(holdfast.OutcomeUnknown, client.copy_files, "k", "fork")
             self.assertRaises(holdfast.OutcomeUnknown, client.restore_files, "k", at=datetime(2030, 1, 2, tzinfo=UTC), restart=True)
-        self.assertEqual([request.path.split("/")[-1] for request in fake.requests], ["exec", "forget", "copy", "cluster", "restore"])
+        self.assertEqual([request.path.split("/")[-1] for request in fake.requests], ["exec", "forget", "copy", "restore"])
         self.assertEqual(fake.requests[-1].body, {"name": "k", "namespace": "", "at": "2030-01-02T00:00:00+00:00", "restart": True})
-
-    def test_checkpoints_are_not_sent_to_a_controller_that_would_ignore_them(self) -> None:
-        with FakeController(lambda _: (200, {**FILES, "format_level": 3})) as fake:
-            client = holdfast.Client(fake.url)
-            self.assertRaisesRegex(holdfast.Refused, "format level 4", client.save_files, "k", checkpoint="good")
-            for options in ({"checkpoint": "good"}, {"at": "2030-01-02T00:00:00Z"}, {"restart": True}):
-                self.assertRaisesRegex(holdfast.Refused, "format level 4", client.restore_files, "k", **options)
-        self.assertEqual({request.path for request in fake.requests}, {"/ctrl/cluster"})
 
     def test_a_deletion_is_repeated_only_while_it_is_in_progress(self) -> None:
         replies = [refused(409, "ChangeInProgress"), (200, {"updated": True}), refused(409, "KeyHeld")]

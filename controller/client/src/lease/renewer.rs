@@ -162,6 +162,7 @@ impl Renewer {
                 }
                 Ok(())
             }
+            // A gateway may refuse the route or the size of a round, and still pass single renewals.
             Err(error) if renewal == Renewal::Round && is_rejection(&error) => {
                 tracing::debug!(locks, %error, "a round was refused, so its leases are renewed singly");
                 self.schedule.lock().fall_back(boot_ms());

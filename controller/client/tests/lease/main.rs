@@ -5,9 +5,9 @@
 mod rounds;
 
 use axum::response::Response;
-use holdfast_client::types::{AcquireLock, ApiErrorKind, ConnectRequest, SpawnConfig};
-use holdfast_client::{Client, ClientError, Lease, LeaseState, Lost, RequestOptions};
-use holdfast_fake_controller::{CONNECTED, Fake, json, led_by, refusal, retry_after};
+use holdfast_client::types::{AcquireLock, ApiErrorKind};
+use holdfast_client::{Client, Lease, LeaseState, Lost, RequestOptions};
+use holdfast_fake_controller::{Fake, json, led_by, refusal, retry_after};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -177,24 +177,6 @@ async fn retry_after_does_not_delay_a_renewal_which_counts_from_its_last_attempt
 }
 
 #[tokio::test]
-async fn a_ttl_that_the_controller_ignores_is_an_error() {
-    let controller = Fake::start(|number, _| match number {
-        ..2 => json(CONNECTED),
-        _ => json(&CONNECTED.replacen('{', r#"{"ttl_ms":60000,"#, 1)),
-    })
-    .await;
-    let client = Client::new(vec![controller.url.clone()]).unwrap();
-    client.connect_key(&ConnectRequest::default().with_spawn_config(SpawnConfig::default())).await.unwrap();
-    let request = ConnectRequest::default().with_spawn_config(SpawnConfig::default().with_ttl_ms(90_000));
-    let error = client.connect_key(&request).await.unwrap_err();
-    assert!(matches!(error, ClientError::BadResponse { .. }), "{error}");
-    let expected = "does not support spawn_config.ttl_ms, and has connected to the backend ba-1 without it";
-    assert!(error.to_string().contains(expected), "{error}");
-    assert_eq!(client.connect_key(&request).await.unwrap().ttl_ms, Some(60_000));
-    assert!(controller.asked()[2].body.contains(r#""ttl_ms":90000"#));
-}
-
-#[tokio::test]
 async fn a_wait_continues_through_slices_and_outages_with_the_same_request() {
     let kinds = [ApiErrorKind::KeyHeld, ApiErrorKind::Overloaded, ApiErrorKind::OutcomeUnknown];
     let controller =
@@ -208,11 +190,8 @@ async fn a_wait_continues_through_slices_and_outages_with_the_same_request() {
     let mut asked = controller.asked();
     // The attempt with the unknown outcome may have acquired the key, whose deadlines then began earlier.
     assert_eq!((asked.pop().unwrap().line.as_str(), asked.len()), ("POST /ctrl/key/renew", 4));
-    assert!(
-        asked
-            .iter()
-            .all(|one| (&one.body, &one.idempotency_key) == (&asked[0].body, &asked[0].idempotency_key))
-    );
+    assert!(asked.iter().all(|one| one.claim.is_some() && one.idempotency_key.is_none()), "{asked:?}");
+    assert!(asked.iter().all(|one| (&one.body, &one.claim) == (&asked[0].body, &asked[0].claim)));
 }
 
 #[tokio::test]
@@ -237,10 +216,12 @@ async fn a_cancelled_acquisition_is_withdrawn_unless_the_idempotency_key_is_the_
         }
         client.finish_withdrawals().await;
         match &controller.asked()[..] {
-            [_] => assert!(own_key.is_some()),
+            [acquire] => {
+                assert_eq!((acquire.idempotency_key.as_deref(), &acquire.claim), (Some("mine"), &None))
+            }
             [acquire, withdraw] => {
                 assert_eq!((withdraw.line.as_str(), own_key), ("POST /ctrl/key/withdraw", None));
-                assert!(withdraw.body.contains(acquire.idempotency_key.as_ref().unwrap()), "{withdraw:?}");
+                assert!(withdraw.body.contains(acquire.claim.as_ref().unwrap()), "{withdraw:?}");
             }
             asked => panic!("{asked:?}"),
         }

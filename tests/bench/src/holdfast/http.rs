@@ -13,8 +13,7 @@ const HEADERS_MAX: usize = 32;
 
 /// The header lines with which the clients acquire a lock.
 pub fn lock_headers() -> String {
-    let id = request_id();
-    format!("{IDEMPOTENCY_HEADER}: {id}\r\n{CLAIM_HEADER}: {id}\r\n{WAITED_HEADER}: 0\r\n")
+    format!("{CLAIM_HEADER}: {}\r\n{WAITED_HEADER}: 0\r\n", request_id())
 }
 
 /// The same for the released clients, which send no claim.

@@ -34,8 +34,7 @@ def acquire(
     while True:
         claim, attempts, token = uuid.uuid4().hex, Attempts(), None
         cluster = None
-        # Released controllers, and format level 1, know only the Idempotency-Key.
-        headers = {"x-holdfast-claim": claim, "idempotency-key": claim, "x-holdfast-managed": "true"}
+        headers = {"x-holdfast-claim": claim, "x-holdfast-managed": "true"}
         call = Call("POST", ("ctrl", "key", "acquire"), body=body, headers=headers)
         try:
             answer = run_waiting(transport, call, cancel, deadline_s, wait, attempts)
@@ -43,7 +42,7 @@ def acquire(
             token = answer.read(lambda lease: int(lease["token"]))
             deadlines = answer.read(partial(Deadlines.of, attempts.last_sent_s))
             for renewals in range(CONFIRMATIONS_MAX):
-                # For a replay, released controllers promise the time of the first answer again.
+                # The API counts the deadlines of a replay from the first attempt.
                 may_be_replay = renewals == 0 and attempts.any_unknown
                 if not may_be_replay and boot_s() < deadlines.renew_at_s:
                     break
@@ -73,7 +72,7 @@ def _withdraw(
     token: int | None,
     cluster: Cluster | None,
 ) -> None:
-    """Frees the key by its token if that is known, which released controllers can do too."""
+    """Frees the key by its token if that is known, and otherwise by its claim."""
     if token is None:
         call = Call("POST", ("ctrl", "key", "withdraw"), body={**key, "claim": claim})
     else:

@@ -17,7 +17,7 @@ MOVE_AFTER_S = 2.0
 class Cluster:
     """A cluster, compared by identity. Leases and watches keep theirs when the client moves."""
 
-    #: None until a response has named it. Controllers of version 0.6 never do.
+    #: None until a response has named it. A gateway may remove the header.
     id: str | None = None
 
     def accepts(self, status: int, named: str | None) -> bool:

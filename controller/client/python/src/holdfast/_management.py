@@ -34,8 +34,6 @@ T = TypeVar("T")
 FILES_ATTEMPT_S = 120.0
 #: The same for a restore with a restart and for a copy, to which the controller gives 5 minutes.
 LONG_ATTEMPT_S = 360.0
-#: The format level that has the fields `checkpoint`, `at` and `restart`.
-CHECKPOINTS_LEVEL = 4
 #: A controller waits 12 s for a deleted key's backend to end, and 15 s each for a drone to save and to delete its files.
 DELETE_ATTEMPT_S = 50.0
 #: Enough for the backend of a dead drone to expire, at a ttl of ten minutes.
@@ -196,7 +194,7 @@ class Management:
         """Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all.
 
         With the role `connect`, it revokes only those that this access token has issued. `close_connections` also closes their
-        WebSockets and streams; controllers of version 0.3 refuse it.
+        WebSockets and streams.
         """
         self._change_key("revoke", name=name, namespace=namespace, user=user, close_connections=close_connections or None)
 
@@ -260,7 +258,7 @@ class Management:
         With `checkpoint`, the save gets that name and is kept until `forget_files_save`. If it is not done in time,
         `OutcomeUnknown` is raised, and the call can be repeated.
         """
-        body = {"name": name, "namespace": namespace, **self._checkpoint_fields(checkpoint=checkpoint)}
+        body = _given({"name": name, "namespace": namespace, "checkpoint": checkpoint})
         return self._run(Call("POST", ("ctrl", "key", "files", "save"), body=body, attempt_s=FILES_ATTEMPT_S)).read(Files.of)
 
     def forget_files_save(self, name: str, checkpoint: str, *, namespace: str = "") -> Files:
@@ -287,7 +285,7 @@ class Management:
         `store` is needed only if the cluster has several stores and no record of the key's files.
         """
         time = at.isoformat() if isinstance(at, datetime) else at
-        body = self._checkpoint_fields(checkpoint=checkpoint, at=time, restart=restart or None)
+        body = _given({"checkpoint": checkpoint, "at": time, "restart": restart or None})
         body |= {"name": name, "namespace": namespace, "save": save, "store": store}
         attempt_s = LONG_ATTEMPT_S if restart else FILES_ATTEMPT_S
         return self._change_files("key", "files", "restore", attempt_s=attempt_s, **body).read(Files.of)
@@ -313,14 +311,6 @@ class Management:
 
     def _change_key(self, verb: str, **body: str | bool | None) -> bool:
         return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(_updated)
-
-    def _checkpoint_fields(self, **fields: str | bool | None) -> dict[str, Any]:
-        """Returns those that are given. A controller of version 0.4 would ignore them, and restore another save than was meant."""
-        given = _given(fields)
-        if given and self._run(Call("GET", ("ctrl", "cluster"))).read(lambda it: it.get("format_level", 0) < CHECKPOINTS_LEVEL):
-            message = f"{next(iter(given))} needs format level {CHECKPOINTS_LEVEL}; see `holdfast cluster format-level`"
-            raise Refused(409, "ChangeUnsafe", message)
-        return given
 
     def _change_files(self, *path: str, attempt_s: float = FILES_ATTEMPT_S, **body: str | bool | None) -> Answer:
         """These take several steps, which no `Idempotency-Key` covers. A retry could discard what a backend has written since."""

@@ -132,8 +132,7 @@ class Client(Management):
         a `key_url`, which starts the key again whenever it is free.
 
         `ttl_ms` of the result may differ from that of `spawn_config`: it is lowered to the cluster's ceiling, and a held key
-        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live`, `token_ttl_s` or `template`,
-        or if `files` was asked for and the backend does not have them.
+        keeps its own. Raises `BadAnswer` if `files` was asked for and the key's backend was started without them.
         """
         wait = Wait(min(wait_s, WAIT_S_MAX))
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
@@ -149,26 +148,11 @@ class Client(Management):
         body |= {} if template is None else {"template": template}
         body |= {} if key_url_ttl_s is None else {"key_url_ttl_ms": round(key_url_ttl_s * 1000)}
         call = Call("POST", ("ctrl", "connect"), {}, body, headers)
-        try:
-            connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
-        except Refused as error:
-            if template is not None and error.code == "KeyUnheldNoSpawnConfig":
-                raise BadAnswer("the controller does not support template. Upgrade the controllers") from None
-            raise
+        connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
         if (spawn_config or {}).get("files") not in (None, False) and connection.files is None:
             raise BadAnswer(
-                f"the backend {connection.backend_id} does not have the key's files: it was started without them, or the "
-                "controller does not support spawn_config.files. Terminate it, and upgrade controllers older than version 0.4"
-            )
-        added = [f"spawn_config.{name}" for name in ("ttl_ms", "live") if (spawn_config or {}).get(name) is not None]
-        added += [] if token_ttl_s is None else ["token_ttl_ms"]
-        ignored = added if connection.ttl_ms is None else []
-        ignored += [] if connection.template == template else ["template"]
-        ignored += [] if key_url_ttl_s is None or connection.key_url else ["key_url_ttl_ms"]
-        if ignored:
-            raise BadAnswer(
-                f"the controller does not support {ignored[0]}, and has connected to the backend {connection.backend_id} "
-                "without it. Upgrade the controllers, or omit the field"
+                f"the backend {connection.backend_id} does not have the key's files: it was started without them. "
+                "Terminate it, or omit spawn_config.files"
             )
         return connection
 
@@ -330,13 +314,7 @@ class Client(Management):
         if holder is not None:
             body = {"name": name, "namespace": namespace, "token": holder.token, "wait_ms": wait.whole_ms}
             call = Call("POST", ("ctrl", "key", "stop"), body=body, cluster=cluster)
-            try:
-                run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts())
-            except Refused as error:
-                if error.code != "NotFound":
-                    raise
-                message = "this controller's version cannot stop a key. Upgrade the controllers"
-                raise Refused(error.status, error.code, message) from None
+            run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts())
         return holder
 
     def _find_holder(self, name: str, namespace: str) -> tuple[Holder | None, Cluster | None]:

@@ -50,19 +50,19 @@ class FilesConfig(TypedDict, total=False):
     """Gives a key a directory that follows it from drone to drone."""
 
     #: What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
-    #: or every byte, also of reads, streams and WebSockets. `always` needs format level 4.
+    #: or every byte, also of reads, streams and WebSockets.
     save: Literal["response", "interval", "always"]
     #: What has changed is saved this often while the backend runs: 1 to 86,400, by default 10.
     every_seconds: int
     #: If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`.
     on_loss: Literal["resume", "wait"]
-    #: Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4.
+    #: Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start.
     exclude: list[str]
-    #: A backend is killed if the directory grows beyond so many bytes, excluded files included. Needs format level 4.
+    #: A backend is killed if the directory grows beyond so many bytes, excluded files included.
     max_bytes: int
     #: The same for the number of files, directories and links.
     max_files: int
-    #: Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4.
+    #: Makes the directory the backend's `HOME`, unless `env` sets that.
     home: bool
 
 
@@ -86,7 +86,7 @@ class Connection(_Json):
     drone: str | None = None
     #: Lets the backend check that a request came through a proxy.
     secret_token: str | None = None
-    #: The longest time for which a dead machine blocks the key. None if the controllers are too old to say.
+    #: The longest time for which a dead machine blocks the key.
     ttl_ms: int | None = None
     #: When `token` and `url` expire, in cluster time. None for a static token.
     token_expires_at_ms: int | None = None
@@ -160,7 +160,7 @@ class KeyList:
     """All held keys that were asked for."""
 
     keys: list[HeldKey]
-    #: From here a watch continues without a gap. None if the controllers are too old to have one.
+    #: From here a watch continues without a gap.
     index: int | None
 
 
@@ -249,5 +249,5 @@ class SpawnConfig(TypedDict, total=False):
     live: LiveCheck
     #: A directory that follows the key, at `$HOLDFAST_FILES_DIR`. Not together with `mount`.
     files: bool | FilesConfig
-    #: What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`. Controllers of version 0.3 ignore it.
+    #: What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`.
     allow: list[Literal["awake", "alarm"]]
