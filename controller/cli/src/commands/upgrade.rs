@@ -11,8 +11,10 @@ use clap::Args;
 use holdfast_api::health::FindingKind;
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::lock::AcquireLock;
+use holdfast_api::machine::MachineRole;
 use holdfast_api::{ApiErrorKind, Build};
 use holdfast_client::{Client, Lease};
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -26,6 +28,8 @@ const LOCK_WAITS_MAX: u32 = 15;
 const STEP_DEADLINE: Duration = Duration::from_secs(5 * 60);
 /// How long the other controllers may take to be fit before anything is restarted.
 const OTHERS_DEADLINE: Duration = Duration::from_secs(20);
+/// How long `--force` waits for a leader that reports the format level, in milliseconds.
+const FORCED_READ_MS_MAX: u64 = 4_000;
 const POLL: Duration = Duration::from_millis(250);
 /// With one of these, the cluster or its files may not survive the restart of a controller.
 const UNSAFE: [FindingKind; 7] = [
@@ -53,6 +57,8 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
         let advice = "restart the controller, send the drone SIGHUP, and restart the proxy and `holdfast machines renew`";
         return Err(CliError::Failed(format!("this machine does not run systemd; {advice}")));
     }
+    let own_url = machine.has(MachineRole::Controller).then(|| machine.url());
+    check_format_level(client, own_url.as_deref(), args.force).await?;
     let mut turn = None;
     let mut replaced = Vec::new();
     let upgraded = async {
@@ -72,11 +78,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
                 );
                 wait_until(OTHERS_DEADLINE, async || controllers_problem(client, &machine).await)
                     .await
-                    .map_err(|why| {
-                        CliError::Failed(format!(
-                            "nothing was restarted: {why}\nRepair that first, or add --force."
-                        ))
-                    })?;
+                    .map_err(not_restarted)?;
             }
             progress::until(service.unit(), replace(client, &layout, &machine, service, args.force)).await?;
             out.note(&format!("{} is back", service.unit()));
@@ -96,6 +98,38 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     out.result(&json!({"version": version, "restarted": replaced}), &text)
 }
 
+/// Refuses a cluster below [`FORMAT_LEVEL_MIN`], in which the installed programs do not serve. Without a leader,
+/// the level is read from this machine's controller at `own_url`. `force` only excuses a level that cannot be read.
+async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool) -> Result<(), CliError> {
+    let mut options = client.options().clone();
+    if force {
+        options.deadline_ms = options.deadline_ms.min(FORCED_READ_MS_MAX);
+    }
+    let mut cluster = client.with_options(options).get_cluster().await;
+    if cluster.is_err()
+        && let Some(url) = own_url
+        && let Ok(own) = client.get_cluster_at(url).await
+        // A replica that has not caught up with the cluster's forming knows no level.
+        && own.cluster_id.is_some()
+    {
+        cluster = Ok(own);
+    }
+    match cluster.map(|cluster| cluster.format_level) {
+        Ok(level @ ..FORMAT_LEVEL_MIN) => Err(CliError::Failed(format!(
+            "nothing was restarted: the cluster is at format level {level}, and this version needs level \
+             {FORMAT_LEVEL_MIN}.\nUpgrade all programs to 0.7 first, and run `holdfast cluster format-level \
+             {FORMAT_LEVEL_MIN}`."
+        ))),
+        Err(error) if !force => Err(not_restarted(format!("the format level cannot be read: {error}"))),
+        _ => Ok(()),
+    }
+}
+
+/// The error of a check that `--force` skips.
+fn not_restarted(why: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("nothing was restarted: {why}\nRepair that first, or add --force."))
+}
+
 async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError> {
     let request = AcquireLock {
         name: LOCK_NAME.to_owned(),
@@ -111,9 +145,7 @@ async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError
         }
         turn = Lease::acquire(client, &request).await;
     }
-    turn.map_err(|error| {
-        CliError::Failed(format!("nothing was restarted: {error}\nRepair that first, or add --force."))
-    })
+    turn.map_err(not_restarted)
 }
 
 /// Waits until the new program serves.
@@ -192,4 +224,45 @@ async fn level_advice(client: &Client) -> Option<String> {
     (known > cluster.format_level).then(|| {
         format!("\nOnce all machines are upgraded, and you will not go back, run `holdfast cluster format-level {known}`.")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_client::RequestOptions;
+    use holdfast_fake_controller::{self as fake, Fake};
+
+    /// Checks a cluster at `level`. Without a leader, only this machine's controller responds, from its own state.
+    async fn check(level: u32, has_leader: bool, is_controller: bool, force: bool) -> Result<(), String> {
+        let cluster = json!({"cluster_id": "c", "term": 1, "cluster_time": 1, "members": [],
+            "checksum": {"index": 1, "value": "2"}, "format_level": level});
+        let controller = Fake::start(move |_, asked| match has_leader || asked.line.contains("=local") {
+            true => fake::json(&cluster.to_string()),
+            false => fake::refusal(ApiErrorKind::NoLeader),
+        })
+        .await;
+        let options = RequestOptions { deadline_ms: 100, ..RequestOptions::default() };
+        let client = Client::new(vec![controller.url.clone()]).unwrap().with_options(options);
+        let own_url = is_controller.then_some(controller.url.as_str());
+        check_format_level(&client, own_url, force).await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_cluster_below_the_lowest_level_is_refused_even_with_force_or_without_a_leader() {
+        for (has_leader, is_controller) in [(true, false), (true, true), (false, true)] {
+            for force in [false, true] {
+                let error = check(FORMAT_LEVEL_MIN - 1, has_leader, is_controller, force).await.unwrap_err();
+                let step = "Upgrade all programs to 0.7 first, and run `holdfast cluster format-level 6`.";
+                assert!(error.starts_with("nothing was restarted") && error.ends_with(step), "{error}");
+                assert_eq!(check(FORMAT_LEVEL_MIN, has_leader, is_controller, force).await, Ok(()));
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_force_goes_on_if_the_level_cannot_be_read() {
+        let error = check(FORMAT_LEVEL_MIN, false, false, false).await.unwrap_err();
+        assert!(error.contains("the format level cannot be read") && error.contains("--force"), "{error}");
+        assert_eq!(check(FORMAT_LEVEL_MIN, false, false, true).await, Ok(()));
+    }
 }
