@@ -5,21 +5,12 @@ use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::BackendInfo;
 use nix::sys::signal::Signal;
 use serde::Serialize;
+use std::time::{Duration, UNIX_EPOCH};
 
-/// A duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`.
+/// A duration in its two largest units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3days 4h`.
 pub(crate) fn duration(ms: u64) -> String {
-    let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
-        0 => format!("{big}{big_unit}"),
-        _ => format!("{big}{big_unit} {small}{small_unit}"),
-    };
-    let seconds = ms / 1_000;
-    match seconds {
-        0 => format!("{ms}ms"),
-        1..60 => format!("{seconds}s"),
-        60..3_600 => two(seconds / 60, "m", seconds % 60, "s"),
-        3_600..86_400 => two(seconds / 3_600, "h", seconds / 60 % 60, "m"),
-        _ => two(seconds / 86_400, "d", seconds / 3_600 % 24, "h"),
-    }
+    let shown = if ms < 1_000 { Duration::from_millis(ms) } else { Duration::from_secs(ms / 1_000) };
+    Vec::from_iter(humantime::format_duration(shown).to_string().split(' ').take(2)).join(" ")
 }
 
 /// Time until something expires, or `expired`.
@@ -32,12 +23,10 @@ pub(crate) fn time_left(ms: i64) -> String {
 
 /// Formats a Unix time as `2026-11-24T22:56:22Z`. For a cluster time, use `Clock::time`.
 pub(crate) fn time(ms: u64) -> String {
-    let seconds = ms / 1_000;
-    let Ok(at) = time::UtcDateTime::from_unix_timestamp(seconds.cast_signed()) else {
-        // After the year 9999.
-        return format!("@{seconds}");
-    };
-    format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
+    /// The end of the year 9999. RFC 3339 has no later times.
+    const SECONDS_MAX: u64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(SECONDS_MAX.min(ms / 1_000)))
+        .to_string()
 }
 
 /// Text from elsewhere, made safe to print. Tables and fields do it for what is in them.
@@ -86,7 +75,8 @@ pub(crate) fn first_few(names: &[String]) -> String {
     }
 }
 
-/// A word, quoted for a POSIX shell if it needs it.
+/// A word, quoted for a POSIX shell if it needs it. The settings files need one pair of single quotes around a
+/// value, so the crate `shlex`, which mixes quotes at a `^` or a backslash, does not fit.
 pub(crate) fn shell_word(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -130,15 +120,15 @@ mod tests {
     #[test]
     fn durations_have_at_most_two_units() {
         for (ms, text) in [
-            (0, "0ms"),
+            (0, "0s"),
             (999, "999ms"),
             (1_000, "1s"),
             (42_999, "42s"),
             (60_000, "1m"),
             (185_000, "3m 5s"),
             (7_800_000, "2h 10m"),
-            (86_400_000, "1d"),
-            (273_600_000, "3d 4h"),
+            (86_400_000, "1day"),
+            (273_661_000, "3days 4h"),
         ] {
             assert_eq!(duration(ms), text);
         }
@@ -156,7 +146,7 @@ mod tests {
             (1_709_251_200_000, "2024-03-01T00:00:00Z"),
             (1_795_560_982_000, "2026-11-24T22:56:22Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00Z"),
-            (u64::MAX, "@18446744073709551"),
+            (u64::MAX, "9999-12-31T23:59:59Z"),
         ] {
             assert_eq!(time(ms), text);
         }
@@ -173,6 +163,7 @@ mod tests {
         assert_eq!(shell_word("./holdfast"), "./holdfast");
         assert_eq!(shell_word("a b"), "'a b'");
         assert_eq!(shell_word("it's"), r"'it'\''s'");
+        assert_eq!(shell_word(r"a^b\c"), r"'a^b\c'");
         assert_eq!(shell_word(""), "''");
     }
 }
