@@ -2,7 +2,7 @@
 
 use crate::commands::cluster::when_done;
 use crate::common::certificates::acme_request;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, every};
 use crate::machine;
 use crate::machine::args::{MachineArgs, PLACEHOLDER_DOMAIN, domain};
 use crate::machine::checks::{self, verdict};
@@ -15,6 +15,7 @@ use crate::machine::services::{self, Service, TemporaryController, has_systemd};
 use crate::machine::settings_files::{Entry, Plan, can_hold};
 use crate::machine::shared::write_authority;
 use crate::machine::store::{StoreAccess, StoreProbe};
+use backon::Retryable;
 use clap::Args;
 use holdfast_api::certificates::{AcmeStatus, EnableAcme};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
@@ -28,7 +29,6 @@ use holdfast_settings::duration_ms;
 use nix::unistd::Uid;
 use std::ops::RangeInclusive;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// Up to ten years. The minimum allows for the five seconds that programs take to notice a new certificate.
 const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
@@ -332,19 +332,17 @@ async fn set_up(
 async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Result<bool, CliError> {
     let mut request = InitCluster::new(vec![machine.peer_addr()]);
     (request.lease, request.max_ttl_ms) = (args.lease, args.max_ttl_ms);
-    let until = Instant::now() + Duration::from_millis(first.options().deadline_ms);
-    loop {
-        let Err(error) = first.init_cluster_at(&machine.url(), &request).await else { return Ok(true) };
-        match error.kind() {
-            Some(ApiErrorKind::AlreadyInitialised) => return Ok(true),
-            Some(ApiErrorKind::Unauthorized) => return Ok(false),
-            None | Some(ApiErrorKind::NoLeader | ApiErrorKind::ChangeInProgress)
-                if Instant::now() < until =>
-            {
-                sleep(POLL).await
-            }
-            _ => return Err(error.into()),
-        }
+    let url = machine.url();
+    let formed = (|| first.init_cluster_at(&url, &request))
+        .retry(every(POLL, Duration::from_millis(first.options().deadline_ms)))
+        .when(|error| {
+            matches!(error.kind(), None | Some(ApiErrorKind::NoLeader | ApiErrorKind::ChangeInProgress))
+        });
+    let Err(error) = formed.await else { return Ok(true) };
+    match error.kind() {
+        Some(ApiErrorKind::AlreadyInitialised) => Ok(true),
+        Some(ApiErrorKind::Unauthorized) => Ok(false),
+        _ => Err(error.into()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::commands::cluster;
 use crate::common::format::clean;
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, every, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
 use crate::machine::checks::{self, verdict};
@@ -15,6 +15,7 @@ use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::settings_files::{Entry, Plan};
 use crate::machine::shared::write_authority;
 use crate::machine::store::{StoreAccess, StoreProbe};
+use backon::Retryable;
 use clap::Args;
 use futures::future::{join_all, select_ok};
 use holdfast_api::ApiErrorKind;
@@ -35,7 +36,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 /// How long a connection, with its handshake, may take.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -267,15 +268,10 @@ async fn check_network(
         let proxied_port = if member.has_proxy { backend_port } else { None };
         let ports = own_ports.iter().copied().chain(proxied_port).collect();
         let check = JoinCheck { join: request.clone(), ports, greeting: greeting.clone() };
-        let until = Instant::now() + MEMBER_TIMEOUT;
-        let mut checked = joiner.check_join_at(url, &check).await;
-        while is_controller
-            && !matches!(checked, Ok(_) | Err(ClientError::Refused(_, 400..500)))
-            && Instant::now() < until
-        {
-            sleep(install::POLL).await;
-            checked = joiner.check_join_at(url, &check).await;
-        }
+        let checked = (|| joiner.check_join_at(url, &check))
+            .retry(every(install::POLL, MEMBER_TIMEOUT))
+            .when(|error| is_controller && !matches!(error, ClientError::Refused(_, 400..500)))
+            .await;
         let unreachable = match checked {
             Ok(checked) => checked.unreachable_ports,
             Err(ClientError::Refused(refusal, 400..500)) => return vec![clean(&refusal.message)],

@@ -1,12 +1,14 @@
 //! `holdfast upgrade`: replaces this machine's running programs with the installed ones, one after another.
 
-use crate::common::{CliError, Out, progress};
+use crate::common::format::clean;
+use crate::common::{CliError, Out, every, progress};
 use crate::machine::args::DirArgs;
 use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
 use crate::machine::record::Machine;
 use crate::machine::self_checks::{address_in, is_ready};
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::shared::drone_start;
+use backon::Retryable;
 use clap::Args;
 use holdfast_api::health::FindingKind;
 use holdfast_api::limits::WAIT_MS_MAX;
@@ -17,7 +19,6 @@ use holdfast_client::{Client, Lease};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// The lock by which controllers' machines take turns, if the command is run on all at once.
 const LOCK_NAMESPACE: &str = "holdfast";
@@ -208,14 +209,8 @@ async fn controllers_problem(client: &Client, machine: &Machine) -> Option<Strin
 
 /// Fails with the last problem.
 async fn wait_until(deadline: Duration, problem: impl AsyncFn() -> Option<String>) -> Result<(), String> {
-    let until = Instant::now() + deadline;
-    while let Some(problem) = problem().await {
-        if Instant::now() >= until {
-            return Err(crate::common::format::clean(&problem));
-        }
-        sleep(POLL).await;
-    }
-    Ok(())
+    let check = || async { problem().await.map_or(Ok(()), |problem| Err(clean(&problem))) };
+    check.retry(every(POLL, deadline)).await
 }
 
 async fn level_advice(client: &Client) -> Option<String> {

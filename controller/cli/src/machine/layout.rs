@@ -1,7 +1,8 @@
 //! Where a machine's files are, who may read them, and how they are written.
 
 use super::args::DirArgs;
-use crate::common::CliError;
+use crate::common::{CliError, every};
+use backon::Retryable;
 use holdfast_api::time::WallTime;
 use holdfast_joining::Purpose;
 use nix::unistd::{Uid, User};
@@ -16,7 +17,7 @@ const SETTINGS_DIR: &str = "/etc/holdfast";
 const DATA_DIR: &str = "/var/lib/holdfast";
 /// Begins the name of a file that is being written.
 const UNFINISHED_PREFIX: &str = ".holdfast-new-";
-const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const CONTROLLER_USER: &str = "holdfast";
 /// The proxy faces the internet, so it must not be able to read what the controller can.
@@ -132,13 +133,8 @@ impl Layout {
 
     /// As [`Self::lock`], but outwaits an update by `holdfast machines renew`.
     pub(crate) async fn lock_soon(&self) -> Result<File, CliError> {
-        for _ in 0..LOCK_ATTEMPTS {
-            match self.lock() {
-                Err(CliError::Failed(_)) => tokio::time::sleep(LOCK_PAUSE).await,
-                locked => return locked,
-            }
-        }
-        self.lock()
+        let is_held = |error: &CliError| matches!(error, CliError::Failed(_));
+        (|| async { self.lock() }).retry(every(LOCK_PAUSE, LOCK_TIMEOUT)).when(is_held).await
     }
 
     /// Deletes the files that a killed command was writing, since they may hold secrets.

@@ -4,10 +4,11 @@ use super::args::{ForkArgs, SaveArg};
 use super::{POLL, explained, report};
 use crate::common::format::key;
 use crate::common::saves::described;
-use crate::common::{CliError, KeyArgs, Out, progress};
+use crate::common::{CliError, KeyArgs, Out, every, progress};
+use backon::Retryable;
 use holdfast_api::files::{CopyFiles, FilesRequest, SaveId};
 use holdfast_client::{Client, ClientError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The id of a save. Only the cluster knows the names.
 pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {
@@ -25,19 +26,12 @@ pub(super) async fn save(
     wait_ms: u64,
     out: &Out,
 ) -> Result<(), CliError> {
-    let began = Instant::now();
     let request = FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name);
-    let spinner = progress::spinner("saving");
-    let info = loop {
-        match client.save_files(&request).await {
-            // The save has outlasted the request.
-            Err(ClientError::OutcomeUnknown { .. }) if began.elapsed() < Duration::from_millis(wait_ms) => {
-                tokio::time::sleep(POLL).await;
-            }
-            saved => break saved?,
-        }
-    };
-    drop(spinner);
+    let saving = (|| client.save_files(&request))
+        .retry(every(POLL, Duration::from_millis(wait_ms)))
+        // The save has outlasted the request.
+        .when(|error| matches!(error, ClientError::OutcomeUnknown { .. }));
+    let info = progress::until("saving", saving).await?;
     let save = info.checkpoints.get(name).map(|save| format!(": {}", described(save))).unwrap_or_default();
     out.result(&info, &format!("the files of {} are saved as {name}{save}", key(&of.namespace, &of.name)))
 }

@@ -4,17 +4,18 @@ use super::args::{NewCluster, RestoreArgs};
 use super::this_machine::ThisMachine;
 use super::{left_behind, unfinished};
 use crate::commands::cluster::{wait_for_vote, when_free};
-use crate::common::CliError;
+use crate::common::{CliError, every};
 use crate::machine::checks::failure;
 use crate::machine::install::POLL;
 use crate::machine::plain;
+use backon::Retryable;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::SetMember;
 use holdfast_api::machines::API_PORT;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// How long the controller may take to catch up.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -48,18 +49,11 @@ pub(super) async fn run(
             here.set_controller_aside()?;
         }
         here.start().await?;
-        let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
-        let added = loop {
-            match when_free(&client, || client.set_member(&change)).await {
-                // A controller that has asked to be added by itself closes its peer port for a moment.
-                Err(error)
-                    if error.kind() == Some(ApiErrorKind::InvalidRequest) && Instant::now() < until =>
-                {
-                    sleep(POLL).await
-                }
-                added => break added?,
-            }
-        };
+        let added = (|| when_free(&client, || client.set_member(&change)))
+            .retry(every(POLL, Duration::from_millis(client.options().deadline_ms)))
+            // A controller that has asked to be added by itself closes its peer port for a moment.
+            .when(|error| error.kind() == Some(ApiErrorKind::InvalidRequest))
+            .await?;
         wait_for_vote(&client, &change, added.id, Instant::now() + VOTE_TIMEOUT).await.map(|()| added.id)
     };
     let member = join.await.map_err(unfinished)?;

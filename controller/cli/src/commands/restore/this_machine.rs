@@ -2,7 +2,7 @@
 
 use super::fence::{Probed, probe};
 use crate::common::format::shell_word;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, every};
 use crate::machine::checks::failure;
 use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
@@ -10,12 +10,12 @@ use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::settings_files::variables;
 use crate::machine::{self, archive, renew};
+use backon::Retryable;
 use holdfast_api::machine::MachineRole;
 use holdfast_client::{Client, RequestOptions};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// How long a controller may take to listen. Without systemd an operator has to start it.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -114,14 +114,13 @@ impl ThisMachine {
                 self.out.note(&format!("  sh -c {}", shell_word(&service.shell_command(&self.layout)?)));
             }
         }
-        let until = Instant::now() + START_TIMEOUT;
-        while probe(self.machine.address).await != Probed::Running {
-            if Instant::now() >= until {
-                return Err(CliError::Failed(format!("no controller listens at {}", self.machine.url())));
+        let listens = || async {
+            match probe(self.machine.address).await {
+                Probed::Running => Ok(()),
+                _ => Err(CliError::Failed(format!("no controller listens at {}", self.machine.url()))),
             }
-            sleep(POLL).await;
-        }
-        Ok(())
+        };
+        listens.retry(every(POLL, START_TIMEOUT)).await
     }
 }
 

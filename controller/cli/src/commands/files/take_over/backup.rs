@@ -5,7 +5,8 @@ use super::is_complete;
 use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key, time};
-use crate::common::{Cell, CliError, Out, progress, table};
+use crate::common::{Cell, CliError, Out, every, progress, table};
+use backon::Retryable;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
 use holdfast_api::lineage::{FilesSources, StoreClaim};
@@ -13,9 +14,9 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, Store};
 use std::collections::HashMap;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// How long a controller that has just started may take to open its directory.
+/// How long a request to the built-in store is repeated, since a controller may still be opening its directory.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 const OPENING_POLL: Duration = Duration::from_millis(500);
 
@@ -48,7 +49,7 @@ pub(crate) async fn fill(
     let claims = backup.claims().await?;
     let index = Backup::open(backup).await?;
     let cluster = client.get_cluster().await?;
-    let mut copies = once_open(|| built_in.claims()).await?;
+    let mut copies = (|| built_in.claims()).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     // An interrupted take-over may have left this cluster's claim.
     copies.retain(|(id, _)| Some(id) != cluster.cluster_id.as_ref());
     let restored_from = cluster.restored_from.as_ref();
@@ -63,7 +64,7 @@ pub(crate) async fn fill(
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
     // Another branch's claim would make its saves pass for an ancestor's when the command is repeated.
-    once_open(|| copy_claims(taken, built_in)).await?;
+    (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
     let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
     failures.check("cannot copy", "The store is not taken over. Run this command again.")?;
@@ -78,18 +79,6 @@ pub(crate) async fn fill(
         Some(DamagedKey { text, has_earlier_save: copied.is_some() })
     });
     Ok(FillReport { damaged: damaged.collect(), mixed })
-}
-
-/// Repeats a request to the built-in store while a controller may still be opening its directory.
-async fn once_open<T, E, F: Future<Output = Result<T, E>>>(request: impl Fn() -> F) -> Result<T, E> {
-    let until = Instant::now() + OPENING_TIMEOUT;
-    loop {
-        match request().await {
-            Err(_) if Instant::now() < until => {}
-            result => return result,
-        }
-        sleep(OPENING_POLL).await;
-    }
 }
 
 fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
