@@ -1,12 +1,16 @@
 //! Splits a text in PEM into its sections.
 
+use ::pem::{EncodeConfig, LineEnding, encode_config, parse_many};
+
 pub const CERTIFICATE: &str = "CERTIFICATE";
 pub(crate) const KEY: &str = "PRIVATE KEY";
 
-/// The complete sections with this label, in their order, each with a final newline.
+/// The sections with this label, in their order, each with a final newline. A damaged text has none.
 pub fn sections(text: &str, label: &str) -> Vec<String> {
-    let begin = format!("-----BEGIN {label}-----");
-    let end = format!("-----END {label}-----");
-    let bodies = text.split(&begin).skip(1).filter_map(|rest| rest.split_once(&end));
-    bodies.map(|(body, _)| format!("{begin}{body}{end}\n")).collect()
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let all = parse_many(text).unwrap_or_default();
+    all.iter()
+        .filter(|section| section.tag() == label)
+        .map(|section| encode_config(section, config))
+        .collect()
 }
