@@ -10,6 +10,8 @@ const TOKENS_MAX = 256;
 const MEMBERS_AGAIN_MS = 500;
 /** How long a controller that could not be reached is asked last. */
 export const AVOID_MS = 5_000;
+/** A trimmed access token: printable ASCII without spaces, which does not begin with a quote. */
+export const TOKEN = /^(?!["'`])[!-~]+$/;
 
 /** Returns a controller's URL in its one form, and the access token that its user part holds. */
 export function splitUrl(text) {
@@ -25,12 +27,6 @@ export function splitUrl(text) {
     throw new TypeError("the URL of a controller must be http://HOST:PORT or https://HOST:PORT");
   }
   return { url: url.origin + url.pathname.replace(/\/+$/, ""), token: url.username || undefined };
-}
-
-/** An access token without what gets copied along with it: white space, a byte-order mark, quotes and `Bearer `. */
-export function bareToken(text) {
-  const unquoted = (part) => (/^(".*"|'.*'|`.*`|“.*”|‘.*’)$/s.test(part) ? part.slice(1, -1).trim() : part);
-  return unquoted(unquoted(text.trim()).replace(/^bearer\s+/i, ""));
 }
 
 /**
@@ -54,9 +50,9 @@ export class Controllers {
   #avoidedUntilMs = new Map();
 
   constructor(urls, givenToken) {
-    const token = bareToken(String(givenToken || ""));
-    if (/[^ -~]/.test(token)) {
-      throw new TypeError("the access token must be one line of printable ASCII; check the encoding of its file");
+    const token = String(givenToken || "").trim();
+    if (token && !TOKEN.test(token)) {
+      throw new TypeError("the access token must be one word of printable ASCII, without quotes or `Bearer`");
     }
     this.#shared = { token };
     for (const { url, token: ownToken } of urls.map(splitUrl)) {

@@ -3,7 +3,7 @@
 import { closeSync, openSync, readSync, statSync } from "node:fs";
 import { resolve } from "node:path";
 
-import { bareToken } from "./controllers.js";
+import { TOKEN } from "./controllers.js";
 
 const FILE_BYTES_MAX = 64 * 1024;
 
@@ -19,9 +19,9 @@ export class TokenFile {
   /** @returns {string} Throws if the file has no token. The error never quotes the file. */
   read() {
     try {
-      const token = bareToken(readBounded(this.#path));
-      if (/^[!-~]+$/.test(token)) return token;
-      throw new Error("it must hold one access token, in printable ASCII without spaces");
+      const token = readBounded(this.#path).trim();
+      if (TOKEN.test(token)) return token;
+      throw new Error("it must hold one access token in UTF-8, without quotes or `Bearer`");
     } catch (cause) {
       const { message } = /** @type {Error} */ (cause);
       throw new TypeError(`the token file ${this.#path} is not usable: ${message}`, { cause });
@@ -34,18 +34,6 @@ export class TokenFile {
   }
 }
 
-/**
- * Windows PowerShell's `>` writes UTF-16. Without a byte-order mark, a zero byte shows it.
- *
- * @param {Uint8Array} bytes
- */
-function decode(bytes) {
-  const [first, second] = bytes;
-  const isLittleEndian = (first === 0xff && second === 0xfe) || second === 0;
-  const isBigEndian = (first === 0xfe && second === 0xff) || first === 0;
-  return new TextDecoder(isLittleEndian ? "utf-16le" : isBigEndian ? "utf-16be" : "utf-8").decode(bytes);
-}
-
 /** @param {string} path @returns {string} */
 function readBounded(path) {
   const buffer = Buffer.alloc(FILE_BYTES_MAX + 1);
@@ -53,7 +41,7 @@ function readBounded(path) {
   try {
     for (let length = 0; length <= FILE_BYTES_MAX; ) {
       const count = readSync(file, buffer, length, buffer.length - length, null);
-      if (count === 0) return decode(buffer.subarray(0, length));
+      if (count === 0) return new TextDecoder().decode(buffer.subarray(0, length));
       length += count;
     }
     throw new Error(`it must be at most ${FILE_BYTES_MAX} bytes`);

@@ -16,12 +16,13 @@ test("URLs have one form and bring their tokens", () => {
   for (const bad of ["", "ftp://a:1", "http://", "http://a:x", "http://a?x"]) assert.throws(() => splitUrl(bad), TypeError);
 });
 
-test("a token is freed of what was copied with it", () => {
-  for (const text of ["\ufeffhf-a\r\n", "'hf-a'", "“hf-a”", "bearer  hf-a", '"Bearer hf-a"', 'Bearer "hf-a"']) {
-    assert.equal(new Controllers([A], text).token(A), "hf-a");
-  }
+test("a token is trimmed, and anything else around it is refused", () => {
+  assert.equal(new Controllers([A], " hf-a\u00a0\r\n").token(A), "hf-a");
   assert.equal(new Controllers([A], "hf-a'").token(A), "hf-a'");
-  for (const bad of ["secret\nsecret", "s\0ecret\0"]) assert.throws(() => new Controllers([A], bad), /one line of printable ASCII/);
+  const isDiscreet = ({ message }) => message.includes("without quotes or `Bearer`") && !message.includes("secret");
+  for (const bad of ["'secret'", '"secret"', "“secret”", "Bearer secret", "secret\nsecret", "s\0ecret\0"]) {
+    assert.throws(() => new Controllers([A], bad), isDiscreet);
+  }
 });
 
 test("the leader is asked first, and one that failed last", () => {

@@ -140,7 +140,7 @@ test("a token file wins over HOLDFAST_TOKEN, and an option over both", async (t)
   const directory = mkdtempSync(`${tmpdir()}/holdfast-`);
   t.after(() => rmSync(directory, { recursive: true }));
   const tokenFile = `${directory}/given`;
-  writeFileSync(tokenFile, '\ufeff"Bearer given"\r\n');
+  writeFileSync(tokenFile, "\ufeffgiven\r\n");
   writeFileSync(`${directory}/default`, "of-file\n");
   Object.assign(process.env, { HOLDFAST_TOKEN: "of-env", HOLDFAST_TOKEN_FILE: `${directory}/default` });
   t.after(() => delete process.env.HOLDFAST_TOKEN && delete process.env.HOLDFAST_TOKEN_FILE);
@@ -150,7 +150,7 @@ test("a token file wins over HOLDFAST_TOKEN, and an option over both", async (t)
   }
   assert.throws(() => new Client(url, { token: "own", tokenFile }), /not both/);
   assert.throws(() => new Client(url, { tokenFile: `${directory}/missing` }), /token file.*ENOENT/);
-  for (const text of ["", "secret\nsecret", "secret".repeat(20_000)]) {
+  for (const text of ["", "secret\nsecret", '"secret"', "Bearer secret", "secret".repeat(20_000)]) {
     writeFileSync(tokenFile, text);
     const isDiscreet = ({ message }) => message.includes(tokenFile) && !message.includes("secret");
     assert.throws(() => new Client(url, { tokenFile }), isDiscreet);
@@ -164,16 +164,12 @@ function newTokenFile(t) {
   return `${directory}/token`;
 }
 
-test("a token file may be UTF-16", async (t) => {
-  const { url, requests } = await fakeController(t, () => OK);
+test("a token file in UTF-16 is refused", (t) => {
   const tokenFile = newTokenFile(t);
   for (const text of ["\ufefffiled\r\n", "filed"]) {
     for (const bytes of [Buffer.from(text, "utf16le"), Buffer.from(text, "utf16le").swap16()]) {
       writeFileSync(tokenFile, bytes);
-      await new Client(url, { tokenFile }).keys();
-      assert.equal(requests.at(-1).headers.authorization, "Bearer filed");
-      writeFileSync(tokenFile, bytes.subarray(0, -1));
-      assert.throws(() => new Client(url, { tokenFile }), /not usable/);
+      assert.throws(() => new Client("http://127.0.0.1:9", { tokenFile }), /not usable.*in UTF-8/);
     }
   }
 });

@@ -65,7 +65,7 @@ class MoveTest(unittest.TestCase):
 class TokenFileTest(unittest.TestCase):
     def setUp(self) -> None:
         self.path = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
-        self.path.write_text('\ufeff"Bearer filed"\r\n', encoding="utf-8")
+        self.path.write_text("\ufefffiled\r\n", encoding="utf-8")
 
     def test_an_argument_wins_over_the_file_of_the_environment_and_that_over_its_token(self) -> None:
         relative = os.path.relpath(self.path)
@@ -76,7 +76,7 @@ class TokenFileTest(unittest.TestCase):
         self.assertRaisesRegex(ValueError, "both", choose_token, "given", self.path)
 
     def test_a_bad_file_is_an_error_that_does_not_quote_it(self) -> None:
-        for content in (b"", b"secret\nsecret", b"secret secret", b"secret\xff", b"secret" * 20_000):
+        for content in (b"", b"secret\nsecret", b"Bearer secret", b'"secret"', b"secret\xff", b"secret" * 20_000):
             self.path.write_bytes(content)
             with self.assertRaises(ValueError) as raised:
                 choose_token(None, self.path)
@@ -86,13 +86,11 @@ class TokenFileTest(unittest.TestCase):
         os.mkfifo(self.path)
         self.assertIsNone(reread_token(str(self.path)))
 
-    def test_the_file_may_be_utf_16(self) -> None:
+    def test_a_file_in_utf_16_is_refused(self) -> None:
         for encoding in ("utf-16-le", "utf-16-be"):
             for text in ("\ufefffiled\r\n", "filed"):
                 self.path.write_bytes(text.encode(encoding))
-                self.assertEqual(choose_token(None, self.path)[0], "filed")
-            self.path.write_bytes("filed".encode(encoding)[:-1])
-            self.assertRaises(ValueError, choose_token, None, self.path)
+                self.assertRaisesRegex(ValueError, "in UTF-8", choose_token, None, self.path)
 
     def test_a_file_that_has_become_unusable_keeps_the_token_and_is_named_in_refusals(self) -> None:
         granted = 200, {"token": 9, "renew_in_ms": 300, "soft_in_ms": 1_000, "hard_in_ms": 60_000}

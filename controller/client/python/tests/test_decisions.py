@@ -20,12 +20,11 @@ class ControllersTest(unittest.TestCase):
             with self.assertRaises(ValueError):
                 split_url(bad)
 
-    def test_a_token_is_freed_of_what_was_copied_with_it(self) -> None:
-        for text in ("\ufeffhf-a\r\n", "'hf-a'", "\u201chf-a\u201d", "bearer  hf-a", '"Bearer hf-a"', 'Bearer "hf-a"'):
-            self.assertEqual(Controllers([A], text).token(A), "hf-a")
+    def test_a_token_is_trimmed_and_anything_else_around_it_is_refused(self) -> None:
+        self.assertEqual(Controllers([A], " hf-a\u00a0\r\n").token(A), "hf-a")
         self.assertEqual(Controllers([A], "hf-a'").token(A), "hf-a'")
-        for bad in ("secret\nsecret", "s\0ecret\0"):
-            with self.assertRaisesRegex(ValueError, "^the access token must be one line of printable ASCII"):
+        for bad in ("'secret'", '"secret"', "\u201csecret\u201d", "Bearer secret", "secret\nsecret", "s\0ecret\0"):
+            with self.assertRaisesRegex(ValueError, "^the access token must be one word .* or `Bearer`$"):
                 Controllers([A], bad)
 
     def test_the_leader_is_asked_first_and_one_that_failed_last(self) -> None:

@@ -17,23 +17,8 @@ MEMBERS_AGAIN_S = 0.5
 MEMBERS_RETRY_S = 5.0
 #: How long a controller that could not be reached is asked last, in seconds.
 AVOID_S = 5.0
-#: What gets copied along with an access token: white space, a byte-order mark, and pairs of quotes.
-BLANKS = " \t\r\n\v\f\u00a0\ufeff"
-QUOTES = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019")
-
-
-def _unquoted(text: str) -> str:
-    text = text.strip(BLANKS)
-    return text[1:-1].strip(BLANKS) if len(text) > 1 and text[0] + text[-1] in QUOTES else text
-
-
-def bare_token(text: str) -> str:
-    """Returns an access token without white space, a byte-order mark, quotes and `Bearer ` around it."""
-    token = _unquoted(re.sub(r"(?i)^bearer\s", "", _unquoted(text)))
-    if not (token.isascii() and token.isprintable()):
-        # Without the value, which the error of `http.client` would show.
-        raise ValueError("the access token must be one line of printable ASCII; check the encoding of its file")
-    return token
+#: A trimmed access token: printable ASCII without spaces, which does not begin with a quote.
+TOKEN = re.compile("""(?!["'`])[!-~]+""")
 
 
 def split_url(text: str) -> tuple[str, str | None]:
@@ -66,7 +51,10 @@ class Controllers:
         #: None stands for `shared_token`.
         self._tokens: dict[str, str | None] = {}
         #: The access token of the URLs that have none of their own, and of those learned from them.
-        self.shared_token = bare_token(token or "")
+        self.shared_token = (token or "").strip()
+        if self.shared_token and not TOKEN.fullmatch(self.shared_token):
+            # Without the value, which the error of `http.client` would show.
+            raise ValueError("the access token must be one word of printable ASCII, without quotes or `Bearer`")
         for text in urls:
             url, own_token = split_url(text)
             if url not in self._given:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import stat
-from contextlib import suppress
 
-from ._controllers import bare_token
+from ._controllers import TOKEN
 
 #: Largest file with a token, in bytes, as for the command line.
 TOKEN_FILE_BYTES_MAX = 64 * 1024
@@ -40,15 +38,7 @@ def _read(path: str) -> str:
     with open(path, "rb") as file:
         content = file.read(TOKEN_FILE_BYTES_MAX + 1)
     # A decoding error would carry the file's content.
-    with suppress(ValueError):
-        token = bare_token(content.decode(_encoding(content)))
-        if token and " " not in token and len(content) <= TOKEN_FILE_BYTES_MAX:
-            return token
-    raise ValueError(f"the file {path} must contain one access token and nothing else")
-
-
-def _encoding(content: bytes) -> str:
-    """Windows PowerShell's `>` writes UTF-16. Without a byte-order mark, a zero byte shows it."""
-    if re.match(rb"\xff\xfe|[\x01-\x7f]\x00", content):
-        return "utf-16-le"
-    return "utf-16-be" if re.match(rb"\xfe\xff|\x00[\x01-\x7f]", content) else "utf-8"
+    token = content.decode("utf-8-sig", errors="replace").strip()
+    if not TOKEN.fullmatch(token) or len(content) > TOKEN_FILE_BYTES_MAX:
+        raise ValueError(f"the file {path} must contain one access token in UTF-8, without quotes or `Bearer`")
+    return token
