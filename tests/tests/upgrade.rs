@@ -2,12 +2,15 @@
 
 mod command_lines;
 mod fixtures;
+mod migration;
 mod mixed_files;
-mod old_programs;
 mod rolling;
 mod stored;
 mod stored_built_in;
+mod stored_drones;
 mod stored_files;
+mod stored_machine;
+mod stored_settings;
 mod stored_shipped;
 mod surface;
 
@@ -20,9 +23,13 @@ fn fixture(commit: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(commit).join(name)
 }
 
-/// A program of a released commit, which `tests/build-released.sh` builds.
-fn released(commit: &str, program: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(commit).join(program);
+/// The commit of version 0.7.
+const LAST_RELEASE: &str = "9b460cc2";
+
+/// A program of the last release, which `tests/build-released.sh` builds.
+fn released(program: &str) -> PathBuf {
+    let path =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(LAST_RELEASE).join(program);
     assert!(path.is_file(), "{} is missing: run `make test-upgrade`", path.display());
     path
 }

@@ -34,7 +34,7 @@ pub use holdfast_test_support::{lacks_root, public_program, skip};
 pub use host_client::{HostClient, NoAnswer};
 pub use http::{Answer, Http};
 pub use key_url::{KEY_DOMAIN, KeySocket, KeyUrl, Responder, deliveries};
-pub use machine::{DiskStall, FileSystem, Machine, PowerCut, lacks_machines};
+pub use machine::{DiskStall, FileSystem, Machine, PowerCut, enter_machine_view, lacks_machines};
 pub(crate) use namespace::NAMESPACES;
 pub use namespace::Namespace;
 pub use plan::{ClusterBuilder, NO_EXPIRY};

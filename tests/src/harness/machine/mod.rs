@@ -15,6 +15,7 @@ mod view;
 
 pub use drive::FileSystem;
 pub use stall::DiskStall;
+pub use view::enter as enter_machine_view;
 
 use super::disk::{fill_disk, free_disk};
 use super::wait::LONG;

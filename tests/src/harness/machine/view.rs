@@ -41,7 +41,7 @@ fn set_propagation(at: &Path, flags: MsFlags) -> nix::Result<()> {
 
 /// Moves the calling thread permanently into a new mount namespace with a new boot id. The root is assembled
 /// on `scratch`.
-pub(super) fn enter(scratch: &Path, product_uuid: &str) -> io::Result<()> {
+pub fn enter(scratch: &Path, product_uuid: &str) -> io::Result<()> {
     let root = Path::new("/");
     unshare(CloneFlags::CLONE_NEWNS)?;
     set_propagation(root, MsFlags::MS_REC | MsFlags::MS_SLAVE)?;
