@@ -208,7 +208,8 @@ pub enum ProposeError {
     /// This replica has failed or is stopping.
     #[error("this replica has stopped: {0}")]
     Stopped(String),
-    /// Certainly not done: this replica's disk is full or stuck, and no other member leads.
+    /// Certainly not done: this replica's disk is full or stuck and no other member leads, or the cluster's format
+    /// level must be raised first.
     #[error("nothing was done: {0}")]
     Unfit(String),
 }
@@ -219,6 +220,9 @@ pub enum ReadError {
     /// No leader confirmed the read before the deadline.
     #[error("no leader confirmed the read in time")]
     NoLeader,
+    /// The cluster's format level must be raised first.
+    #[error("{0}")]
+    OldLevel(String),
     /// This replica has failed or is stopping.
     #[error("this replica has stopped: {0}")]
     Stopped(String),

@@ -155,6 +155,7 @@ pub mod simulated {
     pub use crate::identity::naming::{Disk, Me, Naming, Starts};
     pub use crate::membership::changes::{change_jointly, check_removal};
     pub use crate::membership::duties::next_of;
+    pub use crate::migration::due_raise;
     pub use crate::open::raft_config;
     pub use crate::raft::lease::vote_despite_lease;
     pub use crate::raft::role_changes::RoleChanges;

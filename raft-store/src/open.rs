@@ -18,6 +18,7 @@ use crate::machine::{AppliedTo, Raft, StateMachine};
 use crate::membership::duties;
 use crate::membership::reachability::watch_own_address;
 use crate::membership::waiting::Waiting;
+use crate::migration::old_level;
 use crate::peer_server::PeerServer;
 use crate::raft::lanes::Lane;
 use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, Responder, proposal_queue};
@@ -288,7 +289,8 @@ fn check_databases(
     }
     log.note_applied(applied);
     check_ends(log, state, snapshots).map_err(storage("comparing log and state", dir))?;
-    Ok(formed.is_some())
+    let old_level = old_level(&View(state)).map_err(storage("reading the state", &state_dir))?;
+    Ok(formed.is_some() && old_level.is_none())
 }
 
 /// openraft's settings.
@@ -379,7 +381,7 @@ async fn keep_bulk_connections(replica: &Replica) {
     loop {
         let clients =
             replica.election.links().into_keys().filter_map(|id| replica.client_for(Lane::Requests, 0, id));
-        // Any request will do that every version answers without side effects. One that times out closes a dead connection.
+        // A request that times out closes a dead connection.
         join_all(
             clients.map(|client| async move { client.request(&Request::MayLead, timing.steady()).await }),
         )

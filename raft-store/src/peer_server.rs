@@ -15,12 +15,10 @@ use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
 use crate::system::disk_space::is_write_refused;
 use crate::transport::contradiction::{contradicts, snapshot_contradicts};
-use crate::transport::early_election::witness;
 use crate::transport::empty_append_delay::Hurries;
 use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply, rpc_frame, write_queued};
 use crate::transport::leader_link::Leadership;
 use crate::transport::opening::Openings;
-use crate::transport::protocol_1;
 use crate::transport::wire::{
     Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, Reply, Request, StreamReply,
 };
@@ -29,7 +27,7 @@ use futures::{FutureExt, SinkExt, StreamExt};
 use holdfast_state::log::Proposal;
 use holdfast_tables::codec::{decode, encode};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use openraft::storage::Snapshot;
 use std::io;
 use std::net::SocketAddr;
@@ -221,18 +219,10 @@ impl PeerServer {
                     Err(error) => Reply::Failed(error.to_string()),
                 }
             }
-            Request::PreVote(ask) => {
-                let request = VoteRequest::from(ask);
-                match replica.raft.pre_vote(request.clone()).await {
-                    Ok(mut response) => {
-                        if replica.election.is_free() {
-                            protocol_1::disregard_lease(&request, &mut response);
-                        }
-                        Reply::Vote(response.into())
-                    }
-                    Err(error) => Reply::Failed(error.to_string()),
-                }
-            }
+            Request::PreVote(ask) => match replica.raft.pre_vote(ask.into()).await {
+                Ok(response) => Reply::Vote(response.into()),
+                Err(error) => Reply::Failed(error.to_string()),
+            },
             // openraft would stand for election at once, even if this replica must not lead.
             Request::Transfer { .. } if !replica.may_lead() => {
                 Reply::Transferred(Err("this replica must not lead".to_owned()))
@@ -262,7 +252,7 @@ impl PeerServer {
             Request::ReadIndex => Reply::ReadIndex(read_index_here(replica).await),
             Request::ChangeMembers(change) => Reply::MembersChanged(change_here(replica, change).await),
             Request::MayLead => Reply::MayLead(replica.may_lead()),
-            Request::LeaderGone(leader) => Reply::LeaderGone(witness(replica, leader)),
+            Request::Unused => Reply::Unused,
             Request::Pulse(pulse) => Reply::Pulse(replica.election.respond(from, pulse)),
             Request::Probe(_) => Reply::Probe,
             Request::Relay(message) => match replica.relay_handler.get() {

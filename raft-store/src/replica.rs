@@ -8,6 +8,7 @@ use crate::election::shared::Election;
 use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
 use crate::machine::{AppliedTo, Raft, StateMachine};
+use crate::migration::{old_level, why_not_serving};
 use crate::raft::lanes::{Lane, Slot};
 use crate::raft::proposal_queue::ProposalQueue;
 use crate::raft::stamper::Stamper;
@@ -25,6 +26,7 @@ use crate::transport::wire::{ProposeRefusal, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_state::log::Proposal;
+use holdfast_tables::View;
 use holdfast_tables::codec::encode_at;
 use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
@@ -35,6 +37,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{RaftMetrics, RaftTypeConfig};
 use std::fs::File;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -99,7 +102,7 @@ pub struct Replica {
     /// How far entries are applied.
     pub applied: watch::Receiver<AppliedTo>,
     pub leader: watch::Sender<Option<LeaderInfo>>,
-    /// Whether the entry that forms the cluster is applied.
+    /// Whether the entry that forms the cluster is applied, and any [raise](crate::migration) that it needs.
     pub formed: AtomicBool,
     /// Held while the membership is changed.
     pub changing: tokio::sync::Mutex<()>,
@@ -174,6 +177,15 @@ pub fn answer_to<C: RaftTypeConfig<R = Response>>(
 }
 
 impl Replica {
+    /// Says why this replica must not serve, if its cluster has an old format level.
+    pub fn awaits_raise(&self) -> Option<String> {
+        if self.formed.load(Ordering::Acquire) {
+            return None;
+        }
+        // A state that cannot be read fails the replica in `tasks::leader_duties`.
+        old_level(&View(&self.storage.state)).ok()?.map(why_not_serving)
+    }
+
     pub fn id(&self) -> u64 {
         self.naming.member_id
     }

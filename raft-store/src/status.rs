@@ -99,11 +99,12 @@ impl Store {
     }
 
     /// Why this replica is not ready, as far as it knows without asking other members: it has failed, or its disk is
-    /// full or stuck, or it was named and has not been contacted since.
+    /// full or stuck, or its format level is too old, or it was named and has not been contacted since.
     pub fn not_ready(&self) -> Option<String> {
         let failed = self.replica.life.failure();
         failed
             .or_else(|| self.replica.disk.unfit().map(|why| why.to_string()))
+            .or_else(|| self.replica.awaits_raise())
             .or_else(|| self.not_heard_yet())
     }
 

@@ -65,10 +65,11 @@ impl Store {
             if let Some(why) = forwarding::no_use_waiting(replica, left) {
                 return Err(ProposeError::Unfit(why));
             }
+            let old_level = replica.awaits_raise();
             if left.is_zero() {
-                return Err(ProposeError::NoLeader);
+                return Err(old_level.map_or(ProposeError::NoLeader, ProposeError::Unfit));
             }
-            let proposed = match search.known() {
+            let proposed = match search.known().filter(|_| old_level.is_none()) {
                 Some(leader) => forwarding::propose_at(replica, leader, &bytes, &admitted, left).await,
                 None => Err(ProposeRefusal::NotLeader),
             };
@@ -91,13 +92,17 @@ impl Store {
             }
             let left = search.left();
             if left.is_zero() {
-                return Err(ReadError::NoLeader);
+                return Err(replica.awaits_raise().map_or(ReadError::NoLeader, ReadError::OldLevel));
             }
             let Ok(Some(at)) = tokio::time::timeout(left, self.reads.confirmed()).await else {
                 search.changed().await;
                 continue;
             };
             self.wait_applied(at.index, search.left()).await?;
+            if replica.awaits_raise().is_some() {
+                search.changed().await;
+                continue;
+            }
             return Ok(ReadPoint {
                 view: View(replica.storage.state.clone()),
                 now_ms: at.now_ms.max(replica.applied.borrow().cluster_time_ms),
@@ -166,7 +171,7 @@ impl Store {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Opens a dedicated connection to a peer's [handler](Self::serve_channels). Needs format level 4.
+    /// Opens a dedicated connection to a peer's [handler](Self::serve_channels).
     pub async fn open_channel(&self, member: u64) -> Result<Channel, String> {
         let endpoint = &self.replica.endpoint;
         let node = endpoint.membership.member(member).ok_or("it is no member")?;

@@ -66,12 +66,11 @@ pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
     }
 }
 
-/// A cluster of one member at this format level, and the id of its drone, whose session is `s1`.
-async fn single_at_level(level: u32) -> (Cluster, i32) {
+/// A cluster of one member and the id of its drone, whose session is `s1`.
+async fn single() -> (Cluster, i32) {
     let mut cluster = Cluster::plan_members(1, 10_000);
     cluster.form().await;
     let drone_id = drone(cluster.store(1), "s1").await;
-    cluster.store(1).raise_format_level(level, DEADLINE).await.unwrap();
     (cluster, drone_id)
 }
 
@@ -298,7 +297,7 @@ async fn the_name_of_a_restored_access_token_is_still_taken() {
         expires_in_ms: None,
         templates: None,
     };
-    let (mut old, _) = single_at_level(3).await;
+    let (mut old, _) = single().await;
     assert_eq!(propose(old.store(1), create("ci", "first")).await.outcome, Outcome::Done);
     let file = back_up_and_stop(&mut old).await;
     assert!(rows(&file).iter().any(|row| row.table == Table::AccessTokenNames));
@@ -322,7 +321,7 @@ async fn the_name_of_a_restored_access_token_is_still_taken() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_early() {
-    let (mut old, drone_id) = single_at_level(2).await;
+    let (mut old, drone_id) = single().await;
     let key = |name: &str| KeyConfig { name: name.into(), namespace: String::new(), tag: "v1".into() };
     let keep = |name| Command::Keep { key: key(name), template: Some("t".into()) };
     let allow =
@@ -404,7 +403,7 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_waiting_and_due_alarms() {
     const AT_MS: u64 = 1_700_000_000_000;
-    let (mut old, drone_id) = single_at_level(3).await;
+    let (mut old, drone_id) = single().await;
     let key = |name: &str| KeyConfig { name: name.into(), ..KeyConfig::default() };
     let wake =
         |name, at_ms| Command::Alarm(AlarmCommand::Wake { key: key(name), template: "t".into(), at_ms });
@@ -452,7 +451,7 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_machines_and_drops_join_tokens() {
-    let (mut old, _) = single_at_level(3).await;
+    let (mut old, _) = single().await;
     let machine = |command| Command::Machine(Box::new(command));
     let create = machine(MachineCommand::CreateJoinToken {
         digest: "j1".into(),
@@ -493,7 +492,7 @@ async fn a_restore_keeps_machines_and_drops_join_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
-    let (mut old, drone_id) = single_at_level(3).await;
+    let (mut old, drone_id) = single().await;
     let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
     propose(old.store(1), Command::PutTemplate { name: "t".into(), template: template.clone() }).await;
     propose(old.store(1), Command::TryTemplate { name: "t".into(), template, key: None, watch_ms: 1 }).await;
@@ -526,7 +525,7 @@ async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_certificates_and_their_schedule() {
-    let (mut old, _) = single_at_level(5).await;
+    let (mut old, _) = single().await;
     let validity = Validity { not_before_ms: 0, not_after_ms: 1 };
     let install =
         TlsCommand::Install { names: ["a.test".into()].into(), pem: SecretText::new("pem"), validity };
@@ -589,7 +588,6 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
     new.stop_all().await;
 }
 
-/// A ceiling puts the first restored cluster at format level 2, although its backup has level 1.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
     let mut old = Cluster::start(10_000).await;
@@ -600,7 +598,7 @@ async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
     take(old.store(1), drone_id, "s1", Command::Acquire(shop)).await;
     let file = old.dir.path().join("backup");
     let leader = old.leader().await;
-    assert_eq!(save(old.store(leader), &file).await.format_level, 1);
+    save(old.store(leader), &file).await;
     old.stop_all().await;
     for _ in 0..2 {
         let mut new = Cluster::plan(10_000);
@@ -696,7 +694,6 @@ async fn a_restored_cluster_knows_its_stores_and_their_drones_but_owns_none() {
     const STORE: &str = "s3://bucket/files";
     let mut old = Cluster::plan_members(1, 10_000);
     old.form().await;
-    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
     let drone_id = drone(old.store(1), "s1").await;
     let files = Box::new(FilesCondition { store: STORE.into(), ..FilesCondition::default() });
     let condition = DroneCondition { files: Some(files), ..DroneCondition::default() };

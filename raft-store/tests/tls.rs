@@ -6,7 +6,6 @@ use crate::common::replicas::{Cluster, DEADLINE, propose, register};
 use holdfast_raft_store::MemberChange;
 use holdfast_raft_store::restore::restore;
 use holdfast_state::log::{Command, Proposal};
-use holdfast_tables::codec::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_tls::authority::{Authority, Issued};
 use holdfast_tls::{PeerFiles, PeerTls};
 use holdfast_types::time::WallTime;
@@ -198,21 +197,11 @@ async fn certificates_are_replaced_under_load_and_new_members_join() {
     secure.cluster.stop_all().await;
 }
 
-async fn form_with_successors(cluster: &mut Cluster) {
-    cluster.form().await;
-    let end = Instant::now() + DEADLINE;
-    // The leader refuses until it has heard from all members.
-    while let Err(error) = cluster.store(1).raise_format_level(FORMAT_LEVEL_SUCCESSORS, DEADLINE).await {
-        assert!(Instant::now() < end, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_leader_that_a_restore_could_stop_keeps_writing() {
     let mut secure = Secure::plan(3);
     let cluster = &mut secure.cluster;
-    form_with_successors(cluster).await;
+    cluster.form().await;
     let store = cluster.store(cluster.leader().await);
     let before = store.status().applied;
     // The ticks that lead to a checksum come only after ten seconds.
@@ -226,7 +215,7 @@ async fn an_idle_leader_that_a_restore_could_stop_keeps_writing() {
 async fn a_leader_that_was_left_without_a_quorum_records_the_outage() {
     let mut secure = Secure::plan(3);
     let cluster = &mut secure.cluster;
-    form_with_successors(cluster).await;
+    cluster.form().await;
     let leader = cluster.leader().await;
     propose(cluster.store(leader), Command::WallClock { wall_ms: WallTime::now().wall_ms() }).await;
     let followers = Vec::from_iter((1..=3).filter(|id| *id != leader));
@@ -244,7 +233,7 @@ async fn a_leader_that_was_left_without_a_quorum_records_the_outage() {
 async fn old_members_that_return_after_a_restore_stop_and_both_clusters_name_each_other() {
     let mut secure = Secure::plan(3);
     let old = &mut secure.cluster;
-    form_with_successors(old).await;
+    old.form().await;
     // With a clock that is a minute behind, the outage below counts as that long.
     propose(old.store(1), Command::WallClock { wall_ms: WallTime::now().wall_ms() - 60_000 }).await;
     propose(old.store(1), Command::Tick).await;

@@ -42,13 +42,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
         Access::Open | Access::Forward(_) => None,
     };
     let lease = settings.expected.lease.unwrap_or_default();
-    let request = InitRequest {
-        members: members.for_init(),
-        lease,
-        max_ttl_ms: None,
-        format_level_max: None,
-        admin_digest,
-    };
+    let request = InitRequest { members: members.for_init(), lease, max_ttl_ms: None, admin_digest };
     let mut logged = None;
     tokio::time::sleep(LISTEN_FIRST).await;
     while !waiting.is_expected() {

@@ -81,7 +81,7 @@ async fn init(
     let InitCluster { members, lease, max_ttl_ms, .. } = write.json()?;
     let admin_digest = caller.token().map(|token| token.digest.clone());
     let lease = lease.unwrap_or_default();
-    let request = InitRequest { members, lease, max_ttl_ms, format_level_max: None, admin_digest };
+    let request = InitRequest { members, lease, max_ttl_ms, admin_digest };
     let waiting = waiting.upgrade().ok_or(InitError::Busy)?;
     // In a task of its own, so that it continues if the caller hangs up.
     let forming = tokio::spawn(async move { waiting.init(&request).await });

@@ -4,7 +4,6 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_WALL_CLOCK;
 use std::time::Duration;
 
 /// Time between two comparisons of the clocks. A new leader makes its first at once.
@@ -22,9 +21,7 @@ pub async fn record_offsets(app: App) {
 async fn compare(app: &App) -> Result<(), Failure> {
     let local = app.store.local();
     let wall = WallTime::now();
-    if local.view.format_level()? >= FORMAT_LEVEL_WALL_CLOCK
-        && local.view.wall_clock()?.note(ClusterTime::from_ms(local.now_ms), wall)
-    {
+    if local.view.wall_clock()?.note(ClusterTime::from_ms(local.now_ms), wall) {
         app.propose(Command::WallClock { wall_ms: wall.wall_ms() }, None).await?;
     }
     Ok(())

@@ -24,7 +24,7 @@ use crate::data_dir::lock::{RESTORING, lock_dir};
 use crate::data_dir::ownership::Owner;
 use crate::identity::naming::{DiskIdentity, Naming};
 use crate::log::store::LogStore;
-use crate::migration::old_directory;
+use crate::migration::{old_directory, restored_level};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::state::bulk::TableRow;
@@ -40,7 +40,7 @@ use holdfast_state::backends::{BackendRecord, DroneRecord, Presence, SUPPLIED_ID
 use holdfast_state::drones::NAME_HELD_MS;
 use holdfast_state::kept::{Due, KeyRules, StartQueue};
 use holdfast_state::templates::{TemplateCounts, Trial};
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
+use holdfast_tables::codec::{Format, decode, encode_at};
 use holdfast_tables::{
     ClusterRecord, MemberIdsRecord, ProgressRecord, RestoredRecord, StateError, Table, row_keys,
 };
@@ -173,9 +173,10 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         // The command line sets the content of a mount point aside inside it, and a check of the file system that
-        // was killed leaves its scratch directory.
-        let is_ignored =
-            ["left-", ".holdfast-check-"].iter().any(|it| name.to_string_lossy().starts_with(it));
+        // was killed leaves its scratch directory. A restore that was killed may leave its unfinished mark.
+        let is_ignored = ["left-", ".holdfast-check-", ".RESTORING."]
+            .iter()
+            .any(|it| name.to_string_lossy().starts_with(it));
         if !is_ignored && !NOTHING.iter().any(|nothing| name == *nothing) {
             return Err(RestoreError::DataDir(format!(
                 "{} is not empty (it contains {}): a restore only writes to a new data directory",
@@ -229,8 +230,7 @@ impl Plan {
             ceiling_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
         let cluster_id = format!("{:032x}", rand::random::<u128>());
-        let level_needed = if max_ttl_ms.is_some() { FORMAT_LEVEL_OWN_LEASES } else { FORMAT_LEVEL_FIRST };
-        let format_level = backup.format_level.max(level_needed);
+        let format_level = restored_level(backup.format_level, max_ttl_ms.is_some());
         let member_id = options.member_id;
         Ok(Self {
             in_memory,

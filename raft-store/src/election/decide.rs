@@ -89,7 +89,7 @@ pub struct Own {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send a heartbeat each interval. A yielding leader sends none: members of protocol 1 wait for silence.
+    /// Send a heartbeat each interval. A yielding leader sends none.
     Heartbeat,
     Stand,
     HandOver {

@@ -4,7 +4,7 @@ use crate::raft::encoding::WireLogId;
 use bincode::{Decode, Encode};
 use std::time::Duration;
 
-/// Stands for the round trip of a [narrow](super::probe) link. Members of protocol 2 see a very slow link.
+/// Stands for the round trip of a [narrow](super::probe) link.
 pub const NARROW: Duration = Duration::MAX;
 
 /// A member's part in the leadership.

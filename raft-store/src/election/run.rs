@@ -46,7 +46,7 @@ pub trait Elector: Sync {
     fn exchange(&self, member: u64, pulse: Pulse) -> impl Future<Output = Option<Pulse>> + Send;
 
     /// Sends `member` a probe of at least `bytes`, and waits without a limit. Returns how long the response took
-    /// once a connection was open, or none if the connection fails. A member of an earlier protocol passes without a probe.
+    /// once a connection was open, or none if the connection fails.
     fn probe(&self, member: u64, bytes: usize) -> impl Future<Output = Option<Duration>> + Send;
 
     /// Asks the member that the request names to stand for election. Returns whether it has agreed.

@@ -33,8 +33,6 @@ const DIGEST_BYTES_MAX: usize = 64;
 pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
 /// The ids that an operator may choose. They leave room for those that the leader gives out afterwards.
 pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
-/// The format level from which founding members may have chosen ids.
-pub const CHOSEN_IDS_LEVEL: u32 = 2;
 
 /// What the entry for the ceiling begins with, in [`Founding::members`].
 const MAX_TTL_ENTRY: &str = "max-ttl=";
@@ -208,7 +206,7 @@ impl Founding {
 }
 
 /// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its position in the list,
-/// from 1. From [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of
+/// from 1. It may also be `ID=HOST:PORT`: a new field would change the greeting of
 /// peers, which must stay as it is.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(position, member)| {

@@ -16,12 +16,12 @@
 use super::loopback::{MemberAddresses, check_reachable};
 use super::waiting::{Waiting, WaitingInner};
 use crate::identity::naming::{
-    CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
+    CHOSEN_IDS, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
 };
 use crate::transport::client::{Identified, ask};
 use crate::transport::wire::{Bind, Opening, Versions};
 use futures::future::join_all;
-use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tls::PeerTls;
 use holdfast_types::LeaseConfig;
 use holdfast_types::address::check_host_port;
@@ -35,8 +35,6 @@ pub struct InitRequest {
     pub lease: LeaseConfig,
     /// The longest ttl of a key, in milliseconds; by default the lease's expiry.
     pub max_ttl_ms: Option<u64>,
-    /// The highest format level to begin at, for a cluster that members of an earlier version will join.
-    pub format_level_max: Option<u32>,
     /// Hexadecimal SHA-256 of the first access token's secret. `None` for a cluster without access tokens.
     pub admin_digest: Option<String>,
 }
@@ -45,7 +43,7 @@ impl InitRequest {
     /// Asks for a cluster with the default lease, at the highest format level of its members, and without access tokens.
     pub fn new(members: Vec<String>) -> Self {
         let lease = LeaseConfig::default();
-        Self { members, lease, max_ttl_ms: None, format_level_max: None, admin_digest: None }
+        Self { members, lease, max_ttl_ms: None, admin_digest: None }
     }
 }
 
@@ -129,14 +127,10 @@ fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -
     })
 }
 
-/// The format level at which the cluster begins: the highest, up to `max`, that all members know. An init that is repeated
+/// The format level at which the cluster begins: the highest that all members know. An init that is repeated
 /// keeps the level at which it has `begun`, since members that it has named have that, and may be the first leader.
-fn first_level(
-    members: &[(&str, &Versions)],
-    begun: Option<u32>,
-    max: Option<u32>,
-) -> Result<u32, InitError> {
-    let known = members.iter().map(|(_, versions)| versions.format_level_max).chain(max);
+fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32, InitError> {
+    let known = members.iter().map(|(_, versions)| versions.format_level_max);
     let level = begun.unwrap_or_else(|| known.fold(FORMAT_LEVEL_MAX, u32::min));
     if members.iter().all(|(_, versions)| versions.has_level(level)) {
         return Ok(level);
@@ -219,15 +213,8 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
         began.as_ref().and_then(|began| began.founding.as_ref()).map(|founding| founding.format_level);
     let versions: Vec<_> =
         members.iter().zip(&answers).map(|(addr, answer)| (addr.as_str(), &answer.versions)).collect();
-    let format_level = first_level(&versions, begun, request.format_level_max)?;
-    if *members != request.members && format_level < CHOSEN_IDS_LEVEL {
-        return Err(invalid("members", format!("must have the ids 1 to n at format level {format_level}")));
-    }
+    let format_level = first_level(&versions, begun)?;
     let max_ttl_ms = request.max_ttl_ms.filter(|ms| *ms > request.lease.expiry_ms);
-    if max_ttl_ms.is_some() && format_level < FORMAT_LEVEL_OWN_LEASES {
-        let problem = format!("needs format level {FORMAT_LEVEL_OWN_LEASES}, which not all members support");
-        return Err(invalid("max_ttl_ms", problem));
-    }
     let listed = with_max_ttl(&request.members, max_ttl_ms);
     let name = |at: usize, identities: &[DiskIdentity]| Naming {
         cluster_id: cluster_id.clone(),
@@ -301,7 +288,6 @@ mod tests {
                 members: addrs(members),
                 lease: LeaseConfig::default(),
                 max_ttl_ms: None,
-                format_level_max: None,
                 admin_digest: None,
             })
         };
@@ -311,13 +297,7 @@ mod tests {
         }
         let lease = LeaseConfig { hard_terminate_ms: 59_000, ..LeaseConfig::default() };
         let members = addrs(&["a:1"]);
-        let refused = check(&InitRequest {
-            members,
-            lease,
-            max_ttl_ms: None,
-            format_level_max: None,
-            admin_digest: None,
-        });
+        let refused = check(&InitRequest { members, lease, max_ttl_ms: None, admin_digest: None });
         assert!(matches!(refused, Err(InitError::Invalid { field: "lease", .. })));
     }
 
@@ -342,19 +322,18 @@ mod tests {
             format_level_max,
             ..Versions::own()
         };
-        let first = |all: &[Versions], begun, max| {
+        let first = |all: &[Versions], begun| {
             let members: Vec<_> = all.iter().map(|versions| ("a:1", versions)).collect();
-            first_level(&members, begun, max)
+            first_level(&members, begun)
         };
         let own = knows(1, FORMAT_LEVEL_MAX);
         let next = knows(1, FORMAT_LEVEL_MAX + 1);
-        assert_eq!(first(&[own.clone(), next.clone()], None, None), Ok(FORMAT_LEVEL_MAX));
-        assert_eq!(first(&[own.clone(), next.clone()], None, Some(1)), Ok(1));
+        assert_eq!(first(&[own.clone(), next.clone()], None), Ok(FORMAT_LEVEL_MAX));
         let later = knows(FORMAT_LEVEL_MAX + 1, FORMAT_LEVEL_MAX + 1);
-        let refused = first(&[own.clone(), later], None, None).unwrap_err().to_string();
+        let refused = first(&[own.clone(), later], None).unwrap_err().to_string();
         assert!(refused.contains("no format level in common"), "{refused}");
         // Begun by a newer version, which was replaced by this one since.
-        let refused = first(&[own, next], Some(FORMAT_LEVEL_MAX + 1), None).unwrap_err().to_string();
+        let refused = first(&[own, next], Some(FORMAT_LEVEL_MAX + 1)).unwrap_err().to_string();
         let why =
             format!("do not all support format level {}, at which the init began here", FORMAT_LEVEL_MAX + 1);
         assert!(refused.contains(&why), "{refused}");

@@ -1,3 +1,45 @@
-//! Opens what earlier releases stored.
+//! Opens what earlier releases stored. A cluster below [`FORMAT_LEVEL_MIN`] raises itself before it serves:
+//!
+//! 1. Each replica opens its directory and applies its log, by the rules of the old level.
+//! 2. It refuses every peer that does not know the new level (`transport::hello`).
+//! 3. The leader proposes the raise, and nothing else. It does not ask the members, so a majority is enough.
+//! 4. Until a replica has applied that entry, it refuses proposals and linearizable reads.
+//!
+//! This module decides, and `tasks::leader_duties` proposes.
 
 pub mod old_directory;
+
+use holdfast_state::log::Command;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MIN};
+use holdfast_tables::{ReadState, StateError, View, old_levels};
+
+/// Returns the level of a cluster that is formed, if it must be raised.
+pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
+    let is_formed = view.cluster()?.is_some();
+    // Read second, since the view is live and a new cluster gets its level when it is formed.
+    let level = view.format_level()?;
+    Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
+}
+
+/// Returns the entry that raises such a cluster. It is refused if a member is added first, and is then due again.
+pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
+    if old_level(view)?.is_none() {
+        return Ok(None);
+    }
+    let members = view.member_ids()?.members().to_vec();
+    Ok(Some(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MIN, members }))
+}
+
+/// Tells an operator why a replica at that old level does not serve.
+pub fn why_not_serving(level: u32) -> String {
+    format!(
+        "the cluster has format level {level}, and this version serves only from level {FORMAT_LEVEL_MIN} on. It raises \
+         the level once a majority runs and this version leads. While version 0.7 leads, run \"holdfast cluster \
+         format-level {FORMAT_LEVEL_MIN}\""
+    )
+}
+
+/// The level at which a backup is restored. The first start raises it, so that the state records the raise.
+pub fn restored_level(of_backup: u32, has_ceiling: bool) -> u32 {
+    if has_ceiling { old_levels::with_ceiling(of_backup) } else { of_backup.max(FORMAT_LEVEL_FIRST) }
+}

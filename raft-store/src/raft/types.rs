@@ -68,7 +68,7 @@ impl fmt::Display for Member {
 }
 
 /// A change of the membership that leads to a joint one if it changes the voters. openraft alone would add or remove one voter
-/// in a single step, which released members never take, and which the model does not check.
+/// in a single step, which the model does not check.
 #[derive(Debug)]
 pub struct JointChange(pub ChangeMembers<u64, Member>);
 

@@ -7,7 +7,7 @@ use crate::transport::endpoint::Endpoint;
 use crate::transport::frames::tcp_info;
 use crate::transport::wire::{Mode, Request};
 use bytes::Bytes;
-use futures::{FutureExt, SinkExt, StreamExt};
+use futures::{SinkExt, StreamExt};
 use holdfast_tables::codec::encode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -44,18 +44,12 @@ impl Probes {
         let _ = socket.set_zero_linger();
         let segment = tcp_info(socket.as_raw_fd()).map_or(0, |info| info.tcpi_snd_mss as usize);
         let request = Request::Probe(vec![0; bytes.max(segment.min(SEGMENT_BYTES_MAX))]);
-        let mut took = Duration::ZERO;
-        if request.protocol() <= connection.protocol {
-            // One request is in flight at a time, so its id does not matter.
-            let frame = [&[0_u8; 8][..], &encode(&request)].concat();
-            let began = Instant::now();
-            connection.frames.send(Bytes::from(frame)).await.ok()?;
-            connection.frames.next().await?.ok()?;
-            took = began.elapsed();
-        } else if connection.frames.next().now_or_never().is_some() {
-            // The member has closed the connection, perhaps to be upgraded.
-            return None;
-        }
+        // One request is in flight at a time, so its id does not matter.
+        let frame = [&[0_u8; 8][..], &encode(&request)].concat();
+        let began = Instant::now();
+        connection.frames.send(Bytes::from(frame)).await.ok()?;
+        connection.frames.next().await?.ok()?;
+        let took = began.elapsed();
         self.0.lock().insert(target, (node, connection));
         Some(took)
     }

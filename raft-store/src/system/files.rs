@@ -1,6 +1,7 @@
 //! Files and directories that must survive power loss.
 
 use crate::system::raft_thread::may_wait_for_disk;
+use atomic_write_file::AtomicWriteFile;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -33,16 +34,14 @@ pub fn sync_parent(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Replaces a file: writes aside, syncs, renames, syncs the directory.
+/// Replaces a file, and keeps its mode and owner: writes aside, syncs, renames, syncs the directory. A crash can
+/// leave the file that was written aside, as `.NAME.RANDOM`.
 #[track_caller]
 pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     may_wait_for_disk();
-    let aside = path.with_extension("new");
-    let mut file = File::create(&aside)?;
+    let mut file = AtomicWriteFile::open(path)?;
     file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&aside, path)?;
-    path.parent().map_or(Ok(()), sync_dir)
+    file.commit()
 }
 
 /// Makes a flat directory whole or not at all: `make` fills one beside it, which gets its name once all of it is durable. What

@@ -2,6 +2,7 @@
 //! ends backends whose time is over.
 
 use super::successors::can_be_superseded;
+use crate::migration::{due_raise, old_level};
 use crate::replica::Replica;
 use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::transport::wire::ProposeRefusal;
@@ -9,7 +10,7 @@ use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
 use holdfast_state::backends::{BackendReads, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_state::cluster::FormCluster;
 use holdfast_state::log::{Command, Proposal, SweepReads};
-use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MIN};
 use holdfast_tables::{CHECKSUM_EVERY, ReadState, StateError, View};
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -59,7 +60,7 @@ pub async fn run(replica: Arc<Replica>) {
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_EVERY) => {}
-            // The entry that forms the cluster is noticed at once.
+            // The entry that forms or raises the cluster is noticed at once.
             changed = applied.changed(), if !replica.formed.load(Ordering::Acquire) => {
                 if changed.is_err() { return }
             }
@@ -89,7 +90,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
                 .fail(format!("this disk belongs to cluster {named}, but its log formed cluster {formed}"));
             return Ok(());
         }
-        replica.formed.store(true, Ordering::Release);
+        replica.formed.store(old_level(&view)?.is_none(), Ordering::Release);
     }
     let applied = replica.applied.borrow().index;
     if applied != last_applied.0 {
@@ -104,7 +105,13 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         return Ok(());
     }
     if !replica.formed.load(Ordering::Acquire) {
-        propose(replica, form(replica), Some(wall_ms())).await;
+        match due_raise(&view)? {
+            Some(raise) => {
+                tracing::warn!(level = FORMAT_LEVEL_MIN, "raising the format level of an older cluster");
+                propose(replica, raise, None).await
+            }
+            None => propose(replica, form(replica), Some(wall_ms())).await,
+        };
         return Ok(());
     }
     let quiet_ms = boot_ms().saturating_sub(last_applied.1);

@@ -5,7 +5,7 @@ use crate::replica::Replica;
 use crate::system::boot_clock::wall_ms;
 use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::log::{Command, Proposal};
-use holdfast_tables::codec::FORMAT_LEVEL_SUCCESSORS;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_tables::{Outage, ReadState, StateError, TermStart, View};
 use holdfast_types::time::ClusterTime;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 /// Whether a restore can stop this cluster. Without TLS, whoever gets a voter's address could do that.
 pub fn can_be_superseded(replica: &Replica) -> bool {
     let endpoint = &replica.endpoint;
-    endpoint.tls.is_some() && endpoint.membership.format_level() >= FORMAT_LEVEL_SUCCESSORS
+    endpoint.tls.is_some() && endpoint.membership.format_level() >= FORMAT_LEVEL_MIN
 }
 
 /// Runs until the replica stops.

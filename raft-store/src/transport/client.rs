@@ -11,7 +11,6 @@ use crate::identity::address::host;
 use crate::identity::naming::{DiskIdentity, Naming};
 use crate::raft::types::Member;
 use crate::system::boot_clock::{boot_ms, since_ms};
-use crate::transport::protocol_1;
 use bytes::Bytes;
 use futures::StreamExt;
 use holdfast_tables::codec::{decode, encode};
@@ -50,8 +49,6 @@ pub struct Connection {
     pub frames: Frames,
     /// What the member has said of itself.
     pub versions: Versions,
-    /// The newest protocol that both sides speak.
-    pub protocol: u32,
 }
 
 /// Who a process says it is.
@@ -104,8 +101,8 @@ async fn dial_with(
         match reply {
             OpeningReply::Welcome { identity, starts, url } => {
                 let answer = (identity, &starts, url.as_str());
-                let protocol = endpoint.welcomed((target, node), dial, &versions, answer)?;
-                Ok(Connection { frames, versions, protocol })
+                endpoint.welcomed((target, node), dial, &versions, answer)?;
+                Ok(Connection { frames, versions })
             }
             OpeningReply::Refused(Refusal::Waiting(identity)) => {
                 let naming = endpoint.name_for((target, node), dial, identity)?;
@@ -140,7 +137,6 @@ async fn within_time<T>(addr: &str, work: impl Future<Output = Result<T, String>
 }
 
 struct Live {
-    protocol: u32,
     writes: mpsc::Sender<Bytes>,
     pending: Arc<Mutex<PendingRequests<oneshot::Sender<Reply>>>>,
     heard_boot_ms: Arc<AtomicU64>,
@@ -176,11 +172,6 @@ impl RpcClient {
             .await
             .map_err(|_| RpcError::NotSent("connecting took too long".into()))?
             .map_err(RpcError::NotSent)?;
-        if request.protocol() > live.protocol {
-            return Err(RpcError::NotSent(
-                "the member runs a version that does not support the request".into(),
-            ));
-        }
         let (sender, reply) = oneshot::channel();
         let id = live.pending.lock().insert(sender);
         let _forget = Forget { live: &live, id };
@@ -201,15 +192,10 @@ impl RpcClient {
         }
     }
 
-    /// Sends a pulse and returns the response. Protocol 1 has no pulses, so a pre-vote stands in for one.
+    /// Sends a pulse and returns the response.
     pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
-        let me = self.endpoint.me.id;
-        let request = Request::Pulse(pulse);
-        let protocol = tokio::time::timeout(timeout, self.live()).await.ok()?.ok()?.protocol;
-        let request = if protocol >= request.protocol() { request } else { protocol_1::question(me) };
-        match self.request(&request, timeout).await.ok()? {
+        match self.request(&Request::Pulse(pulse), timeout).await.ok()? {
             Reply::Pulse(pulse) => Some(pulse),
-            Reply::Vote(reply) => Some(protocol_1::pulse(me, self.target, &reply)),
             _ => None,
         }
     }
@@ -295,11 +281,10 @@ impl Drop for Forget<'_> {
     }
 }
 
-fn start(Connection { frames, protocol, .. }: Connection) -> Live {
+fn start(Connection { frames, .. }: Connection) -> Live {
     let (sink, mut stream) = frames.split();
     let (writes, queue) = mpsc::channel::<Bytes>(WRITE_QUEUE_MAX);
     let live = Live {
-        protocol,
         writes,
         pending: Arc::default(),
         heard_boot_ms: Arc::new(AtomicU64::new(boot_ms())),

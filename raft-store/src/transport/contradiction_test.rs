@@ -39,13 +39,7 @@ async fn lone_member(dir: &TempDir) -> Store {
     };
     let members = vec![peer_listen.to_string()];
     waiting
-        .init(&InitRequest {
-            members,
-            lease: LeaseConfig::default(),
-            max_ttl_ms: None,
-            format_level_max: None,
-            admin_digest: None,
-        })
+        .init(&InitRequest { members, lease: LeaseConfig::default(), max_ttl_ms: None, admin_digest: None })
         .await
         .unwrap();
     waiting.close().await;

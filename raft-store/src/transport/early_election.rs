@@ -7,10 +7,8 @@
 //! leader could commit nothing anyway, and is replaced once.
 
 use super::leader_link::{LeaderLink, Leadership};
-use super::wire::Witness;
 use crate::election::run::Elector;
 use holdfast_types::backoff::Backoff;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use std::time::Duration;
 
@@ -23,12 +21,6 @@ pub trait Follower: Elector {
 
     /// Whether this member's connection to `member` is closed, and the host of `member` refuses a new one.
     fn is_refused_by(&self, member: u64, within: Duration) -> impl Future<Output = bool> + Send;
-}
-
-/// The response to a member of protocol 1 that asks whether that leader is gone; none without evidence.
-pub fn witness(follower: &impl Follower, leader: Leadership) -> Option<Witness> {
-    let last_log_id = follower.raft().data_metrics().borrow_watched().last_log.map(Into::into);
-    follower.link().is_gone(leader).then(|| Witness { last_log_id, may_lead: follower.may_lead() })
 }
 
 /// Looks for the evidence whenever the last connection from the leader is closed. Never returns.

@@ -12,6 +12,7 @@ use crate::cluster_view::membership::MembershipView;
 use crate::identity::address::MemberAddrs;
 use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
 use crate::raft::types::{Member, StoredMembership};
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_tls::{CertificateDer, PeerTls};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -172,15 +173,14 @@ impl Endpoint {
         Ok(OpeningReply::Welcome { identity, starts, url: self.url.clone() })
     }
 
-    /// Whether the member that answered a hello with this is the one that was meant. Returns the protocol of the
-    /// connection.
+    /// Whether the member that answered a hello with this is the one that was meant.
     pub fn welcomed(
         &self,
         (target, node): (u64, &Member),
         dial: Dial,
         versions: &Versions,
         (identity, starts, url): (DiskIdentity, &Starts, &str),
-    ) -> Result<u32, String> {
+    ) -> Result<(), String> {
         let addr = &node.peer_addr;
         if identity.differs(node.identity) {
             return Err(format!("{addr} sent an unexpected response to a hello"));
@@ -189,17 +189,15 @@ impl Endpoint {
             self.contacts.dialled(target, dial, Some(Problem::SetBack));
             return Err(format!("{addr}: {}", Problem::SetBack));
         }
-        let protocol = Versions::own().common_protocol(versions);
-        let level = self.membership.format_level();
-        let usable = if versions.format_level_max >= level { protocol } else { None };
-        let Some(protocol) = usable else {
+        let level = self.membership.format_level().max(FORMAT_LEVEL_MIN);
+        if versions.format_level_max < level || Versions::own().common_protocol(versions).is_none() {
             let why = lacks_level(addr, versions, level);
             self.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
             return Err(why);
-        };
+        }
         self.contacts.dialled(target, dial, None);
         self.directory.learn(target, url, versions);
-        Ok(protocol)
+        Ok(())
     }
 
     /// What answers at a member's address has no name. If it is the disk that the *committed* membership records, it is a

@@ -6,6 +6,7 @@
 
 use super::wire::{Hello, Refusal, Versions};
 use crate::identity::naming::{DiskIdentity, Me, Start};
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 
 /// What a receiver knows of the member that connects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -48,8 +49,10 @@ pub fn judge(
     if !hello.starts.are_plausible() {
         return Err(Refusal::SetBack(hello.starts.last().number));
     }
-    if versions.format_level_max < format_level {
-        return Err(Refusal::Other(lacks_level("the member that connects", versions, format_level)));
+    // The leader of an older cluster raises it without asking the members.
+    let needed = format_level.max(FORMAT_LEVEL_MIN);
+    if versions.format_level_max < needed {
+        return Err(Refusal::Other(lacks_level("the member that connects", versions, needed)));
     }
     match sender.seen.filter(|newest| !hello.starts.include(*newest)) {
         Some(newest) => Err(Refusal::SetBack(newest.number)),
@@ -61,7 +64,7 @@ pub fn judge(
 pub fn lacks_level(who: &str, versions: &Versions, format_level: u32) -> String {
     let other = if versions.format_level_max < format_level { "a newer" } else { "an earlier" };
     format!(
-        "{who} runs {versions}, and the cluster's format level is {format_level}: start {other} version there"
+        "{who} runs {versions}, and the cluster needs format level {format_level}: start {other} version there"
     )
 }
 
@@ -133,6 +136,8 @@ mod tests {
         assert!(matches!(judge(&apart, 1), Err(Refusal::Other(_))));
         let refused = judge(&own, own.format_level_max + 1).unwrap_err().to_string();
         assert!(refused.contains("start a newer version"), "{refused}");
+        let old = Versions { format_level_min: 1, format_level_max: FORMAT_LEVEL_MIN - 1, ..own.clone() };
+        assert!(judge(&old, 1).is_err(), "it could not follow the raise");
     }
 
     #[test]

@@ -31,7 +31,6 @@ pub mod leader_link;
 pub mod learner_gate;
 pub mod opening;
 pub mod other_clusters;
-pub mod protocol_1;
 pub mod sightings;
 pub mod spares;
 pub mod wire;

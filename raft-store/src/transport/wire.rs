@@ -4,13 +4,11 @@
 //! [`OpeningReply`] and what they hold. What a later version adds to it is an extension. What follows depends on the
 //! protocol of the connection, the newest that both sides speak:
 //!
-//! - A new request or reply is appended to its enum, and [`Request::protocol`] names the first protocol that has it. It is
-//!   not sent on a connection of an earlier one.
+//! - A new request or reply is appended to its enum, and is sent only to a peer whose [`Versions`] have its protocol.
 //! - A message with a new field gets a version of its own ([`holdfast_tables::codec::Format`]), with the protocol in place of
 //!   the level. So does one of whose parts gets a field or a variant, such as [`MemberError`]. What only entries of a later
 //!   format level can cause, such as a new refusal, needs no new protocol.
 
-use super::leader_link::Leadership;
 use crate::api::{Answer, MemberChange, MemberChanged, MemberError};
 use crate::election::pulse::Pulse;
 use crate::identity::naming::{DiskIdentity, Naming, Starts};
@@ -19,7 +17,7 @@ use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN, OneVersion, PROGRAM};
 use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -27,7 +25,7 @@ use openraft::raft::{
 use std::{fmt, io};
 
 /// Oldest protocol that this program speaks.
-pub const PROTOCOL_MIN: u32 = 1;
+pub const PROTOCOL_MIN: u32 = 3;
 /// Newest protocol that this program speaks.
 pub const PROTOCOL: u32 = 3;
 
@@ -49,7 +47,7 @@ impl Versions {
             program: PROGRAM.to_owned(),
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL,
-            format_level_min: FORMAT_LEVEL_FIRST,
+            format_level_min: FORMAT_LEVEL_MIN,
             format_level_max: FORMAT_LEVEL_MAX,
         }
     }
@@ -100,7 +98,6 @@ pub enum Mode {
     Rpc,
     Append,
     Snapshot,
-    /// Only from format level 4 on, since an earlier program cannot read a hello with it.
     Channel,
 }
 
@@ -191,7 +188,7 @@ pub enum Request {
     },
     ReadIndex,
     ChangeMembers(MemberChange),
-    /// Asked by a leader of protocol 1 that wants to hand over.
+    /// Has no side effect, so it also tests a connection.
     MayLead,
     /// The sender's published checksums; asks for the receiver's.
     Checksums {
@@ -207,36 +204,13 @@ pub enum Request {
     RaiseFormatLevel {
         level: u32,
     },
-    /// A member of protocol 1 asks whether the receiver has its own evidence that this leader has exited.
-    LeaderGone(Leadership),
-    /// In protocol 2.
+    /// Never sent. It keeps the positions of the later variants.
+    Unused,
     Pulse(Pulse),
-    /// In protocol 3. Bytes without a meaning, which show whether the link carries that many.
+    /// Bytes without a meaning, which show whether the link carries that many.
     Probe(Vec<u8>),
-    /// In protocol 3. A message to the controller around the receiving replica.
+    /// A message to the controller around the receiving replica.
     Relay(Vec<u8>),
-}
-
-impl Request {
-    /// The first protocol that has it.
-    pub fn protocol(&self) -> u32 {
-        match self {
-            Self::Append(_)
-            | Self::Vote(_)
-            | Self::PreVote(_)
-            | Self::Transfer { .. }
-            | Self::Propose { .. }
-            | Self::ReadIndex
-            | Self::ChangeMembers(_)
-            | Self::MayLead
-            | Self::Checksums { .. }
-            | Self::AcceptChecksum { .. }
-            | Self::RaiseFormatLevel { .. }
-            | Self::LeaderGone(_) => 1,
-            Self::Pulse(_) => 2,
-            Self::Probe(_) | Self::Relay(_) => 3,
-        }
-    }
 }
 
 /// The answer to a [`Request`].
@@ -260,19 +234,12 @@ pub enum Reply {
     ChecksumAccepted(Result<bool, MemberError>),
     /// Whether the level was lower before.
     FormatLevelRaised(Result<bool, MemberError>),
-    /// None if the peer has no such evidence.
-    LeaderGone(Option<Witness>),
+    /// Never sent. It keeps the positions of the later variants.
+    Unused,
     Pulse(Pulse),
     Probe,
     /// None if no controller serves there yet.
     Relayed(Option<Vec<u8>>),
-}
-
-/// What a follower that has seen its leader end says of itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Witness {
-    pub last_log_id: Option<WireLogId>,
-    pub may_lead: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

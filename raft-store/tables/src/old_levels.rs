@@ -61,14 +61,10 @@ pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
 pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
 /// From this level on, a key can move to another store while its home has unsaved changes.
 pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
-/// From this level on, controllers tell each other which saves are being read, and to verify their replicas.
-pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
 /// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
 pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
 /// From this level on, a start can have `drain_seconds`.
 pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
-/// From this level on, controllers relay a command's directory, variables and timeout, and its data in bulk.
-pub const FORMAT_LEVEL_EXEC_OPTIONS: u32 = 5;
 /// From this level on, a start can have `probe_as_visitor`.
 pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
 /// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
@@ -89,3 +85,8 @@ pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// From this level on, the DNS of host names is watched, and orders are retried and limited by what has failed.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
+
+/// The level at which a backup of this level can be restored with a ceiling above its expiry.
+pub fn with_ceiling(level: u32) -> u32 {
+    level.max(FORMAT_LEVEL_OWN_LEASES)
+}

@@ -84,7 +84,7 @@ pub async fn form(configs: &[StoreConfig], dialled: Vec<String>, lease: LeaseCon
     for config in configs {
         all.push(wait(config).await);
     }
-    let request = InitRequest { lease, format_level_max: Some(1), ..InitRequest::new(dialled) };
+    let request = InitRequest { lease, ..InitRequest::new(dialled) };
     all[0].init(&request).await.unwrap();
     let mut stores = Vec::new();
     for waiting in all {
