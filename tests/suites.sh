@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . tests/tasks.sh
 
-readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7 b5cf8d44 9b460cc2)
+readonly RELEASED=9b460cc2
 readonly SOAK=(--profile soak --features jemalloc)
 readonly PLANTED=--features=holdfast-simulation/planted
 
@@ -64,10 +64,10 @@ task_crates() { ## each program and the client type-check alone, and rustdoc has
     done
 }
 
-task_upgrade() { ## mix the released programs with today's under load, go back and forward, raise the level
+task_upgrade() { ## mix the last release's programs with today's under load, go back and forward
     .ci/prerequisites.sh test
     build_programs
-    tests/build-released.sh "${RELEASED[@]}"
+    tests/build-released.sh "$RELEASED"
     run_tests --package holdfast-tests --test integration --run-ignored all --test-threads 3 upgrade::
 }
 
@@ -81,7 +81,7 @@ task_deploy() { ## the commands of the manual, on the package, the image and the
     .ci/prerequisites.sh deploy
     build_programs
     make deb image
-    tests/build-released.sh 053163a7 "${RELEASED[-1]}"
+    tests/build-released.sh "$RELEASED"
     # It runs alone, since it measures an outage. Each of the others has its own machines and network, and mostly waits.
     tests/deploy/survival.sh
     # shellcheck disable=SC2016 # the inner shell expands it
@@ -182,7 +182,7 @@ task_soak() { ## the simulation, a million keys, thousands of power losses, abus
     .ci/prerequisites.sh test
     install_nextest
     build_programs "${SOAK[@]}"
-    tests/build-released.sh "${RELEASED[@]}"
+    tests/build-released.sh "$RELEASED"
     cargo nextest run --cargo-profile soak --features jemalloc --profile soak --run-ignored only
     FUZZ_SECONDS=${FUZZ_SECONDS:-600} task_fuzz
 }

@@ -114,7 +114,7 @@ async fn waiting_controllers_say_so_and_one_init_makes_them_a_cluster() {
 
 /// The time between the first election and the entry that forms the cluster is short, so one attempt could miss it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_during_the_init_is_not_told_to_raise_the_format_level() {
+async fn a_request_during_the_init_waits_or_gets_a_503() {
     for _ in 0..3 {
         let cluster = Cluster::builder().waiting().start().await;
         let body = json!({"executable": {"image": "app"}, "cluster": cluster.name}).to_string().into_bytes();

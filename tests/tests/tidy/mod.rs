@@ -32,7 +32,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-client", &["api", "members", "resolver", "tls"]),
     (
         "holdfast-cli",
-        &["api", "backup", "client", "files", "guard", "joining", "logging", "resolver", "settings", "tls"],
+        &[
+            "api", "backup", "client", "files", "guard", "joining", "logging", "resolver", "settings",
+            "tables", "tls",
+        ],
     ),
     (
         "holdfast-controller",
@@ -125,6 +128,14 @@ const TEST_ARROWS: &[(&str, &str)] = &[
     ("network", "test-support"),
     ("proxy", "test-support"),
 ];
+/// The code that may name the format levels below the lowest one that serves.
+const OLD_LEVELS: &[&str] = &[
+    "raft-store/keys/",
+    "raft-store/state/",
+    "raft-store/tables/",
+    "raft-store/src/migration/",
+    "tests/tests/tidy/",
+];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];
@@ -202,6 +213,10 @@ fn faults_of(path: &str, text: &str) -> Vec<String> {
                     "no test runs code in comments: make it an example (tests/tests/examples.rs)".to_owned(),
                 );
             }
+        }
+        if is_rust && line.contains("old_levels") && !OLD_LEVELS.iter().any(|folder| path.starts_with(folder))
+        {
+            add(at, "a cluster that serves has every old level: only `apply` compares with them".to_owned());
         }
         if is_rust && line.trim_start().starts_with("#[path") {
             add(at, "move the file to where its module belongs instead of using #[path]".to_owned());

@@ -1,12 +1,12 @@
-//! A key with files keeps its acknowledged writes while it moves between released programs and today's.
+//! A key with files keeps its acknowledged writes while it moves between the last release's programs and today's.
 
 use super::released;
-use super::rolling::{LEASE, raise_level, reload_drone, replace};
+use super::rolling::{LEASE, reload_drone, replace};
 use crate::files::key::Key;
 use crate::files::site::{Site, export, rows_in};
 use crate::files::visitor::{Visitor, assert_none_lost};
 use holdfast_tests::harness::{
-    Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_slowly, wait_until,
+    Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_until,
 };
 use holdfast_tests::hosts::HostClient;
 use serde_json::{Value, json};
@@ -16,10 +16,7 @@ use std::path::PathBuf;
 /// Finds a program of one version by its name.
 type Version = fn(&str) -> PathBuf;
 
-const V0_4: Version = |program| released("d4d9bae2", program);
-const V0_5: Version = |program| released("053163a7", program);
-const V0_6: Version = |program| released("b5cf8d44", program);
-const V0_7: Version = |program| released("9b460cc2", program);
+const OLD: Version = released;
 const NEW: Version = binary;
 
 struct Service {
@@ -31,7 +28,7 @@ struct Service {
 
 impl Service {
     /// The plan's controllers, two drones and a proxy, all of the old version.
-    async fn start(old: Version, plan: ClusterBuilder) -> Self {
+    async fn start(plan: ClusterBuilder) -> Self {
         let mut cluster = plan.waiting().drones(2).start().await;
         let dir = cluster.dir();
         let controllers = cluster.controllers.iter_mut().map(|process| (process, "holdfast-controller"));
@@ -41,7 +38,7 @@ impl Service {
             // A drone may not have created its directory yet.
             let _ = fs::remove_dir_all(dir.join(&process.label));
             let _ = fs::remove_dir_all(dir.join(format!("{}-files", process.label)));
-            process.set_program(&old(program));
+            process.set_program(&OLD(program));
             process.start();
         }
         cluster.form_again(LEASE).await;
@@ -49,7 +46,7 @@ impl Service {
             cluster.wait_drone(index).await;
         }
         let (mut proxy, address) = cluster.prepare_proxy();
-        proxy.set_program(&old("holdfast-proxy"));
+        proxy.set_program(&OLD("holdfast-proxy"));
         proxy.start();
 
         let mut key = Key::plain(&cluster, "ledger");
@@ -104,37 +101,28 @@ impl Service {
     /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of the old version. Each
     /// version of the drone adopts the other's backend and downloads the other's save, and serves the key
     /// behind each version of the proxy.
-    async fn mix(&mut self, old: Version) {
+    async fn mix(&mut self) {
         self.replace_drone(0, NEW).await;
         self.replace_proxy(NEW).await;
         self.move_to(1).await;
         self.move_to(0).await;
-        self.replace_drone(0, old).await;
-        self.replace_proxy(old).await;
+        self.replace_drone(0, OLD).await;
+        self.replace_proxy(OLD).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
-async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_todays() {
-    let mut service = Service::start(V0_4, Cluster::builder().controllers(1).files()).await;
+async fn no_write_to_a_shared_store_is_lost_between_the_last_release_and_today() {
+    let mut service = Service::start(Cluster::builder().controllers(1).files()).await;
     service.visitor.write().await;
     let writers = service.visitor.writers(2);
     service.move_to(0).await;
-    for controller in [NEW, V0_4, NEW] {
-        service.mix(V0_4).await;
+    for controller in [NEW, OLD] {
+        service.mix().await;
         replace(&mut service.site.cluster, 0, &controller("holdfast-controller")).await;
         service.check().await;
     }
-    // From level 4 on, a key goes only from the older drones to the newer ones.
-    service.move_to(1).await;
-    service.replace_drone(0, NEW).await;
-    assert!(raise_level(&service.site.cluster, 4).await.status.is_success());
-    service.move_to(1).await;
-    service.move_to(0).await;
-    service.replace_proxy(NEW).await;
-    service.replace_drone(1, NEW).await;
-    service.move_to(1).await;
     writers.finish().await;
     service.visitor.read_all().await;
     service.site.cluster.journal.assert_no_overlap();
@@ -142,79 +130,19 @@ async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_toda
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
-async fn at_level_4_a_drone_of_d4d9bae2_keeps_its_keys_and_gets_none_that_a_newer_drone_has_had() {
-    let mut service = Service::start(V0_4, Cluster::builder().controllers(1).files()).await;
-    let site = &mut service.site;
-    replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
-    reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
-    let mut staying = Key::plain(&site.cluster, "staying");
-    let mut moving = Key::plain(&site.cluster, "moving");
-    let mut excluding = Key::plain(&site.cluster, "excluding");
-    excluding.config["files"]["exclude"] = json!(["*.log"]);
-    // At level 3 the newer drone writes what the older one reads.
-    site.visit(0, &mut moving).await;
-    site.visit(1, &mut staying).await;
-
-    assert!(raise_level(&site.cluster, 4).await.status.is_success());
-    // This start waits until the newer drone's record says what it reads, without a restart of the drone.
-    site.visit(0, &mut excluding).await;
-    site.visit(1, &mut moving).await;
-    site.visit(0, &mut moving).await;
-
-    site.steer(1).await;
-    site.cluster.drones[0].terminate().await;
-    let mut always = Key::plain(&site.cluster, "always");
-    always.config["files"]["save"] = json!("always");
-    for key in [&moving, &excluding, &always] {
-        wait_slowly("the refusal asks for an upgrade", LONG, async || {
-            let answer = site.try_connect(key).await;
-            assert!(!answer.status.is_success(), "{answer:?}");
-            if answer.text.contains("upgrade the drones") { Ok(()) } else { Err(answer) }
-        })
-        .await;
-    }
-    let history = site.get("key/files/history?name=moving").await;
-    assert!(history.status == 503 && history.text.contains("upgrade the drones"), "{history:?}");
-    site.visit(1, &mut staying).await;
-
-    reload_drone(&mut site.cluster, 1, &NEW("holdfast-drone")).await;
-    for key in [&mut moving, &mut excluding, &mut always, &mut staying] {
-        site.visit(1, key).await;
-    }
-    site.cluster.journal.assert_no_overlap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released programs: make test-upgrade"]
-async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7_and_todays() {
-    assert_built_in_store_mixes(V0_5).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released programs: make test-upgrade"]
-async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_b5cf8d44_and_todays() {
-    assert_built_in_store_mixes(V0_6).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released programs: make test-upgrade"]
-async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_9b460cc2_and_todays() {
-    assert_built_in_store_mixes(V0_7).await;
-}
-
-async fn assert_built_in_store_mixes(old: Version) {
-    let mut service = Service::start(old, Cluster::builder().built_in_files()).await;
+async fn no_write_to_the_built_in_store_is_lost_between_the_last_release_and_today() {
+    let mut service = Service::start(Cluster::builder().built_in_files()).await;
     service.visitor.write().await;
     let writers = service.visitor.writers(2);
     service.move_to(0).await;
-    for version in [NEW, old] {
+    for version in [NEW, OLD] {
         for index in 0..3 {
             replace(&mut service.site.cluster, index, &version("holdfast-controller")).await;
             service.check().await;
             // Each version leads the other, and keeps a copy for it.
             if index == 0 {
                 service.site.cluster.make_leader(index).await;
-                service.mix(old).await;
+                service.mix().await;
             }
         }
     }
@@ -244,33 +172,8 @@ async fn deploy_code(site: &Site) -> Key {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
-async fn a_drone_of_053163a7_gets_no_start_with_code() {
-    let mut service = Service::start(V0_5, Cluster::builder().controllers(1).files()).await;
-    let site = &mut service.site;
-    replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
-    reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
-    assert!(raise_level(&site.cluster, 5).await.status.is_success());
-    let mut key = deploy_code(site).await;
-    site.visit(0, &mut key).await;
-
-    site.steer(1).await;
-    site.cluster.drones[0].terminate().await;
-    wait_slowly("the refusal names the code", LONG, async || {
-        let answer = site.try_connect(&key).await;
-        assert!(!answer.status.is_success(), "{answer:?}");
-        if answer.text.contains("its template has code") { Ok(()) } else { Err(answer) }
-    })
-    .await;
-    site.visit(1, &mut Key::plain(&site.cluster, "without-code")).await;
-
-    reload_drone(&mut site.cluster, 1, &NEW("holdfast-drone")).await;
-    site.visit(1, &mut key).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released programs: make test-upgrade"]
-async fn a_key_with_code_moves_between_the_programs_of_b5cf8d44_and_todays() {
-    let mut service = Service::start(V0_6, Cluster::builder().controllers(1).files()).await;
+async fn a_key_with_code_moves_between_the_last_release_and_today() {
+    let mut service = Service::start(Cluster::builder().controllers(1).files()).await;
     let site = &mut service.site;
     let mut key = deploy_code(site).await;
     reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;

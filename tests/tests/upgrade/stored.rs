@@ -2,12 +2,14 @@
 
 use super::fixture;
 use super::stored_files::{
-    ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, SAVES_OF_0_6, assert_keys_wake,
+    ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, SAVES_OF_0_6, SAVES_OF_0_7, assert_keys_wake,
 };
 use crate::cli::{holdfast, json, said};
+use crate::members::assert_equal_checksums;
 use crate::support::contents;
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, libfaketime, skip, wait_until};
 use serde_json::Value;
 use std::fs;
@@ -38,6 +40,7 @@ fn turn_clocks_back(cluster: &mut Cluster, commit: &str) {
     let released_at_s: i64 = match commit {
         "8c4fa31" | "1f9606c" | "934b95c1" | "d4d9bae2" | "053163a7" => 1_798_843_000,
         "b5cf8d44" => 1_799_071_100,
+        "9b460cc2" => 1_799_431_600,
         _ => panic!("add a time just after the fixtures of {commit} were written"),
     };
     let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
@@ -59,7 +62,7 @@ pub(super) async fn restore(cluster: &mut Cluster, source: &Path) -> u64 {
 }
 
 /// Why a restore is refused.
-pub(super) async fn refusal(source: &Path, into: &Path) -> String {
+async fn refusal(source: &Path, into: &Path) -> String {
     let [source, dir] = [source, into].map(|path| path.to_str().unwrap());
     let output =
         holdfast(&["snapshot", "restore", source, "--data-dir", dir, "--advertise-peer", "a:1"]).await;
@@ -82,10 +85,7 @@ async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) -> (
         let index = restore(&mut cluster, &stored.join(source)).await;
         assert!(index > std::mem::replace(&mut above, index) + 1_000, "{source}");
         let client = cluster.client();
-        assert_eq!(
-            (cluster.keys().await, cluster.info().await.format_level),
-            (Vec::new(), format_level.max(1))
-        );
+        assert_eq!((cluster.keys().await, cluster.info().await.format_level), (Vec::new(), FORMAT_LEVEL_MIN));
         let backends = client.list_backends_page(&Default::default(), None).await.unwrap().backends;
         assert_eq!(Some(backends.len() as u64), summary["backends"].as_u64());
         assert!(backends.iter().all(|backend| backend.status == BackendStatus::Terminated));
@@ -122,26 +122,32 @@ async fn the_backup_of_934b95c1_is_restored() {
 #[tokio::test]
 async fn the_backup_of_d4d9bae2_is_restored_with_its_alarm_versions_and_files() {
     let (cluster, holds) = assert_restores("d4d9bae2", 3, &["backup"]).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_4).await;
 }
 
 #[tokio::test]
 async fn the_backup_of_053163a7_is_restored_with_its_alarm_versions_and_files() {
     let (cluster, holds) = assert_restores("053163a7", 4, &["backup"]).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_5).await;
 }
 
 #[tokio::test]
 async fn the_backup_of_b5cf8d44_is_restored_with_its_alarm_versions_and_files() {
     let (cluster, holds) = assert_restores("b5cf8d44", 5, &["backup"]).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_6).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_6).await;
+}
+
+#[tokio::test]
+async fn the_backup_of_9b460cc2_is_restored_with_its_alarm_versions_and_files() {
+    let (cluster, holds) = assert_restores("9b460cc2", 6, &["backup"]).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_7).await;
 }
 
 async fn get(cluster: &Cluster, path: &str) -> Value {
     cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.ok()
 }
 
-async fn assert_has_records_of_level_3(cluster: &Cluster, holds: &Value, saves: &ReleasedSaves) {
+async fn assert_has_alarm_versions_and_files(cluster: &Cluster, holds: &Value, saves: &ReleasedSaves) {
     assert_eq!(get(cluster, "templates").await, holds["templates"]);
     let holds = &holds["files"];
     let versions = get(cluster, "templates/job/versions").await;
@@ -201,6 +207,20 @@ pub(super) async fn start_on(
     peer_ports: &Value,
     plan: ClusterBuilder,
 ) -> Cluster {
+    let mut cluster = prepare_on(commit, archive, peer_ports, plan).await;
+    cluster.controllers.iter_mut().for_each(|controller| controller.start());
+    cluster.wait_controllers().await;
+    assert_eq!(cluster.info().await.format_level, FORMAT_LEVEL_MIN);
+    cluster
+}
+
+/// As [`start_on`], but the controllers do not run yet.
+pub(super) async fn prepare_on(
+    commit: &str,
+    archive: &str,
+    peer_ports: &Value,
+    plan: ClusterBuilder,
+) -> Cluster {
     // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
     // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
@@ -218,9 +238,7 @@ pub(super) async fn start_on(
         if files.exists() {
             controller.set_flag("--files-dir", files.to_str().unwrap());
         }
-        controller.start();
     }
-    cluster.wait_controllers().await;
     cluster
 }
 
@@ -231,9 +249,8 @@ fn lasting(keys: Vec<KeyInfo>) -> Vec<KeyInfo> {
 #[tokio::test]
 async fn the_data_directories_of_934b95c1_continue_with_their_templates_and_key_urls() {
     let (mut cluster, holds) = continued("934b95c1", Cluster::builder().waiting()).await;
-    assert_eq!(cluster.info().await.format_level, 2);
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
-    raise_level(&cluster, 3).await;
+    assert_equal_checksums(&cluster).await;
 }
 
 #[tokio::test]
@@ -241,11 +258,9 @@ async fn the_data_directories_of_d4d9bae2_continue_with_their_alarm_versions_and
     let store = ReleasedStore::unpack("d4d9bae2");
     let (mut cluster, holds) =
         continued("d4d9bae2", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
-    assert_eq!(cluster.info().await.format_level, 3);
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
-    raise_level(&cluster, 4).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_4).await;
+    assert_equal_checksums(&cluster).await;
     assert_keys_wake(cluster).await;
 }
 
@@ -254,14 +269,13 @@ async fn the_data_directories_of_053163a7_continue_with_their_alarm_versions_and
     let store = ReleasedStore::unpack("053163a7");
     let (mut cluster, mut holds) =
         continued("053163a7", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
-    assert_eq!(cluster.info().await.format_level, 4);
     // The keys with this ttl were renewed once more between their listing and the controllers' stop.
     for key in holds["keys"].as_array_mut().unwrap().iter_mut().filter(|key| key["ttl_ms"] == 20_000) {
         key["expires_at"] = 1_798_842_662_979_u64.into();
     }
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
-    raise_level(&cluster, 5).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_5).await;
+    assert_equal_checksums(&cluster).await;
     assert_keys_wake(cluster).await;
 }
 
@@ -270,17 +284,21 @@ async fn the_data_directories_of_b5cf8d44_continue_with_their_alarm_versions_and
     let store = ReleasedStore::unpack("b5cf8d44");
     let (mut cluster, holds) =
         continued("b5cf8d44", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
-    assert_eq!(cluster.info().await.format_level, 5);
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
-    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_6).await;
-    raise_level(&cluster, 6).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_6).await;
+    assert_equal_checksums(&cluster).await;
     assert_keys_wake(cluster).await;
 }
 
-async fn raise_level(cluster: &Cluster, level: u32) {
-    json(&["--controller", &cluster.url(0), "cluster", "format-level", &level.to_string()]).await;
-    crate::members::assert_equal_checksums(cluster).await;
-    assert_eq!(cluster.info().await.format_level, level);
+#[tokio::test]
+async fn the_data_directories_of_9b460cc2_continue_with_their_alarm_versions_and_files() {
+    let store = ReleasedStore::unpack("9b460cc2");
+    let (mut cluster, holds) =
+        continued("9b460cc2", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
+    assert_has_keys_and_key_urls(&mut cluster, &holds).await;
+    assert_has_alarm_versions_and_files(&cluster, &holds, &SAVES_OF_0_7).await;
+    assert_equal_checksums(&cluster).await;
+    assert_keys_wake(cluster).await;
 }
 
 async fn assert_has_keys_and_key_urls(cluster: &mut Cluster, holds: &Value) {
@@ -321,12 +339,7 @@ async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
     let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
     assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));
     cluster.wait_status(holds["ended"].as_str().unwrap(), BackendStatus::Terminated).await;
-    assert_eq!(cluster.info().await.format_level, 1);
-    json(&["--controller", &cluster.url(0), "cluster", "format-level", "2"]).await;
-    crate::members::assert_equal_checksums(&cluster).await;
-    // That commit did not show the ttl of a backend's key.
-    let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
-    assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));
+    assert_equal_checksums(&cluster).await;
 }
 
 #[tokio::test]

@@ -21,6 +21,8 @@ const STORE_OF_0_5: BuiltInStore =
     BuiltInStore { commit: "053163a7", acme: "1-13-1798842712909", twin: "1-36-1798842711903" };
 const STORE_OF_0_6: BuiltInStore =
     BuiltInStore { commit: "b5cf8d44", acme: "1-16-1799070956140", twin: "1-30-1799070955203" };
+const STORE_OF_0_7: BuiltInStore =
+    BuiltInStore { commit: "9b460cc2", acme: "1-13-1799431447376", twin: "1-31-1799431446205" };
 
 pub(super) fn plan() -> ClusterBuilder {
     Cluster::builder().waiting().name("localhost:9090").built_in_files()
@@ -68,6 +70,11 @@ async fn each_copy_and_the_files_backup_of_b5cf8d44_export_both_keys() {
     assert_each_directory_exports(&STORE_OF_0_6).await;
 }
 
+#[tokio::test]
+async fn each_copy_and_the_files_backup_of_9b460cc2_export_both_keys() {
+    assert_each_directory_exports(&STORE_OF_0_7).await;
+}
+
 async fn assert_each_directory_exports(release: &BuiltInStore) {
     let parent = tempfile::tempdir().unwrap();
     let stored = unpack_archive(&fixture(release.commit, "built-in.tar.xz"), parent.path());
@@ -84,6 +91,11 @@ async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpo
 #[tokio::test]
 async fn the_built_in_store_of_b5cf8d44_continues_with_its_host_variable_checkpoint_fork_and_backup() {
     assert_continues(&STORE_OF_0_6).await;
+}
+
+#[tokio::test]
+async fn the_built_in_store_of_9b460cc2_continues_with_its_host_variable_checkpoint_fork_and_backup() {
+    assert_continues(&STORE_OF_0_7).await;
 }
 
 async fn assert_continues(release: &BuiltInStore) {
@@ -120,6 +132,11 @@ async fn a_cluster_is_restored_from_the_files_backup_of_053163a7_alone() {
 #[tokio::test]
 async fn a_cluster_is_restored_from_the_files_backup_of_b5cf8d44_alone() {
     assert_restores(&STORE_OF_0_6).await;
+}
+
+#[tokio::test]
+async fn a_cluster_is_restored_from_the_files_backup_of_9b460cc2_alone() {
+    assert_restores(&STORE_OF_0_7).await;
 }
 
 async fn assert_restores(release: &BuiltInStore) {

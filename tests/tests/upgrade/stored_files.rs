@@ -49,6 +49,14 @@ pub(super) const SAVES_OF_0_6: ReleasedSaves = ReleasedSaves {
     stored_at: "@2027-01-04 13:56:00",
 };
 
+pub(super) const SAVES_OF_0_7: ReleasedSaves = ReleasedSaves {
+    commit: "9b460cc2",
+    tree: ["1-55-1799431456597", "1-62-1799431456992"],
+    copy: "1-80-1799431458455",
+    gone: ["1-70-1799431457381", "1-77-1799431457745"],
+    stored_at: "@2027-01-08 18:05:00",
+};
+
 /// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another
 /// checkout.
 pub(super) struct ReleasedStore {
@@ -164,6 +172,11 @@ async fn every_save_of_053163a7_is_exported_whole() {
 #[tokio::test]
 async fn every_save_of_b5cf8d44_is_exported_whole() {
     assert_exports(&SAVES_OF_0_6).await;
+}
+
+#[tokio::test]
+async fn every_save_of_9b460cc2_is_exported_whole() {
+    assert_exports(&SAVES_OF_0_7).await;
 }
 
 async fn assert_exports(saves: &ReleasedSaves) {

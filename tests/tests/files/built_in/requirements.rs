@@ -1,18 +1,17 @@
-//! The store needs format level 4 and a directory on every voter, and says so.
+//! The store needs a directory on every voter, and says so.
 
 use super::copies::{STORE, plan};
 use crate::backup::restore;
 use crate::files::site::Site;
-use holdfast_api::files::FilesStores;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 use std::fs;
 use std::process::Command;
 
-/// Its backup has format level 3.
+/// Its backup records neither the voters nor their directories.
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/d4d9bae2/stored.tar.xz");
 
 #[tokio::test]
-async fn a_cluster_at_format_level_3_refuses_the_store_until_the_level_is_raised() {
+async fn a_cluster_from_before_the_built_in_store_gets_it_after_a_restore() {
     let mut site = Site { cluster: Cluster::builder().controllers(1).files_dirs().start().await };
     let stored = tempfile::tempdir().unwrap();
     assert!(Command::new("tar").args(["-xf", RELEASED]).current_dir(&stored).status().unwrap().success());
@@ -21,21 +20,8 @@ async fn a_cluster_at_format_level_3_refuses_the_store_until_the_level_is_raised
     fs::remove_dir_all(site.cluster.controllers[0].files_dir()).unwrap();
     restore(&mut site.cluster, &stored.path().join("backup")).await;
     site.cluster.wait_controller(0).await;
-    assert_eq!(site.cluster.info().await.format_level, 3);
-
-    let refusal = site.get("files/objects?folder=owners").await;
-    assert!(!refusal.status.is_success() && refusal.text.contains("format level 4"), "{refusal:?}");
     site.cluster.drones[0].set_flag("--files-store", STORE);
     site.cluster.restart_drone(0);
-    wait_slowly("the drone reports why it cannot use the store", LONG, async || {
-        let FilesStores { stores } = site.get("files/stores").await.success()?;
-        let store = stores.iter().find(|store| store.url == STORE && store.epoch.is_none());
-        let problem = store.and_then(|store| store.problem.as_deref()).unwrap_or_default();
-        if problem.contains("format level 4") { Ok(()) } else { Err(format!("{stores:?}")) }
-    })
-    .await;
-
-    site.holdfast(&["cluster", "format-level", "4"], 0).await;
     wait_slowly("the store can be listed", LONG, async || {
         let listing = site.get("files/objects?folder=owners").await;
         if listing.status.is_success() { Ok(()) } else { Err(listing) }
