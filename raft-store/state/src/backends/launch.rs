@@ -140,11 +140,6 @@ impl Launch {
         }
     }
 
-    /// The lowest format level at which a caller may ask for these options.
-    pub fn required_level(options: &RunOptions) -> u32 {
-        options.level()
-    }
-
     /// The format of saves that a drone must read to honour its `files`.
     pub fn files_format(&self) -> SaveFormat {
         self.options.files.as_ref().map_or(SaveFormat::V1, FilesConfig::needed_format)

@@ -1,7 +1,6 @@
 //! The record of a template, and the counts of the bounded tables that refer to templates and keys.
 
 use crate::backends::Launch;
-use crate::entry::Extensible;
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
@@ -49,11 +48,6 @@ pub struct Template {
 }
 
 impl Template {
-    /// The lowest format level at which a caller may store it.
-    pub fn required_level(&self) -> u32 {
-        self.level().max(self.launch.level())
-    }
-
     /// This version for a key that is pinned to it, with the restrictions of the `current` one. Starts and proxies read
     /// `namespaces` and `allowed_origins` from the current version in any case.
     #[must_use]
