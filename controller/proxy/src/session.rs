@@ -20,7 +20,6 @@ use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
-use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::message;
 use holdfast_api::proxy::{
     HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest, TokenHolder,
@@ -189,11 +188,6 @@ impl Session {
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
-        if !handshake.certificates
-            && let Some(certificates) = &self.proxy.certificates
-        {
-            certificates.expect_none();
-        }
         let updated = Notify::new();
         let (sink, stream) = socket.split();
         let (latest_probe, probes) = watch::channel(0);
@@ -201,8 +195,8 @@ impl Session {
         let reply = |found| drop(latest_reach.send_replace(frame(&MessageFromProxy::Reach(found))));
         let (diagnostics, queued) = mpsc::channel(DIAGNOSTICS_MAX);
         tokio::select! {
-            end = self.write(sink, reach, interfaces, queued, handshake.closes) => end.into(),
-            never = self.report_undelivered(&diagnostics), if handshake.undelivered => match never {},
+            end = self.write(sink, reach, interfaces, queued) => end.into(),
+            never = self.report_undelivered(&diagnostics) => match never {},
             never = follow_interfaces(latest_interfaces) => match never {},
             never = self.report_certificates(&diagnostics, &updated) => match never {},
             end = self.read(stream, latest_probe, &diagnostics, &updated) => end.into(),
@@ -211,14 +205,12 @@ impl Session {
         }
     }
 
-    /// `closes` is what the controller has announced.
     async fn write(
         &self,
         mut sink: SplitSink<Socket, Message>,
         mut reach: watch::Receiver<Option<Message>>,
         mut interfaces: watch::Receiver<BTreeSet<IpAddr>>,
         mut diagnostics: mpsc::Receiver<MessageFromProxy>,
-        closes: bool,
     ) -> SocketError {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -238,7 +230,7 @@ impl Session {
                     let addresses = interfaces.borrow_and_update().clone();
                     frames.extend(frame(&MessageFromProxy::Interfaces(addresses)));
                 }
-                _ = reports.tick(), if closes && unreported.is_empty() => {
+                _ = reports.tick(), if unreported.is_empty() => {
                     unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
                 }
                 // One message in each round, so that questions do not wait for a long report.
@@ -260,13 +252,8 @@ impl Session {
             frames.extend(requests.filter_map(|request| frame(&MessageFromProxy::SaveRequest(request))));
             let questions = self.proxy.routes().take_questions();
             for token in questions {
-                if !closes && Question::parse(&token).is_some_and(|question| question.verb == Verb::Find) {
-                    // This controller would take it for an unknown token.
-                    self.proxy.routes().answered(&token, Err(Own::NoController), self.proxy.now_ms());
-                } else {
-                    let token = token.as_ref().to_owned();
-                    frames.extend(frame(&MessageFromProxy::RouteInfoRequest(RouteInfoRequest { token })));
-                }
+                let token = token.as_ref().to_owned();
+                frames.extend(frame(&MessageFromProxy::RouteInfoRequest(RouteInfoRequest { token })));
             }
             if let Err(error) = send(&mut sink, frames).await {
                 return error;

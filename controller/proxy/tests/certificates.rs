@@ -59,7 +59,7 @@ struct Site {
 impl Site {
     async fn new() -> Self {
         let controller = Controller::start().await;
-        controller.announce_certificates();
+        controller.withhold_certificates();
         let fallback = issue("proxy", "*.c.example", SystemTime::now() + HOUR);
         let file = NamedTempFile::new().unwrap();
         std::fs::write(&file, pem(&fallback)).unwrap();

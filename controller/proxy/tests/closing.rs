@@ -74,15 +74,14 @@ async fn a_websocket_is_reported_to_the_next_controller_and_closed() {
     }
     let next = first.another().await;
     next.set_ready(false);
-    first.set_released();
     let proxy = start_with(&[&first, &next], limits(), &[]).await;
     let mut ann = open_websocket(proxy.address(), "ann").await;
     let mut bob = open_websocket(proxy.address(), "bob").await;
-    assert!(first.reports().is_empty());
-    next.set_current();
     next.set_ready(true);
     drop(first);
-    until("a report", async || next.reports().iter().any(|report| report.contains(&holder("bob")))).await;
+    until("the next session", async || next.sessions() > 0).await;
+    let earlier = next.reports().len();
+    until("a report", async || next.reports()[earlier..].iter().any(|it| it.contains(&holder("bob")))).await;
     revoke(&next, "bob");
     assert!(!matches!(timeout(WAIT_MAX, bob.next()).await.expect("an end"), Some(Ok(_))));
     assert!(is_echoed(&mut ann, "hello").await);

@@ -1,7 +1,6 @@
 //! Requests that come before their backend is ready, or after its end.
 
 use crate::common::*;
-use holdfast_api::key_url::Verb;
 use holdfast_api::proxy::{MessageToProxy, RouteInfo};
 use holdfast_proxy::{Config, Limits};
 use serde_json::json;
@@ -89,7 +88,6 @@ async fn a_token_without_a_route_is_told_why() {
         (Some("expired"), 410, "this address has expired", "This address has expired"),
         (Some("revoked"), 410, "this address was revoked", "Your access was revoked"),
         (Some("ended"), 410, "this session has ended, or has failed to start", "This session has ended"),
-        // A released controller.
         (None, 410, "this session has ended, or its address is not valid", "This address does not work"),
     ] {
         let answer = reason
@@ -135,19 +133,4 @@ async fn a_route_of_another_cluster_is_refused() {
         let by_key = key::send(&proxy, "GET /", &[key::BEARER]).await;
         assert_eq!([by_path.status, by_key.status], [status; 2], "{cluster}");
     }
-}
-
-#[tokio::test]
-async fn a_released_controller_is_not_asked_for_a_key_that_must_not_wake() {
-    let (controller, backend) = (Controller::start().await, echo().await);
-    controller.set_released();
-    key::set_origins(&controller, backend.address, &[]);
-    let proxy = start(&controller).await;
-    let no_wake = [key::BEARER, "x-holdfast-wake: no\r\n"];
-    let refused = key::send(&proxy, "GET /", &no_wake).await;
-    assert_eq!((refused.status, refused.header("x-holdfast-error")), (503, Some("not_sent")));
-    assert_eq!(key::send(&proxy, "GET /", &[key::BEARER]).await.status, 200);
-    assert_eq!(key::send(&proxy, "GET /", &no_wake).await.status, 200, "the route is known by now");
-    let asked = [Verb::Find, Verb::Start].map(|verb| controller.questions(&key::asks(verb, "T0KEN")));
-    assert_eq!(asked, [0, 1]);
 }

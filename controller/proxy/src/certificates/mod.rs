@@ -55,11 +55,6 @@ impl Certificates {
         }
     }
 
-    /// Ends the wait of handshakes, since the controller will send no certificates.
-    pub(crate) fn expect_none(&self) {
-        self.table.send_modify(|table| table.is_loaded = true);
-    }
-
     pub(crate) fn is_loaded(&self) -> bool {
         self.table.borrow().is_loaded
     }

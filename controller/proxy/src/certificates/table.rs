@@ -47,7 +47,7 @@ pub(super) struct CertificateTable {
     /// Why the latest certificate of a name cannot be used. The previous one stays.
     pub(super) unusable: BTreeMap<String, String>,
     pub(super) cursor: Option<String>,
-    /// Whether a controller has sent everything once, or has nothing to send.
+    /// Whether a controller has sent everything once.
     pub(super) is_loaded: bool,
 }
 

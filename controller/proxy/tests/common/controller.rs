@@ -5,7 +5,7 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use holdfast_api::certificates_socket::CertificateReport;
+use holdfast_api::certificates_socket::{CertificateReport, CertificateUpdate};
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_api::key_url::Question;
@@ -26,9 +26,8 @@ pub struct FakeCluster {
     /// The response for each token. Tokens that are not in here are held until they are, but not host names.
     routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
-    /// Whether new sessions announce `closes`.
-    closes: AtomicBool,
-    certificates: AtomicBool,
+    /// Otherwise a new session is told at once that the cluster has no certificates.
+    withholds_certificates: AtomicBool,
     /// The URLs of the members. Their number is also the version of the membership.
     members: Mutex<Vec<String>>,
     leader: Mutex<Option<String>>,
@@ -75,8 +74,7 @@ impl Controller {
             members: Mutex::default(),
             leader: Mutex::default(),
             listings: AtomicUsize::new(0),
-            closes: AtomicBool::new(true),
-            certificates: AtomicBool::new(false),
+            withholds_certificates: AtomicBool::new(false),
             to_proxies,
         }))
         .await
@@ -175,19 +173,9 @@ impl Controller {
         self.is_ready.store(is_ready, Ordering::Relaxed);
     }
 
-    /// Makes the next sessions those of a controller of version 0.3.
-    pub fn set_released(&self) {
-        self.shared.closes.store(false, Ordering::Relaxed);
-    }
-
-    /// Undoes [`Self::set_released`].
-    pub fn set_current(&self) {
-        self.shared.closes.store(true, Ordering::Relaxed);
-    }
-
-    /// Makes the next sessions promise certificates, which the test must push.
-    pub fn announce_certificates(&self) {
-        self.shared.certificates.store(true, Ordering::Relaxed);
+    /// Makes the next sessions get only the certificates that the test pushes.
+    pub fn withhold_certificates(&self) {
+        self.shared.withholds_certificates.store(true, Ordering::Relaxed);
     }
 
     pub fn certificate_reports(&self) -> Vec<CertificateReport> {
@@ -273,19 +261,24 @@ async fn serve(app: &App, mut socket: WebSocket) {
         lease: None,
         max_ttl_ms: None,
         resumed: false,
-        parts: false,
-        conditions: false,
-        files: false,
-        alarms: false,
-        addresses: false,
+        parts: true,
+        conditions: true,
+        files: true,
+        alarms: true,
+        addresses: true,
         undelivered: true,
-        small_saves: false,
-        reports: false,
-        certificates: app.shared.certificates.load(Ordering::Relaxed),
-        closes: app.shared.closes.load(Ordering::Relaxed),
+        small_saves: true,
+        reports: true,
+        certificates: true,
+        closes: true,
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();
+    if handshake.certificates && !app.shared.withholds_certificates.load(Ordering::Relaxed) {
+        let none = CertificateUpdate { restarts: true, cursor: Some("0".into()), ..Default::default() };
+        let text = serde_json::to_string(&MessageToProxy::Certificates(none)).unwrap();
+        socket.send(Message::text(text)).await.unwrap();
+    }
     app.sessions.fetch_add(1, Ordering::Relaxed);
     let mut asked: Vec<String> = Vec::new();
     loop {
