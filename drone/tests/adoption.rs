@@ -47,8 +47,7 @@ pub(crate) async fn with_backend(
 /// Passes over states that are reported once more, until the backend's end.
 pub(crate) async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
     loop {
-        let event = conn.event().await;
-        assert_eq!((event.backend_id.as_str(), event.token), (backend, Some(TOKEN)));
+        let event = soon("an event", conn.next_event_of(backend)).await;
         if event.state.status() == BackendStatus::Terminated {
             return event.state;
         }

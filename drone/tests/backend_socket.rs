@@ -277,12 +277,6 @@ async fn a_change_of_the_alarm_is_repeated_with_its_sequence_until_it_is_decided
     let second = reply(&mut conn, Err(AlarmFailure::NotHolder)).await;
     assert!(matches!(second, AlarmAction::Change { sequence: later, time: None } if later > sequence));
     assert_eq!(puppet.response("delete").await.1["kind"], "not_holder");
-
-    fake.set(|setting| setting.knows_alarms = false);
-    conn.drop_it();
-    let _conn = fake.conn().await;
-    let (status, body) = puppet.ask("GET /alarm").await;
-    assert!(status == 409 && body["message"].as_str().unwrap().contains("upgrade"), "{body}");
 }
 
 #[tokio::test]

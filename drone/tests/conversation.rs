@@ -41,14 +41,6 @@ async fn from_handshake_to_terminated() {
     let backend = "ba-whole-life";
     let script = "env; trap 'exit 3' TERM; echo up; while :; do sleep 0.02; done";
     conn.spawn(backend, script).await;
-    let acknowledged = conn
-        .until("an acknowledgement", |message| match message {
-            MessageFromDrone::AckAction { action_id } => Some(action_id),
-            MessageFromDrone::BackendEvent(event) => panic!("{event:?} before the acknowledgement"),
-            _ => None,
-        })
-        .await;
-    assert_eq!(acknowledged, "spawn-ba-whole-life");
     conn.expect(backend, BackendStatus::Loading).await;
     conn.expect(backend, BackendStatus::Starting).await;
     let address = conn.expect(backend, BackendStatus::Waiting).await.address().unwrap();
@@ -113,11 +105,16 @@ async fn from_handshake_to_terminated() {
 async fn events_are_repeated_until_acknowledged_also_over_a_new_session() {
     let (mut fake, _dir, _drone, mut conn) = connected(long_lease()).await;
     conn.acknowledge = false;
-    conn.spawn("ba-repeat", FOREVER).await;
+    let now = conn.heartbeat().await;
     let mut sent = Vec::new();
-    for status in [BackendStatus::Loading, BackendStatus::Starting, BackendStatus::Waiting] {
+    // A refused spawn has exactly one event, whereas the states of a start are grouped by their timing.
+    for backend in ["ba-repeat-1", "ba-repeat-2", "ba-repeat-3"] {
+        let mut spawn = conn.spawn_action("", now);
+        let Action::Spawn { executable, .. } = &mut spawn else { unreachable!() };
+        *executable = serde_json::json!({});
+        conn.act(backend, backend, spawn);
         let event = conn.event().await;
-        assert_eq!(event.state.status(), status);
+        assert_eq!((event.backend_id.as_str(), event.state.status()), (backend, BackendStatus::Terminated));
         sent.push(event);
     }
     // Nothing is acknowledged: all again, in order, the same.
@@ -147,20 +144,15 @@ async fn a_spawn_that_comes_too_late_or_from_another_time_is_not_started() {
     let now = conn.heartbeat().await;
     let hour_ms = 3_600_000;
     let script = format!("touch {}/started", dir.path().display());
-    // Of a process whose clock was ahead; of ones that ended before this one started. They may have started it, and
-    // their guards may run it still: nothing is reported, or its key would be free.
-    for (backend, local_time) in
-        [("ba-future", now + hour_ms), ("ba-past", now - 30_000), ("ba-old", now - hour_ms)]
-    {
-        conn.act(backend, backend, conn.spawn_action(&script, local_time));
-        conn.until("an acknowledgement", |message| match message {
-            MessageFromDrone::AckAction { action_id } if action_id == backend => Some(()),
-            MessageFromDrone::BackendEvent(event) => panic!("{event:?}"),
-            _ => None,
-        })
-        .await;
-    }
-    // Past the soft deadline of its own time: reported. (So nothing was reported for the others before.)
+    // Of a process whose clock was ahead. Its guard may run the backend: nothing is reported, or the key would be free.
+    conn.act("ba-future", "ba-future", conn.spawn_action(&script, now + hour_ms));
+    conn.until("an acknowledgement", |message| match message {
+        MessageFromDrone::AckAction { action_id } if action_id == "ba-future" => Some(()),
+        MessageFromDrone::BackendEvent(event) => panic!("{event:?}"),
+        _ => None,
+    })
+    .await;
+    // Past the soft deadline of its own time: reported. (So nothing was reported for the other before.)
     while conn.heartbeat().await < now + 300 {}
     conn.act("a", "ba-late", conn.spawn_action(&script, now));
     assert_eq!(
@@ -522,18 +514,15 @@ fn wrong_use_exits_with_2_and_names_the_flag() {
 
 /// How the states are grouped depends on the machine's speed. `waiting` must come without a later state to carry it.
 #[tokio::test]
-async fn a_controller_that_knows_reports_gets_every_early_state_in_them_and_no_acknowledgement() {
-    let mut fake = Fake::start(long_lease()).await;
-    fake.set(|setting| setting.knows_reports = true);
-    let dir = tempfile::tempdir().unwrap();
-    let (_drone, mut conn) = fake.start_drone(dir.path()).await;
+async fn every_early_state_comes_in_a_report_and_the_spawn_gets_no_acknowledgement() {
+    let (_fake, _dir, _drone, mut conn) = connected(long_lease()).await;
+    conn.splits_reports = false;
     let backend = "ba-joined";
     conn.spawn(backend, FOREVER).await;
     let mut states: Vec<BackendState> = Vec::new();
-    let mut seen = std::collections::BTreeSet::new();
     let address = conn
         .until("the address", |message| match message {
-            MessageFromDrone::BackendReport(report) if seen.insert(report.event.event_id) => {
+            MessageFromDrone::BackendReport(report) => {
                 assert!(report.held_ms > 0, "{report:?}");
                 states.extend(report.states().cloned());
                 report.event.state.address()
@@ -552,7 +541,6 @@ async fn a_controller_that_knows_reports_gets_every_early_state_in_them_and_no_a
 async fn a_drone_that_is_reloaded_first_sends_the_states_that_it_holds() {
     for round in 0..4 {
         let mut fake = Fake::start(long_lease()).await;
-        fake.set(|setting| setting.knows_reports = true);
         let dir = tempfile::tempdir().unwrap();
         let (mut drone, mut conn) = fake.start_drone(dir.path()).await;
         let backend = format!("ba-held-{round}");
@@ -561,8 +549,8 @@ async fn a_drone_that_is_reloaded_first_sends_the_states_that_it_holds() {
         drone.signal(Signal::SIGHUP);
         let mut states = Vec::new();
         while let Some(message) = conn.any_until_gone().await {
-            if let MessageFromDrone::BackendReport(report) = message {
-                states.extend(report.states().cloned());
+            if let MessageFromDrone::BackendEvent(event) = message {
+                states.push(event.state);
             }
         }
         assert_eq!(states.first(), Some(&BackendState::Loading), "{states:?}");

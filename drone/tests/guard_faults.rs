@@ -37,9 +37,9 @@ async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
     // The guard waits for the exec.
     let _leased = leased_program(&program);
     let now = conn.heartbeat().await;
-    let Action::Spawn { key, .. } = conn.spawn_action("", now) else { unreachable!() };
+    let Action::Spawn { key, incarnation, .. } = conn.spawn_action("", now) else { unreachable!() };
     let executable = serde_json::json!({"command": [program]});
-    conn.act("a", backend, Action::Spawn { executable, key, static_token: None, incarnation: None });
+    conn.act("a", backend, Action::Spawn { executable, key, static_token: None, incarnation });
     conn.expect(backend, BackendStatus::Loading).await;
     conn.expect(backend, BackendStatus::Starting).await;
     let guard = soon("the guard has forked init and backend", async {

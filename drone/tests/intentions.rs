@@ -122,7 +122,8 @@ async fn a_spawn_is_acknowledged_or_reported_only_once_it_is_durable() {
         for backend in &names {
             conn.act(backend, backend, conn.spawn_action(FOREVER, now));
         }
-        tokio::time::sleep(Duration::from_micros(rand::random_range(0..20_000))).await;
+        // The drone holds the first report of a start back for 50 ms.
+        tokio::time::sleep(Duration::from_micros(rand::random_range(0..100_000))).await;
         drone.signal(Signal::SIGKILL);
         let mut said = BTreeSet::new();
         while let Some(message) = conn.any_until_gone().await {
@@ -201,6 +202,6 @@ async fn a_spawn_for_another_incarnation_does_nothing() {
         conn.act(backend, backend, spawn);
     }
     // They are read in order.
-    conn.acknowledged("ba-named").await;
+    conn.expect("ba-named", BackendStatus::Loading).await;
     assert!(!dir.path().join("backends/ba-void").exists());
 }

@@ -256,7 +256,7 @@ fn outcome(command: &mut Command) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// As under the systemd unit of version 0.5.
+/// As under a systemd unit that lacks `CAP_NET_ADMIN`.
 fn without_net_admin(command: &Command) -> Command {
     let mut limited = Command::new("setpriv");
     limited.args(["--bounding-set=-net_admin", "--inh-caps=-net_admin"]);
@@ -289,10 +289,5 @@ async fn a_drone_that_cannot_isolate_says_why_and_starts_only_to_keep_running_ba
     conn.problem(|problem| problem.contains("isolated backends") && problem.contains("CAP_NET_ADMIN")).await;
     is_refused(&mut conn, "ba-own-refused", json!({}), "cannot give it a network of its own").await;
     assert_eq!(earlier.eval("1 + 1").await, "2");
-    exit(drone, conn, Signal::SIGHUP).await;
-
-    fake.set(|setting| setting.names_addresses = false);
-    let (drone, mut conn) = start(&mut fake, dir.path(), ON).await;
-    conn.problem(|problem| problem.contains("needs format level 5")).await;
     exit(drone, conn, Signal::SIGTERM).await;
 }

@@ -164,9 +164,11 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
     let (drone, backend) = (Drone::start(&fake.url, dir.path()), "ba-endless-grace");
     let mut conn = fake.conn().await;
     let now = conn.heartbeat().await;
-    let Action::Spawn { executable, key, .. } = conn.spawn_action(script, now) else { unreachable!() };
+    let Action::Spawn { executable, key, incarnation, .. } = conn.spawn_action(script, now) else {
+        unreachable!()
+    };
     let executable = RunOptions { grace_seconds: Some(3), ..RunOptions::default() }.with(executable);
-    conn.act("spawn", backend, Action::Spawn { executable, key, static_token: None, incarnation: None });
+    conn.act("spawn", backend, Action::Spawn { executable, key, static_token: None, incarnation });
     drone.wrote(backend, "up").await;
     conn.act("end", backend, terminate(TerminationKind::Soft));
     // The guard reports the end of the main process meanwhile.

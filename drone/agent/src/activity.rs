@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 
 /// A backend that had a connection is said to be idle after this long without one, in milliseconds.
 pub const IDLE_AFTER_MS: i64 = 2_000;
-/// Backoff for unacknowledged notices. Controllers older than this message never acknowledge it.
+/// Backoff for unacknowledged notices.
 const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
 /// What the last look has found says nothing any more after this long, in milliseconds: looks may hang.
 const POLL_VALID_MS: i64 = 5_000;

@@ -41,20 +41,9 @@ pub enum Verdict {
     Full,
 }
 
-/// Whose time the deadlines of a spawn are in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TimeBase {
-    /// The controller names this process's incarnation.
-    Ours,
-    /// The controller is of a release that names none: it has to be told from the deadlines.
-    Unnamed,
-}
-
 /// Ids that were accepted, and how long they must be remembered.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// Drone time at which this process started, in milliseconds.
-    started_at: i64,
     /// Backend to the `soft_terminate_at` of its spawn.
     accepted: Table<String, i64>,
     /// When an accepted id whose backend is over is forgotten.
@@ -66,24 +55,18 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// For a process that started at this drone time.
-    pub fn new(started_at: i64) -> Self {
-        Self { started_at, ..Self::default() }
-    }
-
-    /// Judges a spawn, and remembers the id if it is to be started. `lease` is its key's, if it is known.
+    /// Judges a spawn for this incarnation, and remembers the id if it is to be started. `lease` is its key's, if it is known.
     pub fn judge(
         &mut self,
         backend: &str,
         deadlines: Deadlines,
-        base: TimeBase,
         lease: Option<LeaseConfig>,
         now_ms: i64,
     ) -> Verdict {
         if self.accepted.contains(backend) {
             return Verdict::Repeated;
         }
-        if !self.is_of_our_time(deadlines, base, lease, now_ms) {
+        if !is_of_our_time(deadlines, lease, now_ms) {
             return Verdict::NotOurTime;
         }
         if now_ms >= deadlines.soft_terminate_at {
@@ -97,30 +80,6 @@ impl Admission {
         }
         self.accepted.insert(backend.to_owned(), deadlines.soft_terminate_at);
         Verdict::Start
-    }
-
-    fn is_of_our_time(
-        &self,
-        deadlines: Deadlines,
-        base: TimeBase,
-        lease: Option<LeaseConfig>,
-        now_ms: i64,
-    ) -> bool {
-        let ordered = deadlines.renew_at < deadlines.soft_terminate_at
-            && deadlines.soft_terminate_at < deadlines.hard_terminate_at;
-        let acquired_at =
-            lease.map(|lease| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms));
-        let derived = match (base, acquired_at) {
-            // A resent spawn counts from its acquisition, which may precede our start but is in the past.
-            (TimeBase::Ours, Some(acquired_at)) => acquired_at <= now_ms,
-            (TimeBase::Ours, None) => true,
-            // An acquisition counts from the `local_time` of a heartbeat, which lies between the start and now. A spawn
-            // that was meant for an earlier process, whose clock was ahead of this one's, does not.
-            (TimeBase::Unnamed, Some(acquired_at)) => (self.started_at..=now_ms).contains(&acquired_at),
-            // Without the cluster's lease no one can tell whose time a late one is of.
-            (TimeBase::Unnamed, None) => now_ms < deadlines.soft_terminate_at,
-        };
-        ordered && derived
     }
 
     /// Remembers a request to end an unknown backend until no earlier spawn of it can still be started.
@@ -180,6 +139,16 @@ impl Admission {
     }
 }
 
+/// Whether the deadlines count from a past moment. That may precede the start of this process, since a resent
+/// spawn counts from its acquisition.
+fn is_of_our_time(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
+    let acquired_at =
+        |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);
+    deadlines.renew_at < deadlines.soft_terminate_at
+        && deadlines.soft_terminate_at < deadlines.hard_terminate_at
+        && lease.is_none_or(|lease| acquired_at(lease) <= now_ms)
+}
+
 /// The latest soft deadline of any spawn whose key is already acquired, and so counts from a past heartbeat.
 fn latest_soft_terminate_at(lease: Option<LeaseConfig>, now_ms: i64) -> i64 {
     now_ms.saturating_add_unsigned(lease.map_or(EXPIRY_MS_MAX, |lease| lease.soft_terminate_ms))
@@ -189,75 +158,40 @@ fn latest_soft_terminate_at(lease: Option<LeaseConfig>, now_ms: i64) -> i64 {
 mod tests {
     use super::*;
 
-    const UNNAMED: TimeBase = TimeBase::Unnamed;
-
     fn lease() -> LeaseConfig {
         LeaseConfig::default()
     }
 
     #[test]
     fn a_repeated_spawn_is_known_even_after_the_backend_has_ended() {
-        let mut admission = Admission::new(0);
+        let mut admission = Admission::default();
         let deadlines = lease().deadlines(1_000);
-        assert_eq!(admission.judge("ba", deadlines, UNNAMED, Some(lease()), 2_000), Verdict::Start);
-        assert_eq!(admission.judge("ba", deadlines, UNNAMED, Some(lease()), 2_001), Verdict::Repeated);
+        assert_eq!(admission.judge("ba", deadlines, Some(lease()), 2_000), Verdict::Start);
+        assert_eq!(admission.judge("ba", deadlines, Some(lease()), 2_001), Verdict::Repeated);
         admission.finished("ba");
         admission.tidy(40_999);
-        assert_eq!(admission.judge("ba", deadlines, UNNAMED, Some(lease()), 40_999), Verdict::Repeated);
+        assert_eq!(admission.judge("ba", deadlines, Some(lease()), 40_999), Verdict::Repeated);
         admission.tidy(41_000);
-        assert_eq!(admission.judge("ba", deadlines, UNNAMED, Some(lease()), 41_000), Verdict::TooLate);
+        assert_eq!(admission.judge("ba", deadlines, Some(lease()), 41_000), Verdict::TooLate);
         assert!(admission.accepted.is_empty());
     }
 
     #[test]
     fn a_running_backend_is_remembered_past_the_first_deadline() {
-        let mut admission = Admission::new(0);
-        admission.judge("ba", lease().deadlines(0), UNNAMED, None, 0);
+        let mut admission = Admission::default();
+        admission.judge("ba", lease().deadlines(0), None, 0);
         admission.tidy(1_000_000);
-        assert_eq!(admission.judge("ba", lease().deadlines(0), UNNAMED, None, 1_000_000), Verdict::Repeated);
-    }
-
-    #[test]
-    fn a_spawn_of_another_process_time_is_refused() {
-        let mut admission = Admission::new(5_000);
-        // The earlier process's clock was an hour ahead, or its heartbeat lies before our start.
-        for base in [3_600_000, 4_999] {
-            let deadlines = lease().deadlines(base);
-            assert_eq!(admission.judge("ba", deadlines, UNNAMED, Some(lease()), 6_000), Verdict::NotOurTime);
-        }
-        assert_eq!(
-            admission.judge("ba", lease().deadlines(5_000), UNNAMED, Some(lease()), 6_000),
-            Verdict::Start
-        );
-    }
-
-    #[test]
-    fn a_late_spawn_of_another_process_time_is_not_called_too_late() {
-        let mut admission = Admission::new(100_000);
-        let now = 200_000;
-        for (base, lease_known, verdict) in [
-            // An earlier process may have started it, and had its key renewed since.
-            (99_999, Some(lease()), Verdict::NotOurTime),
-            (100_000, Some(lease()), Verdict::TooLate),
-            (100_000, None, Verdict::NotOurTime),
-        ] {
-            assert_eq!(
-                admission.judge("ba", lease().deadlines(base), UNNAMED, lease_known, now),
-                verdict,
-                "{base}"
-            );
-        }
+        assert_eq!(admission.judge("ba", lease().deadlines(0), None, 1_000_000), Verdict::Repeated);
     }
 
     #[test]
     fn a_backend_that_was_to_end_before_its_spawn_was_taken_is_not_started() {
-        let mut admission = Admission::new(0);
+        let mut admission = Admission::default();
         let deadlines = lease().deadlines(1_000);
         let reason = TerminationReason::External;
         assert!(admission.end_first("ba", reason, Some(lease()), 2_000));
-        let verdict = |admission: &mut Admission, now_ms| {
-            admission.judge("ba", deadlines, UNNAMED, Some(lease()), now_ms)
-        };
+        let verdict =
+            |admission: &mut Admission, now_ms| admission.judge("ba", deadlines, Some(lease()), now_ms);
         assert_eq!(verdict(&mut admission, 2_001), Verdict::Ended(reason));
         admission.tidy(40_999);
         assert_eq!(verdict(&mut admission, 40_999), Verdict::Ended(reason), "it is still in time");
@@ -266,19 +200,19 @@ mod tests {
         assert_eq!(verdict(&mut admission, 42_000), Verdict::TooLate);
         // One of another process's time is left alone all the same.
         assert!(admission.end_first("bb", reason, Some(lease()), 50_000));
-        let deadlines = lease().deadlines(-1);
-        assert_eq!(admission.judge("bb", deadlines, UNNAMED, Some(lease()), 50_000), Verdict::NotOurTime);
+        let deadlines = lease().deadlines(50_001);
+        assert_eq!(admission.judge("bb", deadlines, Some(lease()), 50_000), Verdict::NotOurTime);
         // What is here ends by itself.
-        assert_eq!(admission.judge("bc", lease().deadlines(50_000), UNNAMED, None, 50_000), Verdict::Start);
+        assert_eq!(admission.judge("bc", lease().deadlines(50_000), None, 50_000), Verdict::Start);
         assert!(admission.end_first("bc", reason, None, 50_001));
         assert!(!admission.ended.contains("bc"));
     }
 
     #[test]
-    fn a_spawn_for_this_incarnation_may_have_been_acquired_before_its_start() {
-        let mut admission = Admission::new(5_000);
+    fn a_spawn_may_have_been_acquired_at_any_time_in_the_past() {
+        let mut admission = Admission::default();
         let mut judge = |backend: &str, base, now_ms| {
-            admission.judge(backend, lease().deadlines(base), TimeBase::Ours, Some(lease()), now_ms)
+            admission.judge(backend, lease().deadlines(base), Some(lease()), now_ms)
         };
         assert_eq!(judge("ba", 1_000, 6_000), Verdict::Start);
         assert_eq!(judge("bb", 6_001, 6_000), Verdict::NotOurTime, "no acquisition lies ahead");
@@ -288,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_number_of_ends_that_came_first_is_bounded() {
-        let mut admission = Admission::new(0);
+        let mut admission = Admission::default();
         let mut end =
             |n: usize| admission.end_first(&format!("ba-{n}"), TerminationReason::External, None, 1);
         assert!((0..BACKENDS_MAX).all(&mut end));
@@ -298,13 +232,10 @@ mod tests {
 
     #[test]
     fn the_number_of_backends_is_bounded() {
-        let mut admission = Admission::new(0);
+        let mut admission = Admission::default();
         for i in 0..BACKENDS_MAX {
-            assert_eq!(
-                admission.judge(&format!("ba-{i}"), lease().deadlines(0), UNNAMED, None, 1),
-                Verdict::Start
-            );
+            assert_eq!(admission.judge(&format!("ba-{i}"), lease().deadlines(0), None, 1), Verdict::Start);
         }
-        assert_eq!(admission.judge("one-more", lease().deadlines(0), UNNAMED, None, 1), Verdict::Full);
+        assert_eq!(admission.judge("one-more", lease().deadlines(0), None, 1), Verdict::Full);
     }
 }

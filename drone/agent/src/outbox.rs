@@ -1,7 +1,7 @@
 //! State reports that no controller has acknowledged yet. Pure: the caller brings the time and sends.
 //!
-//! If the controller knows [`BackendReport`], a state below `ready` is held back for up to [`HOLD_MS`], and the backend's next
-//! states join its report. So a quick start takes one message and one acknowledgement.
+//! A state below `ready` is held back for up to [`HOLD_MS`], and the backend's next states join its
+//! [`BackendReport`]. So a quick start takes one message and one acknowledgement.
 //!
 //! Invariants:
 //!
@@ -15,9 +15,7 @@
 //!    always means overload, to which repetitions add.
 
 use crate::tables::{Schedule, Table};
-use holdfast_api::drone::{
-    BackendEvent, BackendReport, ControllerHandshake, EARLIER_STATES_MAX, MessageFromDrone,
-};
+use holdfast_api::drone::{BackendEvent, BackendReport, MessageFromDrone};
 use holdfast_api::{BackendState, BackendStatus};
 use std::collections::BTreeSet;
 
@@ -36,8 +34,6 @@ const REPEATED_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct Outbox {
     last_id: i64,
-    /// The controller of the newest session knows [`BackendReport`].
-    joins_states: bool,
     waiting: Table<i64, BackendReport>,
     /// Never sent, and open to their backends' next states: when to send them anyway.
     held: Schedule<i64>,
@@ -53,7 +49,7 @@ pub struct Outbox {
 impl Outbox {
     /// Adds a state, as of `now_ms`. Reports are numbered from 1.
     pub fn push(&mut self, backend_id: &str, state: BackendState, now_ms: i64, token: Option<u64>) {
-        let may_wait = self.joins_states && state.status() < BackendStatus::Ready;
+        let may_wait = state.status() < BackendStatus::Ready;
         if let Some(report) = self.held_id(backend_id).and_then(|event_id| self.waiting.get_mut(&event_id)) {
             report.earlier.push(std::mem::replace(&mut report.event.state, state));
             report.held_ms += now_ms.abs_diff(std::mem::replace(&mut report.event.timestamp, now_ms));
@@ -62,8 +58,7 @@ impl Outbox {
             }
             return;
         }
-        // A held report reserves the numbers below its own for `split`.
-        self.last_id += if may_wait { 1 + EARLIER_STATES_MAX as i64 } else { 1 };
+        self.last_id += 1;
         let event_id = self.last_id;
         let event =
             BackendEvent { event_id, backend_id: backend_id.to_owned(), state, timestamp: now_ms, token };
@@ -113,17 +108,6 @@ impl Outbox {
         self.held.set(&event_id, None);
         self.in_flight.set(&event_id, None);
         self.waiting.remove(&event_id).map(|report| report.event)
-    }
-
-    /// Everything has to be sent again, in the form that this session's controller knows.
-    pub fn session_began(&mut self, handshake: &ControllerHandshake) {
-        self.joins_states = handshake.reports;
-        self.session_lost();
-    }
-
-    /// Whether the early states of a start are held back and joined.
-    pub fn joins_states(&self) -> bool {
-        self.joins_states
     }
 
     /// Everything has to be sent again.
@@ -180,10 +164,10 @@ impl Outbox {
         }
         let mut messages = Vec::with_capacity(due.len());
         for report in due.iter().filter_map(|event_id| self.waiting.get(event_id).cloned()) {
-            if self.joins_states && (report.held_ms > 0 || !report.earlier.is_empty()) {
+            if report.held_ms > 0 || !report.earlier.is_empty() {
                 messages.push(MessageFromDrone::BackendReport(report));
             } else {
-                messages.extend(split(report).into_iter().map(MessageFromDrone::BackendEvent));
+                messages.push(MessageFromDrone::BackendEvent(report.event));
             }
         }
         messages
@@ -198,15 +182,6 @@ impl Outbox {
     }
 }
 
-/// A report as one event for each state. Only the acknowledgement of the last one counts, which makes the others obsolete.
-fn split(BackendReport { event, earlier, .. }: BackendReport) -> Vec<BackendEvent> {
-    let numbered = (event.event_id - earlier.len() as i64..).zip(earlier);
-    let mut events: Vec<_> =
-        numbered.map(|(event_id, state)| BackendEvent { event_id, state, ..event.clone() }).collect();
-    events.push(event);
-    events
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -219,12 +194,16 @@ mod tests {
         outbox.flush(now).into_iter().map(id).collect()
     }
 
+    /// A state that is not held back.
+    fn ready() -> BackendState {
+        BackendState::Ready { address: ([127, 0, 0, 1], 1).into() }
+    }
+
     fn three() -> Outbox {
         let mut outbox = Outbox::default();
-        for state in [BackendState::Loading, BackendState::Starting] {
-            outbox.push("ba-1", state, 0, Some(7));
+        for backend in ["ba-1", "ba-1", "ba-2"] {
+            outbox.push(backend, ready(), 0, Some(7));
         }
-        outbox.push("ba-2", BackendState::Loading, 0, None);
         outbox
     }
 
@@ -252,7 +231,7 @@ mod tests {
     fn no_more_reports_than_the_window_are_in_flight() {
         let mut outbox = Outbox::default();
         for _ in 0..IN_FLIGHT_MAX + 2 {
-            outbox.push("ba", BackendState::Loading, 0, None);
+            outbox.push("ba", ready(), 0, None);
         }
         assert_eq!(flushed(&mut outbox, 0).len(), IN_FLIGHT_MAX);
         outbox.acknowledged(1);
@@ -263,7 +242,7 @@ mod tests {
     fn few_reports_are_repeated_and_each_gets_its_turn() {
         let mut outbox = Outbox::default();
         for now in 0..100 {
-            outbox.push("ba", BackendState::Loading, now, None);
+            outbox.push("ba", ready(), now, None);
             flushed(&mut outbox, now);
         }
         let mut repeated = Vec::new();

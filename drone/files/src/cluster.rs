@@ -128,12 +128,9 @@ impl Reply {
 
     fn message(&self) -> String {
         let body: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
-        match (self.status, body["message"].as_str()) {
-            (StatusCode::NOT_FOUND, _) if !self.is_missing() => {
-                "the controller has no built-in store; it needs version 0.5".to_owned()
-            }
-            (_, Some(message)) => message.to_owned(),
-            (status, None) => format!("the controller has responded with {status}"),
+        match body["message"].as_str() {
+            Some(message) => message.to_owned(),
+            None => format!("the controller has responded with {}", self.status),
         }
     }
 }

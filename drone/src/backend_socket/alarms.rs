@@ -10,46 +10,36 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::Numbered;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a read or a change is repeated.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
-const TOO_OLD: &str = "the drone's controller does not know alarms: upgrade the controllers to 0.4";
 
 /// The way to the controller, for the alarms of all backends.
 pub struct AlarmLink {
     queries: QueryLink<AlarmReply>,
-    /// There is a session, and its controller does not know alarms.
-    is_too_old: watch::Sender<bool>,
 }
 
 impl Default for AlarmLink {
     fn default() -> Self {
-        Self { queries: QueryLink::new(QUERIES_MAX), is_too_old: watch::Sender::new(false) }
+        Self { queries: QueryLink::new(QUERIES_MAX) }
     }
 }
 
 impl AlarmLink {
-    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>, knows_alarms: bool) {
-        self.is_too_old.send_replace(!knows_alarms);
-        self.queries.set_session(knows_alarms.then_some(sender));
+    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
+        self.queries.set_session(Some(sender));
     }
 
     pub fn end_session(&self) {
-        self.is_too_old.send_replace(false);
         self.queries.set_session(None);
     }
 
     /// Passes a reply to the request that waits for it.
     pub fn take_reply(&self, reply: Numbered<AlarmReply>) {
         self.queries.take_reply(reply);
-    }
-
-    async fn until_too_old(&self) {
-        // The sender is in `self`, so this cannot fail.
-        let _ = self.is_too_old.subscribe().wait_for(|is_too_old| *is_too_old).await;
     }
 }
 
@@ -137,16 +127,12 @@ impl BackendAlarm {
     async fn ask(&self, action: &AlarmAction) -> AlarmReply {
         let body = AlarmQuery { backend: self.backend.clone(), token: self.token, action: action.clone() };
         let message = move |id: u64| MessageFromDrone::AlarmQuery(Numbered { id, body });
-        let asked = async move {
-            if matches!(action, AlarmAction::Wait {}) {
-                return self.link.queries.long_poll(message).await;
-            }
+        let reply = if matches!(action, AlarmAction::Wait {}) {
+            self.link.queries.long_poll(message).await
+        } else {
             let permit = Arc::clone(&self.permit).acquire_owned().await.ok();
             self.link.queries.query(message, permit).await
         };
-        tokio::select! {
-            reply = asked => reply.unwrap_or_else(|| Err(AlarmFailure::Failed("the session has ended".to_owned()))),
-            () = self.link.until_too_old() => Err(AlarmFailure::Refused(TOO_OLD.to_owned())),
-        }
+        reply.unwrap_or_else(|| Err(AlarmFailure::Failed("the session has ended".to_owned())))
     }
 }

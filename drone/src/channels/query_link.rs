@@ -76,7 +76,7 @@ impl<R> Drop for Withdrawal<'_, R> {
 
 /// One kind of query, over all sessions.
 pub struct QueryLink<R> {
-    /// Absent without a controller that knows this kind.
+    /// Absent while the drone has no session.
     pub session: watch::Sender<Option<Arc<QuerySession<R>>>>,
     queries_max: usize,
     /// Shared by all sessions, so that a late reply matches no later query.

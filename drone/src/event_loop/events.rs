@@ -19,9 +19,9 @@ impl EventLoop {
                 self.log_readers.begin_session(output.clone());
                 self.output = Some(output);
                 if let Some(files) = &self.files {
-                    files.begin_session(&sender, &handshake);
+                    files.begin_session(&sender);
                 }
-                self.alarms.begin_session(&sender, handshake.alarms);
+                self.alarms.begin_session(&sender);
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);

@@ -13,7 +13,7 @@ use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Logged, Result, Tenant, WorkingCopy};
-use holdfast_api::drone::{ControllerHandshake, MessageFromDrone};
+use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
@@ -149,10 +149,10 @@ impl FilesKeeper {
             || copy.open_note().is_some_and(|note| self.watches.lock().contains_key(&note.backend))
     }
 
-    /// Sends its queries to this controller from now on, if that knows of files.
-    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>, handshake: &ControllerHandshake) {
-        self.link.set_session(handshake.files.then_some(sender));
-        let takes_saves = handshake.small_saves && self.settings.store.url() == CLUSTER_STORE;
+    /// Sends its queries to this controller from now on.
+    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
+        self.link.set_session(Some(sender));
+        let takes_saves = self.settings.store.url() == CLUSTER_STORE;
         *self.small_save_session.lock() = if takes_saves { self.link.session.borrow().clone() } else { None };
     }
 

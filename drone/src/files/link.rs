@@ -63,7 +63,7 @@ mod tests {
         let controller = async {
             link.set_session(Some(&sender));
             let Some(MessageFromDrone::FilesQuery(Numbered { id, .. })) = sent.recv().await else { panic!() };
-            link.take_reply(Numbered { id, body: Err(FilesFailure::Refused("level".into())) });
+            link.take_reply(Numbered { id, body: Err(FilesFailure::Refused("refused".into())) });
             sent.recv().await.unwrap();
             link.set_session(None);
         };
@@ -71,6 +71,6 @@ mod tests {
         let (first, second, ()) = tokio::join!(biased; ask(), ask(), controller);
         let mut failures = [first, second].map(|reply| reply.unwrap_err().to_string());
         failures.sort();
-        assert_eq!(failures, ["level", "no controller has replied: the session has ended"]);
+        assert_eq!(failures, ["no controller has replied: the session has ended", "refused"]);
     }
 }

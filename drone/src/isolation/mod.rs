@@ -46,15 +46,6 @@ const OPEN_RETRY: Duration = Duration::from_secs(2);
 /// Bounds the threads that wait for the network, because kills need threads of the same pool.
 static ATTACHING: Semaphore = Semaphore::const_new(32);
 
-/// What the session has learned about the cluster's addresses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AddressList {
-    Pending,
-    /// The controllers are too old to send them.
-    Unsupported,
-    Known(ClusterAddresses),
-}
-
 #[derive(Debug, Clone)]
 enum NetworkState {
     Opening,
@@ -67,9 +58,9 @@ enum NetworkState {
 #[derive(Debug, Clone)]
 pub struct Isolation {
     state: watch::Sender<NetworkState>,
-    addresses: watch::Sender<AddressList>,
+    addresses: watch::Sender<Option<ClusterAddresses>>,
     /// Has seen the list that the network has. It stays locked while the network gets a newer one.
-    applied: Arc<Mutex<watch::Receiver<AddressList>>>,
+    applied: Arc<Mutex<watch::Receiver<Option<ClusterAddresses>>>>,
     exiting: CancellationToken,
 }
 
@@ -166,7 +157,7 @@ impl Isolation {
     }
 
     fn new(exiting: CancellationToken) -> Self {
-        let (addresses, applied) = watch::channel(AddressList::Pending);
+        let (addresses, applied) = watch::channel(None);
         let state = watch::Sender::new(NetworkState::Opening);
         let isolation = Self { state, addresses, applied: Arc::new(Mutex::new(applied)), exiting };
         tokio::spawn(isolation.clone().follow_addresses());
@@ -251,7 +242,7 @@ impl Isolation {
     }
 
     /// Where the session publishes the cluster's addresses.
-    pub fn addresses(&self) -> watch::Sender<AddressList> {
+    pub fn addresses(&self) -> watch::Sender<Option<ClusterAddresses>> {
         self.addresses.clone()
     }
 
@@ -274,7 +265,7 @@ impl Isolation {
         let addresses = {
             let latest = applied.borrow_and_update();
             match &*latest {
-                AddressList::Known(list) if latest.has_changed() => rules::cluster_addresses(list),
+                Some(list) if latest.has_changed() => rules::cluster_addresses(list),
                 _ => return Ok(()),
             }
         };
@@ -288,11 +279,6 @@ impl Isolation {
         }
         if let Some(problem) = self.network().await?.problem() {
             return Err(io::Error::other(problem));
-        }
-        if *self.addresses.borrow() == AddressList::Unsupported {
-            return Err(io::Error::other(
-                "--isolate-backends needs format level 5, below which the controllers do not name the proxies",
-            ));
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ pub struct BackendSpec {
     pub token: u64,
     /// One token for all connections.
     pub static_token: Option<String>,
-    /// What proxies and probes send to it in `x-verified-proxy-secret`. Controllers of version 0.3 give none.
+    /// What proxies and probes send to it in `x-verified-proxy-secret`.
     pub proxy_secret: Option<String>,
     /// Where it has to listen.
     pub address: SocketAddr,

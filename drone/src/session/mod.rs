@@ -15,15 +15,14 @@ mod writer;
 
 use crate::channels::event::{Event, SessionEvent};
 use crate::files::{FilesKeeper, take_job};
-use crate::isolation::AddressList;
 use futures::{FutureExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::bulk;
 use holdfast_api::drone::{
     BackendsDigest, CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN,
-    ControllerHandshake, DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone,
-    VersionInfo, heartbeat_ms,
+    ClusterAddresses, ControllerHandshake, DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone,
+    MessageToDrone, VersionInfo, heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::{DroneCondition, Offer};
@@ -123,7 +122,7 @@ pub struct Session {
     /// The backends' address, until a controller has named its routed ports. No session resumes before that.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// Set if the drone needs the cluster's addresses, for isolated backends.
-    addresses: Option<watch::Sender<AddressList>>,
+    addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
     test_port: Option<mpsc::Sender<TestPortRequest>>,
     files: Option<Arc<FilesKeeper>>,
 }
@@ -161,7 +160,7 @@ impl Session {
     }
 
     /// Also asks for the cluster's addresses, and publishes them there.
-    pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<AddressList>>) -> Self {
+    pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<Option<ClusterAddresses>>>) -> Self {
         Self { addresses, ..self }
     }
 
@@ -174,12 +173,6 @@ impl Session {
     /// the way through the event loop would cost two thread switches and a step of the agent.
     pub(crate) fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
-    }
-
-    fn publish_addresses(&self, list: AddressList) {
-        if let Some(addresses) = &self.addresses {
-            addresses.send_replace(list);
-        }
     }
 
     fn room_ms(&self) -> Option<u64> {
@@ -266,12 +259,6 @@ impl Session {
             self.session += 1;
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
-            let backlog = Backlog::new(handshake.parts);
-            let sends_condition = handshake.conditions;
-            let files = if handshake.files { self.files.as_ref() } else { None };
-            if !handshake.addresses {
-                self.publish_addresses(AddressList::Unsupported);
-            }
             // Weak, because the event loop ends a session by dropping its sender.
             let replies = sender.downgrade();
             let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
@@ -288,8 +275,7 @@ impl Session {
                 output,
                 pongs,
                 condition,
-                sends_condition,
-                backlog,
+                backlog: Backlog::new(),
             };
             let (latest_probe, probes) = watch::channel(0);
             let probing = self.discovery.serve_probes(&url, probes, |found| {
@@ -301,7 +287,7 @@ impl Session {
             let talk = async {
                 tokio::select! {
                     end = writer.run(sink, stop) => end,
-                    end = self.read(stream, latest_pong, latest_probe, &replies, files) => end,
+                    end = self.read(stream, latest_pong, latest_probe, &replies) => end,
                     never = probing => match never {},
                 }
             };
@@ -404,9 +390,8 @@ impl Session {
         latest_pong: watch::Sender<Vec<u8>>,
         latest_probe: watch::Sender<u64>,
         replies: &mpsc::WeakSender<MessageFromDrone>,
-        files: Option<&Arc<FilesKeeper>>,
     ) -> End {
-        if let Some(files) = files {
+        if let Some(files) = &self.files {
             files.wait_for_session(replies).await;
         }
         let mut parts = Parts::new(MESSAGE_BYTES_MAX);
@@ -434,7 +419,9 @@ impl Session {
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
-                    self.publish_addresses(AddressList::Known(list))
+                    if let Some(addresses) = &self.addresses {
+                        addresses.send_replace(Some(list));
+                    }
                 }
                 Ok(MessageToDrone::OpenTestPort { id }) => {
                     if let Some(test_port) = &self.test_port {
@@ -443,12 +430,12 @@ impl Session {
                     }
                 }
                 Ok(MessageToDrone::FilesJob(job)) => {
-                    if let Some(files) = files {
+                    if let Some(files) = &self.files {
                         take_job(files, job);
                     }
                 }
                 Ok(MessageToDrone::FilesReply(reply)) => {
-                    if let Some(files) = files {
+                    if let Some(files) = &self.files {
                         files.take_reply(reply);
                     }
                 }

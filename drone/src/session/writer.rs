@@ -39,8 +39,6 @@ pub(super) struct Writer<'a> {
     /// The payload of the latest pong.
     pub(super) pongs: watch::Receiver<Vec<u8>>,
     pub(super) condition: watch::Receiver<DroneCondition>,
-    /// The controller knows that message.
-    pub(super) sends_condition: bool,
     pub(super) backlog: Backlog,
 }
 
@@ -67,7 +65,7 @@ impl Writer<'_> {
                 Some(output) = self.output.recv(), if is_idle => backlog.push(output),
                 () = std::future::ready(()), if is_idle && !backlog.usage.is_empty() => backlog.queue_usage(),
                 Ok(()) = self.pongs.changed() => backlog.queue.pong(&self.pongs.borrow_and_update(), Instant::now()),
-                Ok(()) = self.condition.changed(), if self.sends_condition => {
+                Ok(()) = self.condition.changed() => {
                     backlog.push(MessageFromDrone::Condition(self.condition.borrow_and_update().clone()));
                 }
                 _ = heartbeats.tick() => {
@@ -101,8 +99,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn new(sends_parts: bool) -> Self {
-        Self { queue: SendQueue::new(sends_parts), ..Self::default() }
+    pub(super) fn new() -> Self {
+        Self { queue: SendQueue::new(true), ..Self::default() }
     }
 
     fn push(&mut self, message: MessageFromDrone) {
@@ -180,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_renewal_passes_a_long_list_and_a_burst_of_acknowledgements() {
-        let mut backlog = Backlog::new(true);
+        let mut backlog = Backlog::new();
         let listed = |at| ListedBackend { backend: format!("ba-{at}"), token: Some(7), state: None };
         let backends = (0..1024).map(listed).collect();
         backlog.push(MessageFromDrone::Backends(BackendsPage { backends, last: true }));
@@ -196,7 +194,7 @@ mod tests {
 
     #[test]
     fn newer_figures_replace_older_ones_and_backends_take_turns() {
-        let mut backlog = Backlog::new(true);
+        let mut backlog = Backlog::new();
         let mut sent = Vec::new();
         for round in 0..4 {
             for id in ["a", "b", "c"] {

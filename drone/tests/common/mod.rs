@@ -7,13 +7,16 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures::{SinkExt, StreamExt};
+use holdfast_api::bulk;
 use holdfast_api::drone::{
-    AcquiredKey, Action, ActionMessage, BackendEvent, ControllerHandshake, DroneHandshake, ListedBackend,
-    MessageFromDrone, MessageToDrone, RenewKeysRequest, RenewKeysResponse, RenewedKey, VersionInfo,
+    AcquiredKey, Action, ActionMessage, BackendEvent, BackendReport, ControllerHandshake, DroneHandshake,
+    ListedBackend, MessageFromDrone, MessageToDrone, RenewKeysRequest, RenewKeysResponse, RenewedKey,
+    VersionInfo,
 };
 use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_link::flow_control::Parts;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -94,9 +97,6 @@ pub struct Setting {
     pub refuse_with: Option<u16>,
     /// Time before the handshake is answered.
     pub handshake_takes: Duration,
-    pub knows_alarms: bool,
-    pub knows_reports: bool,
-    pub names_addresses: bool,
 }
 
 struct ControllerState {
@@ -145,6 +145,10 @@ pub struct Conn {
     renews_unread: Arc<AtomicBool>,
     /// Acknowledge every event.
     pub acknowledge: bool,
+    /// Gives the test each state of a `BackendReport` as a `BackendEvent`, because their grouping depends on timing.
+    pub splits_reports: bool,
+    /// The states of a split report that the test has not read yet.
+    unread_states: VecDeque<BackendEvent>,
 }
 
 async fn health(State(shared): State<Arc<ControllerState>>) -> Response {
@@ -186,16 +190,16 @@ async fn talk(
         lease: Some(setting.lease),
         max_ttl_ms: None,
         resumed: false,
-        parts: false,
+        parts: true,
         conditions: true,
-        files: false,
-        alarms: setting.knows_alarms,
-        closes: false,
-        undelivered: false,
-        small_saves: false,
-        reports: setting.knows_reports,
-        certificates: false,
-        addresses: setting.names_addresses,
+        files: true,
+        alarms: true,
+        closes: true,
+        undelivered: true,
+        small_saves: true,
+        reports: true,
+        certificates: true,
+        addresses: true,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;
@@ -219,13 +223,22 @@ async fn talk(
         renew: true,
         renews_unread: Arc::clone(&renews_unread),
         acknowledge: true,
+        splits_reports: true,
+        unread_states: VecDeque::new(),
     });
     let (mut sink, mut stream) = socket.split();
+    let mut parts = Parts::new(usize::MAX);
     loop {
         tokio::select! {
             frame = stream.next() => match frame {
-                Some(Ok(Message::Text(text))) => {
-                    let message = serde_json::from_str(&text).unwrap_or_else(|e| panic!("{text}: {e}"));
+                Some(Ok(frame @ (Message::Text(_) | Message::Binary(_)))) => {
+                    let whole = match frame {
+                        Message::Binary(part) => parts.join(&part).unwrap(),
+                        text => Some(text.into_data().to_vec()),
+                    };
+                    let Some(bytes) = whole else { continue };
+                    let message: MessageFromDrone = bulk::decode(&bytes)
+                        .unwrap_or_else(|e| panic!("{}: {e}", String::from_utf8_lossy(&bytes)));
                     if let (MessageFromDrone::Backends(page), Some(unlisted)) = (&message, &mut conn) {
                         unlisted.listed.extend(page.backends.clone());
                         let ack = serde_json::to_string(&MessageToDrone::AckBackends {}).unwrap();
@@ -288,9 +301,6 @@ impl Fake {
             leader: Some(url.clone()),
             refuse_with: None,
             handshake_takes: Duration::ZERO,
-            knows_alarms: true,
-            knows_reports: false,
-            names_addresses: true,
         };
         let shared = Arc::new(ControllerState {
             refused: tokio::sync::watch::Sender::new(0),
@@ -344,15 +354,25 @@ impl Conn {
     /// The drone repeats an event while the test is too busy to read it. Those copies are dropped.
     async fn receive(&mut self) -> Option<MessageFromDrone> {
         loop {
+            if let Some(event) = self.unread_states.pop_front() {
+                return Some(MessageFromDrone::BackendEvent(event));
+            }
             let message = self.from.recv().await?;
             self.react(&message);
-            if let MessageFromDrone::BackendEvent(event) = &message
+            if let MessageFromDrone::BackendEvent(event)
+            | MessageFromDrone::BackendReport(BackendReport { event, .. }) = &message
                 && self.acknowledge
                 && !self.acknowledged_events.insert(event.event_id)
             {
                 continue;
             }
-            return Some(message);
+            match message {
+                MessageFromDrone::BackendReport(report) if self.splits_reports => {
+                    let event = |state| BackendEvent { state, ..report.event.clone() };
+                    self.unread_states.extend(report.states().cloned().map(event));
+                }
+                other => return Some(other),
+            }
         }
     }
 
@@ -387,7 +407,10 @@ impl Conn {
             MessageFromDrone::Heartbeat(heartbeat) => self.latest_heartbeat = heartbeat.local_time,
             MessageFromDrone::Condition(condition) => self.handshake.condition = Some(condition.clone()),
             MessageFromDrone::RenewKeys(request) if self.renew => self.grant(request),
-            MessageFromDrone::BackendEvent(event) if self.acknowledge => {
+            MessageFromDrone::BackendEvent(event)
+            | MessageFromDrone::BackendReport(BackendReport { event, .. })
+                if self.acknowledge =>
+            {
                 self.send(MessageToDrone::AckEvent { event_id: event.event_id });
             }
             _ => {}
@@ -444,6 +467,20 @@ impl Conn {
         .await
     }
 
+    /// The next event, which must be of `backend`. It skips the early states of other adopted backends, which the
+    /// drone repeats at any time within its hold.
+    pub async fn next_event_of(&mut self, backend: &str) -> BackendEvent {
+        loop {
+            let event = self.next_event().await;
+            let is_repeated = matches!(event.state, BackendState::Starting | BackendState::Waiting { .. })
+                && self.listed.iter().any(|listed| listed.backend == event.backend_id);
+            if event.backend_id == backend || !is_repeated {
+                assert_eq!((event.backend_id.as_str(), event.token), (backend, Some(TOKEN)));
+                return event;
+            }
+        }
+    }
+
     pub async fn renewal(&mut self) -> RenewKeysRequest {
         self.until("a renewal", |message| match message {
             MessageFromDrone::RenewKeys(request) => Some(request),
@@ -457,9 +494,7 @@ impl Conn {
         let is_start =
             matches!(status, BackendStatus::Starting | BackendStatus::Waiting | BackendStatus::Ready);
         let limit = if is_start { START_TIMEOUT } else { TIMEOUT };
-        let event = within(limit, &format!("{backend} is {status}"), self.next_event()).await;
-        assert_eq!(event.backend_id, backend);
-        assert_eq!(event.token, Some(TOKEN));
+        let event = within(limit, &format!("{backend} is {status}"), self.next_event_of(backend)).await;
         assert_eq!(event.state.status(), status, "{:?}", event.state);
         event.state
     }
@@ -505,7 +540,7 @@ impl Conn {
                 token: TOKEN,
             },
             static_token: Some("st".to_owned()),
-            incarnation: None,
+            incarnation: self.handshake.incarnation.clone(),
         }
     }
 

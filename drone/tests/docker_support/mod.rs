@@ -278,7 +278,12 @@ pub async fn spawn(conn: &mut Conn, backend: &str, executable: Value, key: KeyCo
     conn.act(
         &format!("spawn-{backend}"),
         backend,
-        Action::Spawn { executable, key, static_token: None, incarnation: None },
+        Action::Spawn {
+            executable,
+            key,
+            static_token: None,
+            incarnation: conn.handshake.incarnation.clone(),
+        },
     );
 }
 

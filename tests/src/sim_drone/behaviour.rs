@@ -177,11 +177,7 @@ impl Behaviour {
         self.established = None;
         self.counts.lists += u64::from(!resumed);
         self.outgoing.clear();
-        if self.is_brief {
-            self.outbox.session_lost()
-        } else {
-            self.outbox.session_began(handshake)
-        }
+        self.outbox.session_lost();
         self.held.values_mut().for_each(|held| held.ask_at = held.ask_at.min(held.deadlines.renew_at));
         let running = self.held.iter().map(|(backend, held)| (backend, held.token, None));
         let ended = self.ended.iter().map(|(backend, token)| (backend, *token, Some(exited())));
@@ -233,7 +229,7 @@ impl Behaviour {
                     }
                 }
                 // The joined report of a start acknowledges its spawn.
-                if self.counts.spawned == spawned_before || !self.outbox.joins_states() {
+                if self.counts.spawned == spawned_before || self.is_brief {
                     self.outgoing.push(format!(r#"{{"AckAction":{{"action_id":"{action_id}"}}}}"#));
                 }
             }
@@ -268,8 +264,11 @@ impl Behaviour {
         self.digest = self.digest.with(backend);
         self.counts.spawned += 1;
         let (now_ms, is_brief) = (self.clock.now_ms(), self.is_brief);
-        let began_ms = if self.outbox.joins_states() { now_ms - START_MS } else { now_ms };
+        let began_ms = if is_brief { now_ms } else { now_ms - START_MS };
         self.outbox.push(backend, BackendState::Loading, began_ms, Some(token));
+        if is_brief {
+            self.outbox.release(backend, now_ms);
+        }
         let mut report = |state| self.outbox.push(backend, state, now_ms, Some(token));
         if !is_brief {
             report(BackendState::Starting);

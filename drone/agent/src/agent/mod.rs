@@ -183,7 +183,7 @@ impl Agent {
             started_at: now,
             jitter: StdRng::seed_from_u64(seed),
             keeper: LeaseKeeper::default(),
-            admission: Admission::new(now),
+            admission: Admission::default(),
             outbox: Outbox::default(),
             activity: Tracker::default(),
             drains: Drains::default(),

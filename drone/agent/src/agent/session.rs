@@ -57,7 +57,7 @@ impl Agent {
         self.session = Some(session);
         self.newest_session = session;
         self.listing = (!handshake.resumed).then(Listing::default);
-        self.outbox.session_began(&handshake);
+        self.outbox.session_lost();
         if handshake.resumed {
             self.activity.resumed(now);
         } else {

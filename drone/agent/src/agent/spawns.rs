@@ -1,7 +1,7 @@
 //! Spawns: which are taken, and how one becomes durable before anything of it is said or started.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Backend, CreateFailure, Effect, End, Phase, RETRY_MS, Spawn};
-use crate::admission::{BACKENDS_MAX, TimeBase, Verdict};
+use crate::admission::{BACKENDS_MAX, Verdict};
 use crate::backend_state::{Desired, Lifecycle, Observation};
 use holdfast_api::backend::message;
 use holdfast_api::drone::AcquiredKey;
@@ -28,14 +28,10 @@ pub(super) struct Request {
 impl Agent {
     pub(super) fn spawn(&mut self, action_id: String, id: &str, request: Request, now: i64) {
         let Request { executable, key, static_token, incarnation } = request;
-        let base = match incarnation {
-            Some(incarnation) if incarnation == self.incarnation => TimeBase::Ours,
-            Some(incarnation) => {
-                debug!(backend = id, incarnation, "a spawn for another incarnation is void here");
-                return;
-            }
-            None => TimeBase::Unnamed,
-        };
+        if incarnation.as_ref() != Some(&self.incarnation) {
+            debug!(backend = id, incarnation, "a spawn that does not name this incarnation is void");
+            return;
+        }
         if let Some(backend) = self.backends.get_mut(id) {
             match backend.phase {
                 // Acknowledged once it is durable.
@@ -71,7 +67,7 @@ impl Agent {
         }
         let own_lease = RunOptions::lease_of(&executable);
         let lease = own_lease.or(self.lease);
-        let refused = match self.admission.judge(id, key.deadlines, base, lease, now) {
+        let refused = match self.admission.judge(id, key.deadlines, lease, now) {
             Verdict::Start => None,
             Verdict::Repeated => return self.acknowledge(action_id),
             Verdict::NotOurTime => {
@@ -206,8 +202,8 @@ impl Agent {
         };
         let spawn = spawn.clone();
         let end = backend.end.take();
-        let acks = std::mem::take(&mut backend.spawn_acks);
-        // It is durable: it can be acknowledged, and reported from now on.
+        // The backend is durable, so it can be reported. Its first report acknowledges the spawn too.
+        backend.spawn_acks.clear();
         backend.address = Some(address);
         let mut lifecycle = Lifecycle::new(address);
         let mut changes = lifecycle.begin();
@@ -224,10 +220,6 @@ impl Agent {
             changes.states.extend(lifecycle.learn(Observation::Gone).states);
         }
         backend.lifecycle = Some(lifecycle);
-        // Any report acknowledges the spawn too. A separate message would only cost a command.
-        if !self.outbox.joins_states() {
-            acks.into_iter().for_each(|action_id| self.acknowledge(action_id));
-        }
         self.carry_out(id, changes, now, now);
         if starts {
             self.start(id, spawn, address, now);

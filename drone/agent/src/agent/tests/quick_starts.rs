@@ -8,16 +8,16 @@ use holdfast_api::drone::BackendReport;
 
 use BackendStatus::{Loading, Ready, Starting, Terminated, Terminating, Waiting};
 
-/// Begins a resumed session with a controller that knows `BackendReport`, or with one that does not.
-fn connect(script: &mut Script, session: u64, reports: bool) {
-    let handshake = ControllerHandshake { reports, resumed: true, ..handshake("c-1") };
+/// Begins a resumed session.
+fn connect(script: &mut Script, session: u64) {
+    let handshake = ControllerHandshake { resumed: true, ..handshake("c-1") };
     script.step(Input::Connected { session, handshake });
 }
 
 /// A drone in session 2, whose backend `ba` is `starting`, 5 ms after it was `loading`. It has sent nothing about it.
 fn starting(started_by: Option<StartCause>) -> Script {
     let mut script = Script::new(&[]);
-    connect(&mut script, 2, true);
+    connect(&mut script, 2);
     let mut spawn = spawn_action("k", 7, START, Some("in-2"));
     if let Action::Spawn { executable, .. } = &mut spawn {
         *executable = RunOptions { started_by, ..RunOptions::default() }.with(executable.take());
@@ -112,32 +112,6 @@ fn a_repeated_spawn_is_acknowledged_while_its_report_is_held() {
 fn held_states_outlast_their_session() {
     let mut script = starting(None);
     script.step(Input::Lost { session: 2 }).after(1_000).does_nothing();
-    connect(&mut script, 3, true);
+    connect(&mut script, 3);
     assert_eq!(statuses(&script), [Loading, Starting]);
-}
-
-#[test]
-fn a_released_controller_gets_each_state_as_an_event_of_its_own() {
-    for was_sent in [false, true] {
-        let mut script = starting(None);
-        script.observe("ba", Observation::Started);
-        if was_sent {
-            script.observe("ba", Observation::Ready);
-        }
-        connect(&mut script, 3, false);
-        if !was_sent {
-            script.observe("ba", Observation::Ready);
-        }
-        assert_eq!(script.reported(), [Loading, Starting, Waiting, Ready]);
-        let ids = script.messages().filter_map(|message| match message {
-            MessageFromDrone::BackendEvent(event) => Some(event.event_id),
-            _ => None,
-        });
-        assert_eq!(ids.collect::<Vec<_>>(), [1, 2, 3, 4]);
-        for event_id in 1..=4 {
-            assert!(!script.agent.outbox.is_empty());
-            script.step(message(3, MessageToDrone::AckEvent { event_id }));
-        }
-        assert!(script.agent.outbox.is_empty());
-    }
 }

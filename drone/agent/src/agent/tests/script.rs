@@ -112,11 +112,12 @@ impl Script {
 
     /// What was reported in the latest step.
     pub(super) fn reported(&self) -> Vec<BackendStatus> {
-        let events = self.messages().filter_map(|message| match message {
-            MessageFromDrone::BackendEvent(event) => Some(event.state.status()),
-            _ => None,
+        let statuses = self.messages().flat_map(|message| match message {
+            MessageFromDrone::BackendEvent(event) => vec![event.state.status()],
+            MessageFromDrone::BackendReport(report) => report.states().map(|it| it.status()).collect(),
+            _ => Vec::new(),
         });
-        events.collect()
+        statuses.collect()
     }
 
     pub(super) fn page(&self) -> Option<&BackendsPage> {

@@ -3,6 +3,7 @@
 use super::script::{Script, guarded, record};
 use super::*;
 use crate::journal::{Boot, Content, Damage, DirVerdict, Found, judge};
+use crate::outbox::HOLD_MS;
 use holdfast_api::drone::{RenewKeysResponse, RenewedKey};
 
 use TerminationKind::{Hard, Soft};
@@ -13,10 +14,10 @@ fn a_spawn_is_acknowledged_and_reported_only_once_it_is_durable() {
     script.spawn("ba", "k");
     assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
     script.spawn("ba", "k").does_nothing();
+    script.after(HOLD_MS).does_nothing();
     script.created("ba");
-    assert_eq!(script.acknowledged(), ["spawn-ba"]);
-    assert_eq!(script.reported(), [BackendStatus::Loading]);
     assert!(script.starts("ba"));
+    assert_eq!(script.after(HOLD_MS).reported(), [BackendStatus::Loading]);
     script.spawn("ba", "k");
     assert_eq!(script.acknowledged(), ["spawn-ba"], "a repeat changes nothing");
     assert!(!script.starts("ba"));
@@ -28,13 +29,7 @@ fn a_spawn_without_room_is_neither_reported_nor_acknowledged() {
     for n in 0..crate::admission::BACKENDS_MAX {
         let id = format!("ba-{n}");
         let deadlines = LEASE.deadlines(START);
-        let verdict = script.agent.admission.judge(
-            &id,
-            deadlines,
-            crate::admission::TimeBase::Ours,
-            Some(LEASE),
-            START,
-        );
+        let verdict = script.agent.admission.judge(&id, deadlines, Some(LEASE), START);
         assert_eq!(verdict, crate::admission::Verdict::Start);
         script.agent.admission.finished(&id);
     }
@@ -69,8 +64,8 @@ fn a_short_failure_to_make_a_spawn_durable_only_delays_it() {
     script.after(1);
     assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
     script.created("ba");
-    assert_eq!(script.acknowledged(), ["spawn-ba"]);
     assert!(script.starts("ba"));
+    assert_eq!(script.after(HOLD_MS).reported(), [BackendStatus::Loading]);
     // An earlier process's backend is still told apart.
     script.spawn("bb", "k2").not_created("bb", false).after(1_000);
     script.step(Input::Created { backend: "bb".into(), result: Err(CreateFailure::Exists) });
@@ -152,8 +147,10 @@ fn a_stopping_drone_leaves_new_spawns_to_the_next_one() {
 #[test]
 fn a_spawn_for_another_incarnation_is_void() {
     let mut script = Script::new(&[]);
-    let spawn = spawn_action("k", 7, START, Some("in-1"));
-    script.step(action(1, "spawn-ba", "ba", spawn)).does_nothing();
+    for incarnation in [Some("in-1"), None] {
+        let spawn = spawn_action("k", 7, START, incarnation);
+        script.step(action(1, "spawn-ba", "ba", spawn)).does_nothing();
+    }
 }
 
 #[test]
@@ -212,7 +209,7 @@ fn a_terminate_of_what_is_being_made_durable_prevents_its_start() {
     script.does_nothing();
     script.created("ba");
     assert!(!script.starts("ba"));
-    assert_eq!(script.acknowledged(), ["spawn-ba", "end-ba-Soft"]);
+    assert_eq!(script.acknowledged(), ["end-ba-Soft"]);
     assert_eq!(script.reported().last(), Some(&BackendStatus::Terminated));
 }
 

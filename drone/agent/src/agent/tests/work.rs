@@ -50,6 +50,7 @@ impl Drone {
             let Effect::Send(message) = effect else { continue };
             match *message {
                 MessageFromDrone::BackendEvent(event) => self.events.push(event.event_id),
+                MessageFromDrone::BackendReport(report) => self.events.push(report.event.event_id),
                 MessageFromDrone::BackendActivity(activity) => self.activity_id = activity.activity_id,
                 _ => {}
             }

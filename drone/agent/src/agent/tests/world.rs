@@ -341,10 +341,7 @@ impl World {
         (self.page_in_flight, self.listed) = (false, false);
         self.events.clear();
         self.renewals.clear();
-        // Every third controller is a released one.
-        let handshake =
-            ControllerHandshake { reports: !self.sessions.is_multiple_of(3), ..handshake(cluster) };
-        self.step(Input::Connected { session: self.sessions, handshake });
+        self.step(Input::Connected { session: self.sessions, handshake: handshake(cluster) });
     }
 
     pub(super) fn disconnect(&mut self) {
