@@ -139,7 +139,7 @@ async fn a_drone_keeps_its_identity_while_it_has_backends_even_if_it_has_left_no
     let mut unit = Unit::start("ba-check-identity").await;
     let engine = unit.dir.path().join("engine.sock").display().to_string();
     unit.env.push(("HOLDFAST_DOCKER_SOCKET", engine));
-    // The second round meets what a drone of version 0.3 leaves.
+    // The second round meets a drone whose disk had no room for the note.
     for has_note in [true, false] {
         if !has_note {
             std::fs::remove_file(unit.drone.data_dir.join("settings")).unwrap();

@@ -95,7 +95,7 @@ async fn podman_cannot_start_an_ended_container_again() {
     podman.assert_cannot_start(own);
     assert!(std::fs::read_to_string(podman.dir.path().join("drone.log")).unwrap().contains("Podman"));
 
-    // Earlier releases have replaced the mount's source with a file.
+    // Version 0.3 has replaced the mount's source with a file.
     kill9(drone);
     let mount = dir_of(&data_dir, adopted).join("permit.mount");
     std::fs::remove_file(&mount).unwrap();

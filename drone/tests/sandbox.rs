@@ -4,7 +4,7 @@
 use crate::common::*;
 use holdfast_guard::{
     Arm, COMMAND_SOCKET, CommandReport, CommandRequest, HeldNamespace, NamespacePath, Report, Sandbox,
-    TERMINALS, Update, boot_ms, line, scratch_bytes,
+    Supervision, TERMINALS, Update, boot_ms, line, scratch_bytes,
 };
 use nix::sched::{CloneFlags, unshare};
 use std::fs::{self, File};
@@ -101,8 +101,12 @@ impl Backend {
             ..CommandRequest::default()
         };
         let mut guard = UnixStream::connect(self.dir.join(COMMAND_SOCKET)).unwrap();
+        let mut reports = BufReader::new(guard.try_clone().unwrap()).lines().map(Result::unwrap);
+        guard.write_all(&line(&Supervision::default()).unwrap()).unwrap();
+        assert_eq!(reports.next().unwrap(), r#""Supervising""#);
         guard.write_all(&line(&request).unwrap()).unwrap();
-        let last = BufReader::new(guard).lines().map(Result::unwrap).take(2).last().unwrap();
+        let last = reports.take(2).last().unwrap();
+        drop(guard);
         drop(theirs);
         let output = io::read_to_string(output).unwrap();
         let report: CommandReport = serde_json::from_str(&last).unwrap();
@@ -220,7 +224,7 @@ fn root_gets_neither_the_drones_capabilities_nor_the_guards_descriptors() {
     let as_shared = |arm: &mut Arm| {
         *arm = Arm { user: None, sandbox: None, router: None, network: None, ..arm.clone() };
     };
-    // Released drones that run as an unrestricted root pass it on.
+    // A drone that runs as an unrestricted root passes it on.
     assert_ne!(Backend::start("eve", as_shared).capabilities() & CAP_NET_ADMIN, 0);
     // SAFETY: integers alone. It restricts this thread's children, as the drone's unit does.
     assert_eq!(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, CAP_SETPCAP) }, 0);

@@ -169,14 +169,6 @@ impl Frozen<'_> {
             _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid, Sigstop::Sent)?)),
         }
     }
-
-    /// As [`Freezer::mapped`].
-    pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        match self.freezer {
-            Freezer::Cgroup(_) => mapped_by(&self.freezer.members()?),
-            _ => mapped_by(&self.members),
-        }
-    }
 }
 
 /// The threads in a cgroup and in those below it. A threaded cgroup does not list processes.

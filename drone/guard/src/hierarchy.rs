@@ -125,10 +125,9 @@ impl Hierarchy {
         parents
     }
 
-    /// Where a backend's cgroup may be. With v1, earlier releases created it directly below the drone's.
+    /// Where a backend's cgroup may be.
     pub(crate) fn group_dirs(&self, group: &str) -> impl Iterator<Item = PathBuf> {
-        let earlier = (!self.is_v2).then(|| self.own.clone());
-        self.parents().into_iter().chain(earlier).map(move |parent| parent.join(group))
+        self.parents().into_iter().map(move |parent| parent.join(group))
     }
 
     /// Creates a backend's cgroup in its [parent](Self::parent), and opens the file by which a process with one thread enters it.

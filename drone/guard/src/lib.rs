@@ -77,7 +77,7 @@ pub use clock::{BootTimer, boot_ms};
 pub use command_cgroup::ControlGroup;
 pub use commands::{
     COMMAND_SOCKET, CommandOrder, CommandReport, CommandRequest, EngineExec, Supervision, TERM,
-    send_with_descriptors, supervise_without_guard,
+    send_with_descriptors,
 };
 pub use drone_link::{OUTCOME, SOCKET, path_in, socket_path};
 pub use engine::parse as parse_engine_answer;
@@ -235,8 +235,7 @@ pub struct ContainerTarget {
 ///   [`EndNow::Hard`].
 /// - *Everything else* that only newer guards may be sent raises this version, which the guard names first.
 pub const PROTOCOL_VERSION: u32 = 2;
-/// The first version whose guards answer [`Update::acknowledge`].
-pub const PROTOCOL_VERSION_ACKNOWLEDGES: u32 = 2;
+
 /// The first line to a later drone; the reports so far follow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {

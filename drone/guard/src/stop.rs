@@ -3,7 +3,7 @@
 //! ```text
 //!   drone ── connects ──▶ guard
 //!         ◀── how it stops the backend ──
-//!         ◀── the mapped files, once everything is stopped; or why not ──
+//!         ◀── `Ok`, once everything is stopped; or why not ──
 //!         ── any byte, when the capture is done ──▶
 //!         ◀── whether the stop has lasted until now, once the backend goes on ──
 //! ```
@@ -18,7 +18,7 @@ use crate::drone_link::{bind, check_peer, path_in};
 use crate::freezer::Freezer;
 use crate::log::log_line;
 use crate::{Arm, line};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,13 +34,7 @@ pub const STOP_MAX: Duration = Duration::from_secs(2);
 /// How much longer the drone waits for the guard.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
-/// Guards of version 0.5 lack it.
 const FREEZER_SOCKET: &str = "freezer.sock";
-
-/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them. Later ones say
-/// so by giving their end of the connection an address, since an older guard would take any byte for the end
-/// of the capture.
-type Mapped = Option<BTreeSet<u64>>;
 
 /// The guard's side. Connections wait until it serves them.
 pub(crate) struct StopSocket {
@@ -102,7 +96,6 @@ pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
 
 fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     check_peer(&drone)?;
-    let wants_mapped = drone.peer_addr()?.is_unnamed();
     let _stopping = exclude_stops();
     // It never blocks while the backend is stopped, but for the one read with a timeout.
     drone.set_nonblocking(true)?;
@@ -110,12 +103,9 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     let until = Instant::now() + STOP_MAX;
     let frozen = match freezer.freeze(until) {
         Ok(frozen) => frozen,
-        Err(e) => return drone.write_all(&line(&Err::<Mapped, _>(e.to_string()))?),
+        Err(e) => return drone.write_all(&line(&Err::<(), _>(e.to_string()))?),
     };
-    let mapped = if wants_mapped { frozen.mapped().ok() } else { None };
-    // A longer list might not fit into the socket's buffer.
-    let mapped = mapped.filter(|mapped| mapped.len() <= 4096);
-    drone.write_all(&line(&Ok::<Mapped, String>(mapped))?)?;
+    drone.write_all(&line(&Ok::<(), String>(()))?)?;
     drone.set_nonblocking(false)?;
     drone.set_read_timeout(Some(until.saturating_duration_since(Instant::now())))?;
     let has_lasted = drone.read_exact(&mut [0]).is_ok() && frozen.holds()?;
@@ -146,7 +136,6 @@ impl Stopper {
         self.freezer().and_then(Freezer::mapped).ok()
     }
 
-    /// With a guard of version 0.5 this fails until the first stop.
     fn freezer(&self) -> io::Result<&Freezer> {
         if let Some(freezer) = self.freezer.get() {
             return Ok(freezer);
@@ -159,7 +148,8 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // An empty path has the kernel choose an address. Without one, the stop only takes longer.
+        // An empty path has the kernel choose an address. For a peer without one, a guard of 0.7 prolongs the
+        // stop to list the mapped files in its `Ok`.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))
@@ -172,7 +162,7 @@ impl Stopper {
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
         let freezer = self.freezer.get_or_init(|| freezer);
         let until = Instant::now() + STOP_MAX;
-        let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + GUARD_TIMEOUT)? {
+        let exchange = || match receive::<Result<IgnoredAny, String>>(&mut guard, STOP_MAX + GUARD_TIMEOUT)? {
             Err(problem) => Ok(Err(problem)),
             Ok(_) => {
                 work(until);

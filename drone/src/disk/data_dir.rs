@@ -24,7 +24,7 @@
 //! ```
 //!
 //! Bounded: directories of finished backends are removed, oldest first, beyond [`FINISHED_MAX`]. A guard keeps its
-//! backend's output within two files of [`FILE_BYTES_MAX`] at all times. Beyond [`OUTPUT_BYTES_MAX`] for the whole drone, the
+//! backend's output within two files of [`FILE_BYTES_MAX`](holdfast_guard::output::FILE_BYTES_MAX) at all times. Beyond [`OUTPUT_BYTES_MAX`] for the whole drone, the
 //! output of finished backends is removed, the oldest first, then that of running ones is cut down to the last
 //! [`KEPT_BYTES`] of a file: first the older files, then the current ones, the largest first.
 //!
@@ -36,7 +36,7 @@ use crate::disk::small_files;
 use holdfast_agent::{Content, FileId, JOURNAL};
 use holdfast_files::remove_tree;
 use holdfast_guard::WORK;
-use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};
+use holdfast_guard::output::{KEPT_BYTES, older, shorten};
 use nix::fcntl::{Flock, FlockArg};
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -275,8 +275,6 @@ impl BackendsDir {
             let changed = failures.note(&paths.dir, changed).unwrap_or(SystemTime::now());
             if is_running {
                 failures.note(&paths.guard_log, empty_if_longer(&paths.guard_log, GUARD_LOG_BYTES_MAX));
-                // A guard of an earlier version does not limit it.
-                failures.note(&paths.output_log, empty_if_longer(&paths.output_log, 2 * FILE_BYTES_MAX));
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
@@ -449,8 +447,8 @@ mod tests {
         for i in 0..FINISHED_MAX + 3 {
             backends.create(&format!("ba-{i}")).unwrap();
         }
-        let log = backends.create("running").unwrap().output_log;
-        File::create(&log).unwrap().set_len(2 * FILE_BYTES_MAX + 1).unwrap();
+        let log = backends.create("running").unwrap().guard_log;
+        File::create(&log).unwrap().set_len(GUARD_LOG_BYTES_MAX + 1).unwrap();
         let running = HashSet::from(["running".to_owned(), "ba-0".to_owned()]);
         // The guard of an earlier drone still runs; another one has ended.
         let guarded = BackendsDir::open_guard_log(&backends.create("ba-1").unwrap()).unwrap();

@@ -324,7 +324,6 @@ impl Commands {
             started.map_err(|_| ExecFailure::Failed(format!("it has not started within {START_MAX:?}")))?;
         let RunningCommand { input, exit, has_exited, kill } = started.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => ExecFailure::NotFound(e.to_string()),
-            io::ErrorKind::Unsupported => ExecFailure::Refused(e.to_string()),
             _ => ExecFailure::Failed(e.to_string()),
         })?;
         let (writer, reader) = output_buffer();

@@ -1,7 +1,8 @@
 //! The running drone's settings, as far as a reload must compare them with the next drone's.
 //!
-//! The drone notes them in `DIR/settings`, because its settings file may have been edited since. Drones before 0.4 leave no note, so
-//! their settings are read from their command line and environment in `/proc`.
+//! The drone notes them in `DIR/settings`, because its settings file may have been edited since. If the new settings name
+//! another `--data-dir`, or the disk was full, there is no note. The settings are then read from the drone's command line and
+//! environment in `/proc`.
 
 use crate::config::{Config, RuntimeKind};
 use crate::disk::small_files;
@@ -22,7 +23,7 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// A field is added with `#[serde(default)]`. None may hold a secret.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastSettings {
-    /// Tells the running drone's note from one that was left before a downgrade.
+    /// Tells the running drone's note from one that an earlier drone has left.
     pid: u32,
     pub name: Option<String>,
     pub cluster: String,

@@ -283,7 +283,7 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
         Err(e) if config.runtime == RuntimeKind::Docker => {
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
-        // Released drones of processes ignore the flag, so it must not keep one from starting.
+        // An outage of that storage must not keep a drone of processes from starting.
         Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.starts_with(&base) {

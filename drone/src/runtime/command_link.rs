@@ -33,8 +33,6 @@ impl Orders {
 pub(super) struct CommandLink {
     reports: Lines<BufReader<tokio::net::UnixStream>>,
     orders: Arc<Orders>,
-    /// False for a process's guard of version 0.5, which only sends SIGHUP when the connection ends.
-    pub takes_orders: bool,
 }
 
 impl Drop for CommandLink {
@@ -46,24 +44,25 @@ impl Drop for CommandLink {
 impl CommandLink {
     /// `dir` is the backend's directory.
     pub async fn connect(dir: &File) -> io::Result<Self> {
-        Self::new(tokio::net::UnixStream::connect(path_in(dir, COMMAND_SOCKET)).await?.into_std()?)
-    }
-
-    pub fn new(stream: UnixStream) -> io::Result<Self> {
-        stream.set_nonblocking(true)?;
+        let stream = tokio::net::UnixStream::connect(path_in(dir, COMMAND_SOCKET)).await?.into_std()?;
         let reports = BufReader::new(tokio::net::UnixStream::from_std(stream.try_clone()?)?).lines();
         let orders = Arc::new(Orders { stream, is_killing: AtomicBool::default() });
-        Ok(Self { reports, orders, takes_orders: true })
+        Ok(Self { reports, orders })
     }
 
-    /// Gives the guard copies of the non-blocking `streams`, and returns its response.
+    /// Gives the guard copies of the non-blocking `streams`. Fails if the guard refuses the command.
     pub async fn supervise(
         &mut self,
         supervision: &Supervision,
         streams: &[BorrowedFd<'_>],
-    ) -> io::Result<CommandReport> {
+    ) -> io::Result<()> {
         send_with_descriptors(&self.orders.stream, &line(supervision)?, streams)?;
-        self.next_report().await
+        match self.next_report().await? {
+            CommandReport::Refused(why) => {
+                Err(io::Error::other(format!("the backend's guard refuses: {why}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub async fn send(&mut self, line: &[u8]) -> io::Result<()> {
@@ -93,9 +92,6 @@ impl CommandLink {
 
     pub fn killer(&self) -> Box<dyn FnOnce() + Send + Sync> {
         let orders = Arc::clone(&self.orders);
-        if !self.takes_orders {
-            return Box::new(move || drop(orders.stream.shutdown(Shutdown::Both)));
-        }
         Box::new(move || {
             orders.is_killing.store(true, Ordering::Relaxed);
             orders.send(&CommandOrder::Kill);

@@ -5,7 +5,7 @@ use super::leftovers::{Family, KnownGuard};
 use super::vfork;
 use crate::disk::data_dir::{BackendPaths, BackendsDir};
 use crate::inherited::adopt::{Link, ProcessHandle};
-use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
+use holdfast_guard::{Arm, GUARD_ARGUMENT, line};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -53,8 +53,6 @@ pub(super) struct Guard {
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
     /// What is said first: the line that arms it.
     pub(super) arm_line: Vec<u8>,
-    /// The guard acknowledges updates. Guards of the first protocol don't.
-    pub(super) acknowledges: bool,
     /// The port of its backend, if that is isolated.
     pub(super) isolated_port: Option<u16>,
 }
@@ -87,7 +85,6 @@ impl Guard {
             input: Some(Box::new(input)),
             output: Box::new(BufReader::new(output)),
             arm_line,
-            acknowledges: true,
             isolated_port: arm.port.map(|address| address.port()),
         })
     }
@@ -101,7 +98,6 @@ impl Guard {
             input: Some(Box::new(writer)),
             output: Box::new(reader),
             arm_line: Vec::new(),
-            acknowledges: hello.version >= PROTOCOL_VERSION_ACKNOWLEDGES,
             isolated_port: hello.isolated_port,
         }
     }

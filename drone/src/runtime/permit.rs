@@ -62,7 +62,7 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     File::create(mount).map(drop)
 }
 
-/// Undoes [`allow_copying`], which earlier releases did with every engine.
+/// Undoes [`allow_copying`], which version 0.3 did with every engine. Its ended containers may still exist.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     match fs::symlink_metadata(mount(dir)) {
         Ok(source) if source.is_file() => fs::remove_file(mount(dir)),

@@ -59,7 +59,7 @@ impl Watcher<'_> {
         mut told: Desired,
         held: &mut impl Held,
     ) -> Ended {
-        let Guard { process, known, mut input, output, arm_line, acknowledges, .. } = guard;
+        let Guard { process, known, mut input, output, arm_line, .. } = guard;
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
@@ -110,9 +110,6 @@ impl Watcher<'_> {
                     }
                     told = now;
                     is_newer = true;
-                    if !acknowledges {
-                        tell(self.observations, holds(told, self.clock)).await;
-                    }
                     if told.end == Some(TerminationKind::Hard) && !is_killing {
                         kill_timer.as_mut().reset(Instant::now() + kill_timeout(told.kill_ms));
                     }
@@ -194,7 +191,7 @@ async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
     }
 }
 
-/// The acknowledgement of these deadlines, where no guard gives one.
+/// The acknowledgement of these deadlines, while the backend has no guard to give one.
 pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
     Observation::Holds(desired.update(clock).hard_boot_ms)
 }

@@ -25,7 +25,6 @@ pub use protocol::{
     COMMAND_SOCKET, CommandOrder, CommandReport, CommandRequest, EngineExec, Supervision, TERM,
 };
 pub(crate) use start::Surroundings;
-pub use supervisor::supervise_without_guard;
 
 use crate::Arm;
 use crate::drone_link::{bind, check_peer};
@@ -47,7 +46,7 @@ const SUPERVISORS_MAX: usize = 1_024;
 /// A connection whose command has not started.
 struct PendingCommand {
     channel: CommandChannel,
-    /// The default for a drone of version 0.5, which sends none.
+    /// The default until the drone's first line has arrived.
     supervision: Supervision,
 }
 
@@ -129,7 +128,7 @@ impl Commands {
     /// Gives the command a supervisor. In a process backend, it starts the command and returns its process.
     fn supervise(
         &self,
-        PendingCommand { channel, mut supervision }: PendingCommand,
+        PendingCommand { channel, supervision }: PendingCommand,
         request: &[u8],
         surroundings: Option<&Surroundings<'_>>,
     ) -> io::Result<Option<Pid>> {
@@ -144,7 +143,6 @@ impl Commands {
         }
         let surroundings = surroundings.ok_or_else(|| io::Error::other("the backend is terminating"))?;
         let request: CommandRequest = serde_json::from_slice(request)?;
-        supervision.is_terminal = request.is_terminal;
         let child = start::start(surroundings, &channel.stream, request)?;
         let leader = Leader::open(child.as_raw());
         if let Err(e) = leader.and_then(|leader| Supervisor::spawn(channel, supervision, leader, slot)) {

@@ -1,5 +1,5 @@
-//! The lines of JSON on a command's connection. Either side may be of version 0.5, which knows only
-//! [`CommandRequest`] and the first three reports.
+//! The lines of JSON on a command's connection. Either side may be of another release, so they change
+//! by the rules of [`crate::PROTOCOL_VERSION`].
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ pub const COMMAND_SOCKET: &str = "exec.sock";
 pub const TERM: &str = "xterm-256color";
 
 /// The drone's first line. It carries copies of the drone's descriptors: that of the input if `has_input`,
-/// then those of the output. A guard of version 0.5 refuses it.
+/// then those of the output.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Supervision {
     pub has_input: bool,
@@ -40,10 +40,8 @@ pub struct CommandRequest {
     pub streams: [RawFd; 3],
     pub is_terminal: bool,
     /// A relative path starts at the backend's working directory.
-    #[serde(default)]
     pub cwd: Option<String>,
     /// Overrides the backend's variables.
-    #[serde(default)]
     pub env: BTreeMap<String, String>,
 }
 

@@ -12,7 +12,6 @@ use crate::{container_processes, processes};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -46,17 +45,6 @@ pub(super) struct Supervisor {
 
 fn thread_builder() -> thread::Builder {
     thread::Builder::new().name("command".to_owned()).stack_size(STACK_BYTES)
-}
-
-/// Supervises a container's command on a thread of the calling drone, for a guard of version 0.5 or older.
-/// Returns the drone's end of the connection.
-pub fn supervise_without_guard(
-    supervision: Supervision,
-    descriptors: Vec<OwnedFd>,
-) -> io::Result<UnixStream> {
-    let (drone, stream) = UnixStream::pair()?;
-    let channel = CommandChannel { descriptors, ..CommandChannel::new(stream) };
-    Supervisor::spawn(channel, supervision, None, Arc::default()).map(|()| drone)
 }
 
 impl Supervisor {

@@ -12,7 +12,7 @@ use bollard::Docker;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use bollard::models::ExecInspectResponse;
 use holdfast_api::exec::{ExecRequest, TerminalSize};
-use holdfast_guard::{CommandReport, EngineExec, Supervision, TERM, supervise_without_guard};
+use holdfast_guard::{CommandReport, EngineExec, Supervision, TERM};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -102,17 +102,11 @@ async fn supervise(
 ) -> io::Result<CommandLink> {
     let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
     let streams = vec![socket; 1 + usize::from(supervision.has_input)];
-    let mut guard = match CommandLink::connect(&dir).await {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            let copies = streams.iter().map(BorrowedFd::try_clone_to_owned).collect::<io::Result<_>>()?;
-            return CommandLink::new(supervise_without_guard(supervision, copies)?);
-        }
-        connected => connected?,
-    };
-    match guard.supervise(&supervision, &streams).await? {
-        CommandReport::Refused(why) => Err(io::Error::other(why)),
-        _ => Ok(guard),
-    }
+    let mut guard = CommandLink::connect(&dir)
+        .await
+        .map_err(|e| io::Error::other(format!("cannot reach the backend's guard: {e}")))?;
+    guard.supervise(&supervision, &streams).await?;
+    Ok(guard)
 }
 
 /// Returns when the process has exited, or at once if it cannot be watched.

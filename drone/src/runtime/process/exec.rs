@@ -111,14 +111,11 @@ async fn prepare(
     let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
     let mut guard = CommandLink::connect(&dir).await.map_err(|e| {
         io::Error::other(format!(
-            "the backend has not started yet, has ended, or was started by a drone before version 0.5 or with --no-exec ({e})"
+            "the backend has not started yet, has ended, or was started by a drone with --no-exec ({e})"
         ))
     })?;
     let ends = match request.terminal {
-        Some(size) => {
-            let dir = dir.try_clone()?;
-            spawn_blocking(move || Ends::of_terminal(&dir, size)).await??
-        }
+        Some(size) => spawn_blocking(move || Ends::of_terminal(&dir, size)).await??,
         None => Ends::of_pipes()?,
     };
     let ours = [request.stdin.then_some(&ends.input), Some(&ends.stdout), ends.stderr.as_ref()];
@@ -128,10 +125,7 @@ async fn prepare(
     }
     let supervision =
         Supervision { has_input: request.stdin, is_terminal: request.terminal.is_some(), in_container: None };
-    if guard.supervise(&supervision, &ours).await? != CommandReport::Supervising {
-        guard = CommandLink::connect(&dir).await?;
-        guard.takes_orders = false;
-    }
+    guard.supervise(&supervision, &ours).await?;
     Ok((guard, ends))
 }
 
@@ -152,12 +146,7 @@ pub(super) async fn start(
     CommandStreams { output, sizes }: CommandStreams,
 ) -> io::Result<RunningCommand> {
     let (mut guard, ends) = prepare(dirs, backend, &request).await.map_err(not_started)?;
-    let ExecRequest { command, stdin, terminal, cwd, env, timeout_ms, .. } = request;
-    if !guard.takes_orders && (cwd.is_some() || !env.is_empty() || timeout_ms.is_some()) {
-        let problem = "the backend was started by version 0.5: restart it to give a command a directory, \
-                       variables or a timeout";
-        return Err(io::Error::new(ErrorKind::Unsupported, problem));
-    }
+    let ExecRequest { command, stdin, terminal, cwd, env, .. } = request;
     let Ends { theirs, input, stdout, stderr } = ends;
     let terminal = terminal.map(|_| stdout.try_clone()).transpose()?;
     let streams = theirs.each_ref().map(AsRawFd::as_raw_fd);

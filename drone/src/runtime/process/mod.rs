@@ -135,7 +135,6 @@ impl ProcessRuntime {
         }
         let wanted = mount::field(process.mount.as_ref()).map_err(|e| e.to_string())?;
         let Some(given) = &self.mount_base else {
-            // Released drones run such a process.
             if wanted != MountField::None {
                 warn!(
                     backend = %spec.id,
