@@ -11,7 +11,7 @@ async fn a_newer_drones_backend_runs_to_its_deadline_and_is_not_reported() {
     let before = pids(backend);
     kill9(drone);
     let journal = dir_of(dir.path(), backend).join("journal");
-    let newer = std::fs::read_to_string(&journal).unwrap().replacen(" 1 ", " 3 ", 1);
+    let newer = std::fs::read_to_string(&journal).unwrap().replacen(" 2 ", " 3 ", 1);
     std::fs::write(&journal, newer).unwrap();
 
     let (_drone, mut conn) = fake.start_drone(dir.path()).await;

@@ -37,10 +37,9 @@ pub const END: &str = "end";
 pub const JOURNAL_BYTES_MAX: u64 = 64 * 1024;
 /// Largest outcome that is read, in bytes.
 pub const OUTCOME_BYTES_MAX: u64 = 1024 * 1024;
-/// Newest version of the journal. Only a backend whose key has a timeline of its own is written in it: an earlier drone would take
-/// that for the cluster's.
+/// The version in which journals are written. Version 1 differs only in that it never has a `lease`.
 pub const VERSION: u32 = 2;
-/// Version of all other journals, and of the note of an end.
+/// The oldest version of a journal, and the version of the note of an end.
 const VERSION_FIRST: u32 = 1;
 /// What a record begins with, before its version.
 const HEAD: &str = "holdfast-journal ";
@@ -66,7 +65,7 @@ pub struct Record {
     pub soft_boot_ms: i64,
     /// When it was to be killed, as of its start, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
-    /// The options without `lease` and `live`, which drones of version 0.3 read from the fields below.
+    /// The options without `lease` and `live`, which are stored in the fields below.
     #[serde(default)]
     pub options: RunOptions,
     /// The backend was to be started only in a PID namespace or a container, so no process is overlooked.
@@ -155,7 +154,7 @@ fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<
 impl Record {
     /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        encode(HEAD, if self.lease.is_some() { VERSION } else { VERSION_FIRST }, self)
+        encode(HEAD, VERSION, self)
     }
 
     /// Reads what was kept, exactly.
@@ -324,10 +323,9 @@ pub(crate) mod tests {
         }
     }
 
-    /// 0.2 writes the first of these journals and 0.3 the first three. Both ignore fields that they do not know, and 0.2 refuses
-    /// version 2.
+    /// Each head is the one that releases up to 0.7 have stored.
     #[test]
-    fn journals_have_the_bytes_that_released_drones_write_and_read() {
+    fn stored_journals_are_read_and_written_again_in_the_newest_version() {
         const COMMON: &str = concat!(
             r#"{"boot_id":"boot-1","data_id":"di-1","backend":"ba-1","key":{"name":"k","namespace":"","tag":""},"#,
             r#""token":7,"address":"[::1]:20001","soft_boot_ms":-1,"hard_boot_ms":2,"options":{}"#
@@ -353,7 +351,8 @@ pub(crate) mod tests {
             (container, "1 d1da15fd", r#","is_container":true,"guard_log":{"device":1,"inode":2}"#),
         ] {
             let journal = format!("holdfast-journal {head}\n{COMMON}{rest}}}\n");
-            assert_eq!(String::from_utf8(record.encode().unwrap()).unwrap(), journal);
+            let written = String::from_utf8(record.encode().unwrap()).unwrap();
+            assert_eq!(written, journal.replacen(" 1 ", " 2 ", 1));
             assert_eq!(Record::decode(journal.as_bytes()), Ok(record));
         }
     }

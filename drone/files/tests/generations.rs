@@ -92,6 +92,7 @@ impl BackedUpKey {
         report
     }
 
+    /// Leaves the target as a backup of version 0.5 did, which kept no index.
     async fn run_as_version_0_5(&self, head: Save) {
         self.target.key.complete(head.id, None, self.reader()).await.unwrap();
         let garbage = self.target.key.garbage(head.id, &[], u64::MAX, 0).await.unwrap();
@@ -250,7 +251,7 @@ async fn a_head_that_is_lost_everywhere_fails_every_run_and_keeps_the_save_befor
 }
 
 #[tokio::test]
-async fn runs_alternate_with_those_of_version_0_5_until_a_retention_is_recorded() {
+async fn a_target_that_version_0_5_has_written_to_is_continued_and_can_get_a_retention() {
     let mut key = BackedUpKey::keeping(0).await;
     let first = key.save(None).await;
     key.run(1, first).await;
@@ -264,9 +265,6 @@ async fn runs_alternate_with_those_of_version_0_5_until_a_retention_is_recorded(
     key.run(2, deletion).await;
     key.assert_has_only(&[deletion, second]).await;
     assert_eq!(key.files_in("owners").len(), 2);
-    let retention = key.files_in("owners").remove(0);
-    let as_claim = holdfast_files::parse_claim(retention.file_name().unwrap().to_str().unwrap());
-    assert_eq!(as_claim.unwrap().1, 0, "version 0.5 must take it for a claim, and be able to copy it");
     assert_eq!(key.target.store.claims().await.unwrap().len(), 1);
 
     key.keep_ms = Some(0);

@@ -17,7 +17,7 @@ pub struct WorkingCopyMeta {
     /// How often that backend is saved, for a drone that adopts it.
     #[serde(default)]
     pub every_seconds: u32,
-    /// Patterns of `exclude` are stored beside the note. Version 0.4 ignores them, and drops this field.
+    /// Patterns of `exclude` are stored beside the note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes: bool,
     /// That backend's limits, for a drone that adopts it.
