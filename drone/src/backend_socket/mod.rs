@@ -18,7 +18,6 @@
 mod alarms;
 mod caller;
 mod paths;
-mod rate;
 mod refusal;
 mod request;
 mod routes;
@@ -33,11 +32,11 @@ use crate::channels::event::Event;
 use crate::disk::data_dir::BackendsDir;
 use alarms::BackendAlarm;
 use futures::future::BoxFuture;
+use governor::{DefaultDirectRateLimiter, RateLimiter};
 use holdfast_agent::DroneClock;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_socket::FilesFailure;
 use holdfast_api::http::RunOptions;
-use rate::Rate;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -97,7 +96,7 @@ pub struct BackendSocket {
     token: u64,
     options: RunOptions,
     alarm: BackendAlarm,
-    alarm_changes: Rate,
+    alarm_changes: DefaultDirectRateLimiter,
     /// Held while the agent and the disk are told how long it stays awake, so that both get the same order.
     awake_lock: Arc<Mutex<()>>,
     /// One permit for each save that the saver has not answered, even if its caller has given up.
@@ -132,7 +131,7 @@ impl BackendSocket {
             key,
             token,
             options,
-            alarm_changes: Rate::new(10, 20),
+            alarm_changes: RateLimiter::direct(routes::ALARM_CHANGES),
             awake_lock: Arc::default(),
             saves: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             soft_deadline: AtomicI64::new(0),
@@ -159,7 +158,7 @@ impl BackendSocket {
         self.spawn(server::accept_forever(Arc::clone(self), listener, Arc::new(members)));
     }
 
-    /// Serves an adopted backend at the path that it knows. One that a drone before 0.4 has started has none.
+    /// Serves an adopted backend at the path that it knows. Does nothing if that directory is gone.
     pub(crate) fn serve_again(self: &Arc<Self>, members: Members) {
         let socket = Arc::clone(self);
         self.spawn(async move {

@@ -4,20 +4,24 @@ use super::refusal::{Refusal, RefusalKind};
 use super::request::SocketRequest;
 use super::{BackendSocket, DISK_THREADS, blocking, paths};
 use crate::channels::event::Event;
+use governor::Quota;
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::http::Permission;
 use holdfast_api::key_url::label;
 use hyper::{Method, Uri};
 use serde_json::{Value, json};
+use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Longest wait for the event loop and the disk to take a change of `awake`.
 const AWAKE_WAIT_MAX: Duration = Duration::from_secs(15);
 const SAVE_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const ALARM_CHANGES: Quota =
+    Quota::per_second(NonZero::new(10).unwrap()).allow_burst(NonZero::new(20).unwrap());
 
 impl BackendSocket {
     pub(super) async fn route(&self, method: &Method, uri: &Uri, body: &[u8]) -> Result<Value, Refusal> {
@@ -90,7 +94,7 @@ impl BackendSocket {
     }
 
     async fn change_alarm(&self, time: Option<AlarmTime>) -> Result<Value, Refusal> {
-        if !self.alarm_changes.admits(Instant::now()) {
+        if self.alarm_changes.check().is_err() {
             return Err(RefusalKind::TooManyRequests.because("an alarm may be changed 10 times a second"));
         }
         let alarm = self.alarm.change(time).await?;

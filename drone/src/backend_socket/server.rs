@@ -1,8 +1,8 @@
 //! Accepts and limits connections to a backend's socket. Each carries one request, so none is ever idle.
 
-use super::rate::Rate;
 use super::refusal::{Refusal, RefusalKind};
 use super::{BackendSocket, CONNECTIONS_MAX, Members, blocking};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use holdfast_api::backoff::Backoff;
 use holdfast_guard::open_files::{SOCKET_CONNECTIONS_OWN, SOCKET_CONNECTIONS_SHARED};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -12,16 +12,17 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use std::num::NonZero;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-const REQUESTS_PER_SECOND: u32 = 200;
-const REQUESTS_BURST: u32 = 400;
+const REQUESTS_PER_SECOND: NonZero<u32> = NonZero::new(200).unwrap();
+const REQUESTS_BURST: NonZero<u32> = NonZero::new(400).unwrap();
 /// The least that hyper allows.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const BODY_BYTES_MAX: usize = 4 * 1024;
@@ -44,7 +45,7 @@ static CHECK_THREADS: Semaphore = Semaphore::const_new(32);
 
 /// The limits on one backend's connections.
 struct Admission {
-    rate: Rate,
+    rate: DefaultDirectRateLimiter,
     own: Arc<Semaphore>,
     further: Arc<Semaphore>,
 }
@@ -55,7 +56,7 @@ type Permits = (OwnedSemaphorePermit, Option<SemaphorePermit<'static>>);
 impl Admission {
     fn admit(&self) -> Result<Permits, Refusal> {
         let refusal = |why: String| RefusalKind::TooManyRequests.because(why);
-        if !self.rate.admits(Instant::now()) {
+        if self.rate.check().is_err() {
             return Err(refusal(format!("a backend may send {REQUESTS_PER_SECOND} requests a second")));
         }
         if let Ok(own) = Arc::clone(&self.own).try_acquire_owned() {
@@ -84,7 +85,7 @@ pub(super) async fn accept_forever(
         }
     };
     let admission = Admission {
-        rate: Rate::new(REQUESTS_PER_SECOND, REQUESTS_BURST),
+        rate: RateLimiter::direct(Quota::per_second(REQUESTS_PER_SECOND).allow_burst(REQUESTS_BURST)),
         own: Arc::new(Semaphore::new(SOCKET_CONNECTIONS_OWN)),
         further: Arc::new(Semaphore::new(CONNECTIONS_MAX - SOCKET_CONNECTIONS_OWN)),
     };
