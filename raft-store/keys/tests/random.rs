@@ -348,7 +348,8 @@ proptest! {
 
     #[test]
     fn keys_in_rows_pages_and_rounds_behave_like_a_plain_map(
-        level in FORMAT_LEVEL_FIRST..=FORMAT_LEVEL_MAX,
+        // One run in four begins at an old level, whose records a raised cluster still has.
+        level in prop_oneof![3 => Just(FORMAT_LEVEL_MAX), 1 => FORMAT_LEVEL_FIRST..FORMAT_LEVEL_MAX],
         steps in proptest::collection::vec(step(), 0..200),
     ) {
         let mut run = RandomRun::new(level);

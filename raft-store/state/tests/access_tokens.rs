@@ -1,11 +1,12 @@
 //! The index of access tokens by name changes what a command reads, and nothing of what it decides.
 
 use crate::common::access_tokens::count;
-use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree};
+use crate::common::{LEASE, Replica, form, plain, stamp, tables_agree, with_level};
 use holdfast_state::access::ACCESS_TOKENS_MAX;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, SweepReads, apply};
 use holdfast_state::machines::{Join, MachineCommand};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, Position, ReadState, Row, StateError, Table, Txn};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{AccessGrant, AccessRole};
@@ -13,8 +14,7 @@ use std::cell::Cell;
 
 fn at_level(level: u32) -> Replica {
     let mut replica = Replica::default();
-    run(&mut replica, form(LEASE, 0));
-    run(&mut replica, raise(level));
+    run(&mut replica, with_level(form(LEASE, 0), level));
     replica
 }
 
@@ -22,10 +22,6 @@ fn run(replica: &mut Replica, command: Command) -> Outcome {
     let outcome = replica.apply(1, stamp(0), &plain(command)).0.outcome;
     tables_agree(&replica.state);
     outcome
-}
-
-fn raise(level: u32) -> Command {
-    Command::RaiseFormatLevel { level, members: Vec::new() }
 }
 
 fn create_as(role: AccessRole, name: &str, digest: &str, expires_in_ms: Option<u64>) -> Command {
@@ -53,7 +49,8 @@ fn the_first_token_after_a_raise_indexes_all_names() {
     for name in ["a", "b", "c"] {
         assert_eq!(run(&mut replica, create(name, &format!("hash of {name}"))), Outcome::Done);
     }
-    assert_eq!(run(&mut replica, raise(3)), Outcome::Updated(true));
+    let raise = Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() };
+    assert_eq!(run(&mut replica, raise), Outcome::Updated(true));
     assert_eq!(run(&mut replica, create("a", "other")), exists("a"));
     assert_eq!(run(&mut replica, revoke("c")), Outcome::Updated(true));
     assert_eq!(count(&replica.state), None);
@@ -91,7 +88,7 @@ impl ReadState for CountingScans<'_> {
 
 #[test]
 fn only_the_revocation_of_an_administrator_scans_the_tokens() {
-    let mut replica = at_level(3);
+    let mut replica = at_level(FORMAT_LEVEL_MAX);
     run(&mut replica, create_as(AccessRole::Admin, "root", "hash of root", None));
     run(&mut replica, create("ci", "hash of ci"));
     for (command, expected, scans) in [
@@ -110,7 +107,7 @@ fn only_the_revocation_of_an_administrator_scans_the_tokens() {
 
 #[test]
 fn the_number_of_indexed_tokens_is_limited() {
-    let mut replica = at_level(3);
+    let mut replica = at_level(FORMAT_LEVEL_MAX);
     for name in (0..ACCESS_TOKENS_MAX).map(|number| number.to_string()) {
         assert_eq!(replica.apply(1, stamp(0), &plain(create(&name, &name))).0.outcome, Outcome::Done);
     }
@@ -122,7 +119,7 @@ fn the_number_of_indexed_tokens_is_limited() {
 
 #[test]
 fn the_sweep_of_an_expired_token_frees_its_name() {
-    let mut replica = at_level(3);
+    let mut replica = at_level(FORMAT_LEVEL_MAX);
     run(&mut replica, create_as(AccessRole::Connect, "ci", "first", Some(1_000)));
     assert_eq!(run(&mut replica, create("ci", "second")), exists("ci"));
     let sweep = replica.view().due_sweep(1_000).unwrap().unwrap();
@@ -134,7 +131,7 @@ fn the_sweep_of_an_expired_token_frees_its_name() {
 
 #[test]
 fn a_join_that_gives_one_digest_twice_counts_one_token() {
-    let mut replica = at_level(3);
+    let mut replica = at_level(FORMAT_LEVEL_MAX);
     let text = str::to_owned;
     run(&mut replica, create("ci", "hash of ci"));
     let roles = [MachineRole::Drone, MachineRole::Proxy];

@@ -72,7 +72,7 @@ fn change(fleet: &mut Fleet, id: &str, sequence: u64, at_ms: Option<u64>) -> Out
 
 #[test]
 fn an_alarm_rings_once_and_never_early() {
-    // From level 4 on, setting the same time counts as a change.
+    // Setting the same time counts as a change.
     let mut fleet = fleet_at(3);
     assert_eq!(fleet.apply(wake("k", "t", AT_MS)), CHANGED);
     assert!(!counts(&fleet).should_ring(AT_MS - 1));

@@ -24,7 +24,7 @@ use holdfast_tables::codec::encode;
 use holdfast_tables::{ProgressRecord, Table, Writes, row_keys};
 use holdfast_types::KeyConfig;
 
-fn at_level_2() -> Replica {
+fn with_drone() -> Replica {
     let mut replica = Replica::default();
     let drone = [register("d1", "i1", "s1", true), Command::Heartbeats(vec![heartbeat(1, "s1", 0)])];
     for command in [with_ceiling(form(LEASE, 0), 600_000)].into_iter().chain(drone) {
@@ -35,7 +35,7 @@ fn at_level_2() -> Replica {
 
 #[test]
 fn a_full_list_of_revocations_lets_no_token_come_back() {
-    let mut replica = at_level_2();
+    let mut replica = with_drone();
     replica.apply(1, stamp(0), &plain(acquire(key("k", ""), Some(spawn("b1", &[1])))));
     let issued = replica.index;
     let mut revoke = |user: usize, at_ms| {
@@ -60,7 +60,7 @@ fn a_full_list_of_revocations_lets_no_token_come_back() {
 
 #[test]
 fn past_the_bound_a_new_subdomain_displaces_one_that_is_out_of_use() {
-    let mut replica = at_level_2();
+    let mut replica = with_drone();
     let start = |replica: &mut Replica, namespace: &str, subdomain: &str, at_ms| {
         let id = format!("{namespace}-{subdomain}");
         let key = KeyConfig { namespace: namespace.to_owned(), ..key(&id, "") };
@@ -87,11 +87,7 @@ fn past_the_bound_a_new_subdomain_displaces_one_that_is_out_of_use() {
 
 #[test]
 fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
-    let mut replica = Replica::default();
-    let drone = [register("d1", "i1", "s1", true), Command::Heartbeats(vec![heartbeat(1, "s1", 0)])];
-    for command in [form(LEASE, 0)].into_iter().chain(drone) {
-        replica.apply(1, stamp(0), &plain(command));
-    }
+    let mut replica = with_drone();
     let progress = ProgressRecord { keys_held: KEYS_HELD_FOR_LOCK_MAX - 1, ..replica.progress() };
     let row = ((Table::Meta, row_keys::PROGRESS.to_vec()), Some(encode(&progress)));
     replica.state.commit(Writes::from([row]));
@@ -105,8 +101,8 @@ fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
 
 /// One tenant can fill the table. The requests of all others must still be served, and be safe to repeat.
 #[test]
-fn a_full_table_of_idempotency_records_refuses_nothing_at_level_2() {
-    let mut replica = at_level_2();
+fn a_full_table_of_idempotency_records_refuses_nothing() {
+    let mut replica = with_drone();
     let progress = ProgressRecord { idempotency_records: IDEMPOTENCY_RECORDS_MAX, ..replica.progress() };
     replica
         .state
@@ -144,7 +140,7 @@ fn is_full(replica: &mut Replica, command: Command) -> bool {
 
 /// A cluster with the template `t`, and room for one more template, rule and revocation.
 fn nearly_full() -> Replica {
-    let mut replica = at_level_2();
+    let mut replica = with_drone();
     replica.apply(1, stamp(0), &plain(put("t", template())));
     let counts = TemplateCounts {
         templates: TEMPLATES_MAX - 1,
@@ -188,7 +184,7 @@ fn past_their_bounds_only_new_templates_rules_and_revocations_are_refused() {
 
 #[test]
 fn revocations_of_keys_are_swept_in_bounded_steps() {
-    let mut replica = at_level_2();
+    let mut replica = with_drone();
     for name in 0..=SWEEP_RECORDS_MAX {
         replica.apply(1, stamp(0), &plain(revoke_key_tokens(&name.to_string(), None)));
     }
@@ -229,9 +225,9 @@ fn each_issuer_has_a_quota_of_revocations_that_the_sweep_gives_back() {
     assert!(!is_full(&mut replica, revoke("more", Some("a"))));
 }
 
-/// A cluster at format level 3 with the template `t`, in which one row is overwritten.
+/// A cluster with the template `t`, in which one row is overwritten.
 fn with_row(table: Table, row: Vec<u8>, value: Vec<u8>) -> Replica {
-    let mut replica = Fleet::at_level(3).replica;
+    let mut replica = Fleet::formed().replica;
     replica.apply(1, stamp(0), &plain(put("t", template())));
     replica.state.commit(Writes::from([((table, row), Some(value))]));
     replica

@@ -3,6 +3,7 @@
 use crate::common::files::{STORE, command, condition, executable, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
+use crate::common::old_layouts::launch_at;
 use crate::common::templates::{keep, put, template};
 use holdfast_keys::{KeyReads, LockToken};
 use holdfast_state::entry::{Outcome, Refusal};
@@ -11,6 +12,7 @@ use holdfast_state::files::{
 };
 use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveKind, Verdict,
@@ -38,7 +40,7 @@ impl Site {
             fleet.set_condition(id, drones.clone());
         }
         fleet.apply(command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
-        fleet.apply(put("t", Template { launch: executable("resume"), ..template() }));
+        fleet.apply(put("t", Template { launch: launch_at(&executable("resume"), level), ..template() }));
         let backend = fleet.start("k", BOTH).unwrap();
         let token = fleet.backend(&backend).token;
         let mut site = Self { fleet, backend: backend.clone() };
@@ -49,7 +51,7 @@ impl Site {
     }
 
     fn new() -> Self {
-        Self::with(4, &newer_condition(STORE))
+        Self::with(FORMAT_LEVEL_MAX, &newer_condition(STORE))
     }
 
     fn record(&self, of: &str) -> FilesRecord {
@@ -140,7 +142,7 @@ fn a_name_needs_level_4_and_takes_its_key_away_from_older_drones() {
     assert_eq!(site.act("k", name("a")), Err(Refusal::LevelTooLow));
     assert_eq!(site.record("k").checkpoints.template, None);
 
-    let mut site = Site::with(4, &condition(STORE, None));
+    let mut site = Site::with(FORMAT_LEVEL_MAX, &condition(STORE, None));
     assert!(site.refusal("k", name("a")).contains("older than version 0.5"));
     site.end();
     assert_eq!(site.act("k", name("a")).unwrap().format, SaveFormat::V2);

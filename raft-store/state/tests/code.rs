@@ -7,7 +7,6 @@ use crate::common::{code, files};
 use holdfast_state::files::{CODE_UPLOAD_MS, CodeAction, CodeReads, FileReads, FilesAction};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads};
-use holdfast_tables::old_levels::FORMAT_LEVEL_CODE;
 use holdfast_types::DroneCondition;
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, code_key};
 use proptest::collection::vec;
@@ -68,7 +67,7 @@ fn with_code(id: SaveId) -> Template {
 
 impl World {
     fn new() -> Self {
-        let mut fleet = Fleet::at_level(FORMAT_LEVEL_CODE);
+        let mut fleet = Fleet::formed();
         fleet.set_condition(2, DroneCondition { mounts_code: true, ..files::newer_condition(files::STORE) });
         fleet.apply(files::command(files::STORE, 1, FilesAction::Own { awaited: Vec::new() }));
         Self { fleet, ..Self::default() }

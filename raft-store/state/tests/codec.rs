@@ -2,12 +2,13 @@
 //! lines (`UPDATE_GOLDENFILES=1` writes them); no other line ever changes.
 
 use crate::common::alarms::{mark_read, settle};
+use crate::common::old_layouts::{encode_proposal, launch_at};
 use crate::common::templates::{
     end_trial, placed, put, revocation, revoke_key_tokens, roll_back, start, try_template,
 };
 use crate::common::{
     LEASE, STATUSES, acquire, confined, files, form, from_drone, heartbeat, idempotent, plain, proxy,
-    register, register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
+    register, register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_level, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_keys::{
@@ -114,9 +115,9 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
     let user = Some(text("alice"));
     let issuer = Some(text("ab12"));
     vec![
-        ("form_cluster", plain(form(LEASE, 3_600_000))),
+        ("form_cluster", plain(with_level(form(LEASE, 3_600_000), 1))),
         ("acquire", plain(acquire(key(), Some(full)))),
-        ("form_with_ceiling", plain(with_ceiling(form(LEASE, 3_600_000), 600_000))),
+        ("form_with_ceiling", plain(with_ceiling(with_level(form(LEASE, 3_600_000), 2), 600_000))),
         ("acquire_for", plain(with_ttl(acquire(key(), None), 6_000))),
         ("acquire_confined", plain(confined(with_ttl(acquire(key(), None), 6_000)))),
         ("register_with_leases", plain(with_leases(register_from("d1", "i1", "s1", false, Some("m1"), "")))),
@@ -282,7 +283,7 @@ fn condition() -> DroneCondition {
     }
 }
 
-/// Those that the released layout lacks.
+/// The proposals that the first layout lacks.
 pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
     let Command::RegisterDrone(drone) = register("d1", "i1", "s1", true) else { unreachable!() };
     let spawning = |program: &str, memory_bytes| {
@@ -680,15 +681,14 @@ fn built_in_store(out: &mut String) {
 fn below_level_4_options_are_stored_in_the_executable_and_mean_the_same() {
     let typed = launch();
     let sent = typed.executable_with(typed.options()).unwrap();
-    let released = typed.for_level(3);
+    let released = launch_at(&typed, 3);
     assert_eq!(encode(&Part(released.clone())), encode(&Part(sent.to_string())));
     let read = decode::<Part<Launch>>(&encode(&Part(released))).unwrap().0;
     assert_eq!((read.options(), read.memory_bytes(), read.has_mount()), (typed.options(), 300, true));
     assert_eq!(read.executable_with(read.options()).unwrap(), sent);
-    assert_eq!(typed.for_level(4), typed);
 }
 
-/// A replica of version 0.4 copies the text, and its checksum must stay that of the others.
+/// Replicas copy the text into their records, and their checksums must agree.
 #[test]
 fn an_executable_of_an_earlier_level_is_written_again_as_it_was() {
     let text = r#"{"run_options": {"new": 1, "files": {}}, "command": ["a"], "size": 1e21}"#;
@@ -701,7 +701,7 @@ fn an_executable_of_an_earlier_level_is_written_again_as_it_was() {
 #[test]
 fn options_that_a_caller_puts_into_the_executable_are_dropped() {
     let launch = Launch::new(json!({"image": "i", "run_options": {"files": {}}}), RunOptions::default());
-    for launch in [launch.for_level(3), launch] {
+    for launch in [launch_at(&launch, 3), launch] {
         assert_eq!(launch.executable_with(launch.options()).unwrap(), json!({"image": "i"}));
     }
 }
@@ -1259,7 +1259,22 @@ fn line<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str,
 }
 
 fn line_at<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str, value: &T, level: u32) {
-    let bytes = encode_at(value, level);
+    pin(out, kind, name, value, |level| encode_at(value, level), level);
+}
+
+fn proposal_line(out: &mut String, name: &str, proposal: &Proposal, level: u32) {
+    pin(out, "proposal", name, proposal, |level| encode_proposal(proposal, level), level);
+}
+
+fn pin<T: Format + PartialEq + Debug>(
+    out: &mut String,
+    kind: &str,
+    name: &str,
+    value: &T,
+    encode: impl Fn(u32) -> Vec<u8>,
+    level: u32,
+) {
+    let bytes = encode(level);
     assert_eq!(decode::<T>(&bytes).unwrap(), *value, "{kind} {name}");
     for cut in 0..bytes.len() {
         assert!(decode::<T>(&bytes[..cut]).is_err(), "{kind} {name} cut after {cut} bytes");
@@ -1268,7 +1283,7 @@ fn line_at<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &s
     longer.push(0);
     assert!(decode::<T>(&longer).is_err(), "{kind} {name} with a byte too many");
     // Some proposals have the same bytes after the version in both layouts.
-    let own_versions = [1, FORMAT_LEVEL_MAX].map(|level| encode_at(value, level)[0]);
+    let own_versions = [1, FORMAT_LEVEL_MAX].map(|level| encode(level)[0]);
     for version in (0..=255).filter(|version| !own_versions.contains(version)) {
         let mut other = bytes.clone();
         other[0] = version;
@@ -1364,7 +1379,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
 fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     let mut out = String::new();
     for (name, proposal) in proposals() {
-        line(&mut out, "proposal", name, &proposal);
+        proposal_line(&mut out, name, &proposal, 1);
     }
     part(&mut out, "stamp", "stamp", &Stamp { cluster_time_ms: 1_700_000_000_000, own_term_only: true });
     for (name, outcome) in outcomes() {
@@ -1587,7 +1602,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         part(&mut out, "role", role.as_str(), &role);
     }
     for (name, proposal) in all_proposals() {
-        line_at(&mut out, "proposal", &format!("extensible_{name}"), &proposal, FORMAT_LEVEL_EXTENSIBLE);
+        proposal_line(&mut out, &format!("extensible_{name}"), &proposal, FORMAT_LEVEL_EXTENSIBLE);
     }
     records_of_level_3(&mut out, drone);
     files_records(&mut out);
@@ -1625,7 +1640,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
 }
 
 #[test]
-fn a_released_layout_is_written_again_as_it_was_below_level_3() {
+fn every_command_of_the_first_layout_is_read_whole() {
     let pinned = include_str!("fixtures/bytes-v1.txt").lines().filter(|line| line.starts_with("proposal "));
     let byte = |hex: &str, at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
     let released: Vec<Vec<u8>> = pinned
@@ -1633,12 +1648,17 @@ fn a_released_layout_is_written_again_as_it_was_below_level_3() {
         .map(|hex| (0..hex.len()).step_by(2).map(|at| byte(hex, at)).collect())
         .collect();
     let variants: BTreeSet<u8> = released.iter().map(|bytes| bytes[1]).collect();
-    assert!(variants.into_iter().eq(0..=38), "the released programs have 39 commands");
+    assert!(variants.into_iter().eq(0..=38), "the first layout has 39 commands");
     for bytes in released {
         let proposal: Proposal = decode(&bytes).unwrap();
-        assert_eq!(encode_at(&proposal, 1), bytes);
-        assert_eq!(encode_at(&proposal, 2), bytes);
+        assert_eq!(encode_proposal(&proposal, 1), bytes);
         assert_eq!(encode_at(&proposal, 3)[0], 2);
+        // Only these two are proposed below level 3.
+        let is_written =
+            matches!(proposal.command, Command::FormCluster(_) | Command::RaiseFormatLevel { .. });
+        for level in [1, 2] {
+            assert_eq!(encode_at(&proposal, level) == bytes, is_written, "{proposal:?}");
+        }
     }
 }
 
@@ -1650,7 +1670,7 @@ fn no_level_loses_a_field_or_the_idempotency_key() {
     for command in all_proposals().into_iter().map(|(_, proposal)| proposal.command).chain(combined) {
         let proposal = idempotent(command, "request-1", 0xab);
         for level in 1..=FORMAT_LEVEL_MAX {
-            assert_eq!(decode::<Proposal>(&encode_at(&proposal, level)).unwrap(), proposal);
+            assert_eq!(decode::<Proposal>(&encode_proposal(&proposal, level)).unwrap(), proposal);
         }
     }
 }
@@ -1676,12 +1696,12 @@ proptest! {
     fn a_flipped_byte_never_panics(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), to in any::<u8>(), level in 1..=FORMAT_LEVEL_MAX) {
         let proposals = all_proposals();
         let (_, proposal) = which.get(&proposals);
-        let mut bytes = encode_at(proposal, level);
+        let mut bytes = encode_proposal(proposal, level);
         let at = at.index(bytes.len());
         bytes[at] = to;
         if let Ok(read) = decode::<Proposal>(&bytes) {
             // What decodes is a value of its own right.
-            prop_assert_eq!(decode::<Proposal>(&encode_at(&read, level)).unwrap(), read);
+            prop_assert_eq!(decode::<Proposal>(&encode_proposal(&read, level)).unwrap(), read);
         }
     }
 }
@@ -1691,7 +1711,7 @@ fn a_length_that_cannot_be_is_an_error() {
     // 2^60 heartbeats, and a namespace of 2^60 bytes.
     let empty = Command::RevokeKey { namespace: String::new(), name: String::new() };
     for command in [Command::Heartbeats(Vec::new()), empty] {
-        let mut bytes = encode_at(&plain(command), 1)[..2].to_vec();
+        let mut bytes = encode_proposal(&plain(command), 1)[..2].to_vec();
         bytes.push(253);
         bytes.extend_from_slice(&(1u64 << 60).to_le_bytes());
         assert!(decode::<Proposal>(&bytes).is_err());
@@ -1701,7 +1721,7 @@ fn a_length_that_cannot_be_is_an_error() {
 #[test]
 fn what_is_unknown_was_written_by_a_newer_version() {
     let newer = |bytes: &[u8]| decode::<Proposal>(bytes).unwrap_err().to_string();
-    let mut tick = encode_at(&plain(Command::Tick), 1);
+    let mut tick = encode_proposal(&plain(Command::Tick), 1);
     tick[1] = 250;
     assert!(newer(&tick).contains("newer version of Holdfast"), "a variant: {}", newer(&tick));
     tick[0] = 9;

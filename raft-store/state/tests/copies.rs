@@ -15,6 +15,7 @@ use holdfast_state::files::{
 use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
 use holdfast_tables::Table;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::files::{
     CLUSTER_STORE, FilesChange, FilesRecord, Generation, HomeState, ReplicaId, Save, SaveId, SaveKind,
     SaveProblemKind, Verdict,
@@ -62,7 +63,11 @@ struct Site {
 
 impl Site {
     fn new(store: &'static str) -> Self {
-        let mut fleet = Fleet::at_level(4);
+        Self::at_level(store, FORMAT_LEVEL_MAX)
+    }
+
+    fn at_level(store: &'static str, level: u32) -> Self {
+        let mut fleet = Fleet::at_level(level);
         fleet.replica.members(1, &[1, 2, 3]);
         for member in 1..=3 {
             fleet.apply(directory(member, Some(copy(member).directory)));
@@ -204,7 +209,7 @@ fn a_directory_is_on_record_until_its_member_replaces_it_or_leaves() {
 fn the_first_directory_after_the_level_is_raised_brings_the_voters() {
     let mut fleet = Fleet::at_level(3);
     fleet.replica.members(1, &[1, 2, 3]);
-    fleet.apply(Command::RaiseFormatLevel { level: 4, members: vec![1, 2, 3] });
+    fleet.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: vec![1, 2, 3] });
     assert_eq!(fleet.replica.view().copies().unwrap(), ReplicasRecord::default());
     fleet.apply(directory(1, Some(10)));
     let stale = ReplicasCommand::Directory { member: 2, directory: Some(20), voters: vec![vec![2]] };
@@ -384,14 +389,13 @@ fn a_take_over_leaves_a_key_of_another_store_alone() {
 }
 
 #[test]
-fn a_key_moves_into_the_built_in_store_once_it_is_closed_and_its_head_is_confirmed() {
+fn a_key_moves_into_the_built_in_store_once_its_head_is_confirmed() {
     let mut site = Site::new(STORE);
     let save = site.run("k");
     let head = Some(save);
     site.own(CLUSTER_STORE, 1);
     assert_eq!(site.move_from(STORE, None, MAJORITY), Verdict::Fenced, "the epoch must be later");
     site.own(CLUSTER_STORE, 2);
-    assert_eq!(site.move_from(STORE, None, MAJORITY), Verdict::Unavailable, "the record is open");
     (site.store, site.epoch) = (STORE, 1);
     assert_eq!(site.commit("k", save, &[]), Verdict::Done);
     (site.store, site.epoch) = (CLUSTER_STORE, 2);
@@ -454,14 +458,14 @@ fn level_3_refuses_all_of_it_and_records_no_voters() {
 
 #[test]
 fn from_level_5_an_unsaved_key_moves_and_waits_for_its_home_to_follow() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = Site::at_level(CLUSTER_STORE, 4);
     let head = Some(site.run_and_commit("k"));
     let refused = site.run("k");
     site.own(STORE, 2);
     site.fleet.set_condition(1, condition(CLUSTER_STORE, None));
     assert_eq!(site.move_from(CLUSTER_STORE, head, &[]), Verdict::Unavailable);
     assert!(!site.fleet.replica.view().has_left_built_in_store().unwrap());
-    site.fleet.apply(Command::RaiseFormatLevel { level: 5, members: vec![1, 2, 3] });
+    site.fleet.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: vec![1, 2, 3] });
     assert_eq!(site.move_from(CLUSTER_STORE, head, &[]), Verdict::Done);
     assert!(site.fleet.replica.view().has_left_built_in_store().unwrap());
 
@@ -481,7 +485,7 @@ fn reports_of_backups_need_level_5_and_never_displace_the_scheduled_target() {
         Fleet::at_level(4).apply(report(0, BackupChange::Started)),
         Outcome::Refused(Refusal::LevelTooLow)
     );
-    let mut fleet = Fleet::at_level(5);
+    let mut fleet = Fleet::formed();
     assert_eq!(fleet.apply(report(0, BackupChange::Scheduled)), Outcome::Updated(true));
     assert_eq!(fleet.apply(report(0, BackupChange::Scheduled)), Outcome::Updated(false));
     for wall_ms in 1..=BACKUP_TARGETS_MAX as u64 {

@@ -1,29 +1,31 @@
-//! Members of two versions apply the same log alike.
+//! Entries of old format levels are applied as they were, and a level refuses what it does not have.
 
 use crate::codec::{
     commands_of_copies, commands_of_level_4_for_operators, commands_of_paged_saves, launch, launching,
     proposals_of_level_3,
 };
+use crate::common::old_layouts::{encode_proposal, launch_at};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
-    stamp, with_leases, with_ttl,
+    stamp, with_leases, with_level, with_ttl,
 };
 use holdfast_state::backends::BackendReads;
 use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_state::log::{Command, Proposal, apply_encoded};
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN, encode_at};
 use holdfast_tables::old_levels::FORMAT_LEVEL_EXTENSIBLE;
 use holdfast_tables::{Position, Txn};
 
 /// A proposal of version 1 with variant 250.
 const UNKNOWN_COMMAND: [u8; 3] = [1, 250, 0];
 
+/// A cluster at level 1.
 fn formed() -> Replica {
     let mut replica = Replica::default();
     replica.members(1, &[1, 2, 3]);
-    replica.apply(1, stamp(1_000), &plain(form(LEASE, 3_600_000)));
+    replica.apply(1, stamp(1_000), &plain(with_level(form(LEASE, 3_600_000), FORMAT_LEVEL_FIRST)));
     replica
 }
 
@@ -34,14 +36,14 @@ fn raised(mut replica: Replica, level: u32) -> Replica {
     replica
 }
 
-/// A proposer that lags behind the newest level writes the released layout, which must have the same effect.
+/// An old log can have the first layout after a raise, from a proposer that lagged. It must have the same effect.
 pub fn assert_layouts_agree(replica: &Replica, term: u64, stamp: Stamp, proposal: &Proposal) {
     if replica.view().cluster().unwrap().is_none() {
         return;
     }
     let replica = raised(replica.clone(), FORMAT_LEVEL_MAX);
     let [released, extensible] = [FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX]
-        .map(|level| replica.clone().apply_bytes(term, stamp, &encode_at(proposal, level)));
+        .map(|level| replica.clone().apply_bytes(term, stamp, &encode_proposal(proposal, level)));
     assert_eq!(released, extensible, "{proposal:?}");
 }
 
@@ -77,7 +79,7 @@ fn an_unknown_command_changes_what_a_refused_one_does() {
     assert_eq!(replica.apply(1, stamp(2_000), &plain(Command::Tick)).1, writes);
 }
 
-/// Released programs refuse it by its version byte, without reading the rest.
+/// It is refused by its version byte, whatever follows.
 #[test]
 fn the_extensible_layout_is_refused_below_its_level() {
     for replica in [Replica::default(), formed(), raised(formed(), 2)] {
@@ -101,17 +103,17 @@ fn a_field_that_is_set_below_its_level_is_refused() {
         (Command::RegisterDrone(resumed.clone()), 2),
         (Command::RegisterDrone(RegisterDrone { own_leases: false, ..resumed }), 3),
     ] {
-        let bytes = encode_at(&plain(command), level - 1);
+        let bytes = encode_proposal(&plain(command), level - 1);
         assert_treated_as_unknown(&raised(formed(), level - 1), &bytes);
         let (applied, _) = raised(formed(), level).apply_bytes(1, stamp(2_000), &bytes);
         assert_ne!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow), "{bytes:?}");
     }
 }
 
-/// Version 0.4 refuses them by their version byte.
+/// They are refused by their version byte, whatever follows.
 #[test]
 fn typed_options_are_refused_at_level_3() {
-    for (typed, released) in launching(&launch()).into_iter().zip(launching(&launch().for_level(3))) {
+    for (typed, released) in launching(&launch()).into_iter().zip(launching(&launch_at(&launch(), 3))) {
         let bytes = encode_at(&plain(typed), 3);
         assert_eq!(bytes[0], 3);
         assert_treated_as_unknown(&raised(formed(), 3), &bytes);
@@ -163,6 +165,18 @@ fn raising_level_2_keeps_the_index_of_namespaces_usable() {
         assert!(!matches!(applied.outcome, Outcome::Refused(_)), "{applied:?}");
     }
     assert!(raised(replica, 3).view().backends_of("", "", None, 1).unwrap().is_some());
+}
+
+/// With the product's own encoder, as an old cluster's leader proposes it.
+#[test]
+fn one_entry_raises_any_level_to_the_lowest_that_serves() {
+    let raise = plain(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MIN, members: vec![1, 2, 3] });
+    for level in FORMAT_LEVEL_FIRST..FORMAT_LEVEL_MIN {
+        let mut replica = raised(formed(), level);
+        let (applied, _) = replica.apply_bytes(1, stamp(2_000), &encode_at(&raise, level));
+        assert_eq!(applied.outcome, Outcome::Updated(true), "level {level}");
+        assert_eq!(replica.view().format_level().unwrap(), FORMAT_LEVEL_MIN);
+    }
 }
 
 #[test]

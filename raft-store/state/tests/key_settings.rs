@@ -26,7 +26,7 @@ const UNCHANGED: Outcome = Outcome::Updated(false);
 
 /// Its template `t` lists the variable `PLAN`.
 fn fleet() -> Fleet {
-    let mut fleet = Fleet::at_level(4);
+    let mut fleet = Fleet::formed();
     let launch = Launch::new(json!({"image": "i"}), RunOptions::default());
     fleet.apply(put("t", Template { launch, key_env: vec!["PLAN".to_owned()], ..template() }));
     fleet

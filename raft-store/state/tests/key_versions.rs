@@ -48,7 +48,7 @@ fn with_files() -> Template {
 
 impl Customer {
     fn new() -> Self {
-        let mut fleet = Fleet::at_level(6);
+        let mut fleet = Fleet::formed();
         for &id in BOTH {
             fleet.set_condition(id, newer_condition(STORE));
         }

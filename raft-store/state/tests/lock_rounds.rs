@@ -7,6 +7,7 @@ use holdfast_keys::{
 use holdfast_state::cluster::FormCluster;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, RenewalPlan, SweepReads};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::KeyConfig;
 use proptest::prelude::*;
@@ -118,7 +119,7 @@ impl Locks {
 
 #[test]
 fn a_full_round_is_renewed_by_one_row() {
-    let mut locks = Locks::at_level(5);
+    let mut locks = Locks::at_level(FORMAT_LEVEL_MAX);
     let held = locks.hold("lock-", 3000);
     for _ in 0..2 {
         locks.now_ms += 10_000;
@@ -130,7 +131,7 @@ fn a_full_round_is_renewed_by_one_row() {
 
 #[test]
 fn locks_with_long_names_are_renewed_and_keep_pages_small() {
-    let mut locks = Locks::at_level(5);
+    let mut locks = Locks::at_level(FORMAT_LEVEL_MAX);
     let held = locks.hold(&"n".repeat(1000), 400);
     for _ in 0..2 {
         locks.now_ms += TTL_MS - 1;
@@ -144,7 +145,7 @@ fn locks_with_long_names_are_renewed_and_keep_pages_small() {
 
 #[test]
 fn many_small_rounds_are_swept_by_few_entries() {
-    let mut locks = Locks::at_level(5);
+    let mut locks = Locks::at_level(FORMAT_LEVEL_MAX);
     for id in 0..256 {
         let held = locks.hold(&format!("{id}-"), 2);
         locks.renew(&client("", id), &held);
@@ -291,7 +292,7 @@ proptest! {
 
     #[test]
     fn rounds_of_locks_decide_what_single_renewals_decide(events in prop::collection::vec(event(), 80)) {
-        let [rounds, singles] = [6, 6].map(Locks::at_level);
+        let [rounds, singles] = [FORMAT_LEVEL_MAX; 2].map(Locks::at_level);
         let mut compared = Compared { rounds, singles, acquired: Vec::new(), planned: Vec::new() };
         for event in events.into_iter().chain([Event::Pass(TTL_MS), Event::Sweep]) {
             compared.run(event);

@@ -2,13 +2,15 @@
 
 use crate::common::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, listed_backend, plain, register,
-    register_from, renew, resuming, spawn, stamp, tables_agree, with_ceiling, with_leases, with_ttl,
+    register_from, renew, resuming, spawn, stamp, tables_agree, with_ceiling, with_leases, with_level,
+    with_ttl,
 };
 use holdfast_keys::{KeyReads, Lock, RenewOutcome, page_number};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction, Presence};
 use holdfast_state::drones::RESUME_ACTIONS_MAX;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, SweepReads};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
 
 const CEILING_MS: u64 = 600_000;
@@ -129,15 +131,16 @@ fn a_short_key_expires_in_time_in_a_page_of_longer_ones() {
 
 #[test]
 fn a_ttl_needs_level_2_and_then_works_beside_pages_of_level_1() {
-    let (mut leader, [old, short, later]) = (Leader::formed_by(form(LEASE, u64::MAX)), of_one_page());
+    let mut leader = Leader::formed_by(with_level(form(LEASE, u64::MAX), 1));
+    let [old, short, later] = of_one_page();
     leader.connect("i1", false);
     assert_eq!(leader.acquire(&short, 6_000), Outcome::Refused(Refusal::LevelTooLow));
     leader.apply(acquire(key(&old, ""), Some(spawn(&old, &[1]))));
     leader.renew(&old);
-    leader.apply(Command::RaiseFormatLevel { level: 2, members: Vec::new() });
+    leader.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
     leader.apply(with_leases(register_from("d1", "i1", "s2", true, Some("m"), "")));
     leader.apply(listed(&list(&leader.replica.view(), 1, &[crate::common::listed_backend(&old, None)])));
-    // Before the page's first sweep at level 2, and after it.
+    // Before the page's first sweep after the raise, and after that sweep.
     for (name, then_ms) in [(&short, 54_000), (&later, 0)] {
         leader.apply(Command::Heartbeats(vec![heartbeat(1, "s2", 0)]));
         leader.acquire(name, 6_000);
@@ -153,9 +156,9 @@ fn a_ttl_needs_level_2_and_then_works_beside_pages_of_level_1() {
 fn only_a_drone_that_knows_a_timeline_gets_it() {
     let mut leader = Leader::new();
     leader.acquire("k", 6_000);
-    leader.connect("downgraded", false);
+    leader.connect("i2", false);
     assert_eq!(leader.replica.view().backend("k").unwrap().unwrap().drone.presence, Presence::Leaving);
-    assert_eq!(leader.replica.view().due_actions(1, "downgraded", None, leader.now_ms, 9).unwrap(), []);
+    assert_eq!(leader.replica.view().due_actions(1, "i2", None, leader.now_ms, 9).unwrap(), []);
     assert_eq!(leader.acquire("other", 6_000), Outcome::Refused(Refusal::NoDrone));
     assert!(matches!(leader.acquire("other", LEASE.expiry_ms), Outcome::Acquired(_)));
 }

@@ -8,6 +8,7 @@ use holdfast_state::backends::{
 };
 use holdfast_state::entry::Refusal;
 use holdfast_state::log::{Command, Sweep};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::TerminationReason::StartupTimeout;
 use holdfast_types::{DroneCondition, KeyConfig};
 
@@ -45,7 +46,7 @@ fn time_out(fleet: &mut Fleet, id: &str) -> i32 {
 
 #[test]
 fn a_backend_that_never_became_ready_has_failed_to_start_however_long_it_took() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     for drone in [1, 2] {
         let id = fleet.connect("k", BOTH).unwrap();
         assert_eq!(time_out(&mut fleet, &id), drone);
@@ -68,7 +69,7 @@ fn at_level_2_a_slow_failure_changes_nothing() {
 }
 
 #[test]
-fn a_backend_of_level_2_that_is_lost_at_level_3_has_not_failed_to_start() {
+fn a_backend_of_level_2_that_is_lost_after_a_raise_has_not_failed_to_start() {
     let mut fleet = Fleet::at_level(2);
     for _ in 0..2 {
         let id = fleet.connect("k", BOTH).unwrap();
@@ -77,7 +78,7 @@ fn a_backend_of_level_2_that_is_lost_at_level_3_has_not_failed_to_start() {
     fleet.advance(BACK_OFF_MS_MIN);
     let id = fleet.connect("k", BOTH).unwrap();
     fleet.ready(&id);
-    fleet.apply(Command::RaiseFormatLevel { level: 3, members: Vec::new() });
+    fleet.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
     fleet.lose(&id);
     fleet.connect("k", BOTH).unwrap();
 }
@@ -85,7 +86,7 @@ fn a_backend_of_level_2_that_is_lost_at_level_3_has_not_failed_to_start() {
 #[test]
 fn after_a_failed_start_a_template_or_kept_key_goes_elsewhere() {
     for kept_by in [None, Some("t")] {
-        let mut fleet = Fleet::at_level(3);
+        let mut fleet = Fleet::formed();
         fleet.apply(put("t", template()));
         fleet.apply(keep("k", kept_by));
         let first = fleet.start("k", BOTH).unwrap();
@@ -104,7 +105,7 @@ fn after_a_failed_start_a_template_or_kept_key_goes_elsewhere() {
 
 #[test]
 fn a_start_that_was_lost_with_its_drone_goes_elsewhere() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     let lost = fleet.connect("k", BOTH).unwrap();
     fleet.lose(&lost);
     let next = fleet.connect("k", BOTH).unwrap();
@@ -114,7 +115,7 @@ fn a_start_that_was_lost_with_its_drone_goes_elsewhere() {
 
 #[test]
 fn after_a_clean_exit_a_connect_starts_at_once() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     for becomes_ready in [false, false, false, true, true, true] {
         let id = fleet.connect("k", &[1]).unwrap();
         if becomes_ready {
@@ -128,7 +129,7 @@ fn after_a_clean_exit_a_connect_starts_at_once() {
 
 #[test]
 fn a_demotion_is_for_one_namespace_and_workload() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     demote(&mut fleet, "a", "node");
     assert_eq!(chosen(&mut fleet, "a", "node"), 2);
     assert_eq!(chosen(&mut fleet, "b", "node"), 1);
@@ -139,7 +140,7 @@ fn a_demotion_is_for_one_namespace_and_workload() {
 
 #[test]
 fn no_drone_is_demoted_for_another_version_or_program_or_for_a_start_that_was_stopped() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     fleet.apply(put("t", template()));
     let old = fleet.start("version", &[1]).unwrap();
     fleet.exit(&old, 1);
@@ -161,7 +162,7 @@ fn no_drone_is_demoted_for_another_version_or_program_or_for_a_start_that_was_st
 
 #[test]
 fn a_demoted_drone_gets_probes_at_growing_pauses_until_one_works() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     demote(&mut fleet, "a", "node");
     for seconds in [30, 60, 120, 240, 300, 300] {
         fleet.advance(seconds * 1000 - 1);
@@ -179,7 +180,7 @@ fn a_demoted_drone_gets_probes_at_growing_pauses_until_one_works() {
 
 #[test]
 fn a_restarted_drone_gets_its_probe_at_once() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     demote(&mut fleet, "a", "node");
     fleet.advance(PROBE_MS_MIN / 2);
     fleet.register(1, "i2");
@@ -188,7 +189,7 @@ fn a_restarted_drone_gets_its_probe_at_once() {
 
 #[test]
 fn a_tenant_with_many_demotions_displaces_only_its_own() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     demote(&mut fleet, "modest", "node");
     for number in 0..DEMOTIONS_MAX {
         demote(&mut fleet, "greedy", &format!("p{number}"));
@@ -205,7 +206,7 @@ fn its_own_checks_demote_a_drone_for_everyone() {
         DroneCondition { is_short_of_memory: true, ..DroneCondition::default() },
         DroneCondition { ip: Some([127, 0, 0, 1].into()), ..DroneCondition::default() },
     ] {
-        let mut fleet = Fleet::at_level(3);
+        let mut fleet = Fleet::formed();
         let session = "an earlier one".to_owned();
         fleet.apply(Command::DroneCondition { drone_id: 1, session, condition: condition.clone() });
         assert_eq!(chosen(&mut fleet, "a", "node"), 1);
@@ -224,7 +225,7 @@ fn its_own_checks_demote_a_drone_for_everyone() {
 
 #[test]
 fn a_drone_that_has_the_memory_is_preferred_and_max_memory_is_a_limit() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     let capacity = DroneCondition { memory_bytes: Some(100), ..DroneCondition::default() };
     fleet.set_condition(1, capacity.clone());
     for name in ["x", "y", "z"] {
@@ -246,7 +247,7 @@ fn a_drone_that_has_the_memory_is_preferred_and_max_memory_is_a_limit() {
 
 #[test]
 fn crashes_are_counted_until_a_backend_lives_for_long() {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     for (crashes, drone) in [(1, 1), (2, 2), (3, 1)] {
         let id = fleet.connect("k", BOTH).unwrap();
         fleet.ready(&id);
@@ -269,7 +270,7 @@ fn the_backends_of_a_key_are_found_newest_first_until_they_are_swept() {
         let backends = fleet.replica.view().backends_of_key(&key("k", ""), limit).unwrap();
         backends.into_iter().map(|(id, _)| id).collect()
     };
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     let mut ids = Vec::new();
     for _ in 0..3 {
         let id = fleet.connect("k", BOTH).unwrap();

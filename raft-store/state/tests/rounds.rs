@@ -14,6 +14,7 @@ use holdfast_state::cluster::FormCluster;
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Outcome, Refusal, Wakeup};
 use holdfast_state::log::{Command, RenewalPlan, SweepReads, apply};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{Position, ReadState, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
@@ -57,7 +58,7 @@ impl Leader {
 
     /// With a round of that many keys.
     fn with_round(count: usize) -> (Self, Vec<RenewKey>) {
-        let mut leader = Self::at_level(3);
+        let mut leader = Self::at_level(FORMAT_LEVEL_MAX);
         let held = leader.hold(count);
         leader.renew_all(&held);
         assert_eq!(leader.members(), count);
@@ -125,6 +126,12 @@ impl Leader {
 
     fn report(&mut self, held: &RenewKey, status: BackendStatus) {
         self.apply(report(1, &self.session, &held.id, state_of(status), held.token));
+    }
+
+    /// Renews the keys as levels 1 and 2 did.
+    fn renew_without_joining(&mut self, held: &[RenewKey]) {
+        let outcome = self.apply(from_drone(FromDrone::Renew(Renew { drone_id: 1, keys: held.to_vec() })));
+        assert_eq!(outcome, Outcome::Renewed(vec![RenewOutcome::Renewed; held.len()]));
     }
 
     fn allow(&mut self, name: &str, allow: bool) {
@@ -325,7 +332,7 @@ fn rounds_leave_nothing_behind() {
 
 #[test]
 fn keys_of_more_ttls_than_a_drone_has_rounds_are_renewed_by_name() {
-    let mut leader = Leader::at_level(3);
+    let mut leader = Leader::at_level(FORMAT_LEVEL_MAX);
     let ttls = Vec::from_iter((0..ROUNDS_PER_DRONE_MAX as u64 + 2).map(|number| 70_000 + 1_000 * number));
     let held = Vec::from_iter(ttls.iter().map(|ttl_ms| leader.hold_for(*ttl_ms)));
     for _ in 0..4 {
@@ -354,7 +361,7 @@ fn one_sweep_dissolves_a_bounded_number_of_rounds() {
 }
 
 #[test]
-fn below_level_3_rounds_are_refused_and_plans_name_their_keys() {
+fn below_level_3_rounds_are_refused() {
     for level in [1, 2] {
         let mut leader = Leader::at_level(level);
         let held = leader.hold(3);
@@ -363,8 +370,7 @@ fn below_level_3_rounds_are_refused_and_plans_name_their_keys() {
         for command in [FromDrone::RenewAndJoin(join), FromDrone::RenewRound { drone_id: 1, round }] {
             assert_eq!(leader.apply(from_drone(command)), Outcome::Refused(Refusal::LevelTooLow));
         }
-        leader.renew_all(&held);
-        assert!(matches!(&leader.commands(&held)[..], [FromDrone::Renew(renew)] if renew.keys.len() == 3));
+        leader.renew_without_joining(&held);
         assert_eq!(leader.members(), 0);
     }
 }
@@ -375,8 +381,8 @@ fn keys_in_pages_of_earlier_levels_join_after_a_raise() {
     for (level, members) in [(1, [0, 40, 40, 40]), (2, [40; 4])] {
         let mut leader = Leader::at_level(level);
         let held = leader.hold(40);
-        leader.renew_all(&held);
-        leader.apply(Command::RaiseFormatLevel { level: 3, members: Vec::new() });
+        leader.renew_without_joining(&held);
+        leader.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
         for members in members {
             leader.pass(LEASE.renew_ms);
             leader.renew_all(&held);
@@ -418,7 +424,7 @@ fn a_watch_is_told_of_each_renewed_key_once() {
 
 #[test]
 fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
-    let mut leader = Leader::at_level(3);
+    let mut leader = Leader::at_level(FORMAT_LEVEL_MAX);
     let unknown = |number: usize| RenewKey { id: format!("unknown-{number}"), token: Some(1) };
     let (asked, expected): (Vec<_>, Vec<_>) = (0..3_000)
         .map(|number| match number % 30 {
@@ -559,8 +565,8 @@ struct Twins {
 
 impl Twins {
     fn new() -> Self {
-        let in_rounds = Leader::at_level(3);
-        let by_name = Leader::at_level(3);
+        let in_rounds = Leader::at_level(FORMAT_LEVEL_MAX);
+        let by_name = Leader::at_level(FORMAT_LEVEL_MAX);
         Self { in_rounds, by_name, backends: BTreeMap::new(), plans: Vec::new() }
     }
 

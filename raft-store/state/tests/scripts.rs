@@ -1,6 +1,6 @@
 //! Golden scripts: each file in `scripts/` is a rule of the state machine, named as a sentence. After a deliberate
 //! change run with `UPDATE_GOLDENFILES=1` and read the difference. Each entry is also applied in both layouts to a copy of the state
-//! at the newest format level.
+//! at the newest format level. `form` takes that level too, unless an old one is the script's subject.
 //!
 //! Entries (each takes `idem=KEY digest=N` and `at=TIME`, an own stamp): `form [renew= soft= hard= expiry=
 //! keep= history= admin=HASH level=]` · `drone NAME INCARNATION SESSION [take_over=true pool= data= from=
@@ -21,7 +21,7 @@
 //! BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` · `tick` · `raise LEVEL
 //! MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
-//! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and
+//! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=false`, and
 //! `acquire` and `put` take `files=resume|wait|exclude`. For code, `drone` takes `mounts_code=`, and `put`
 //! takes `code=SAVE` of `t`. For isolation, `drone` takes `isolates=`, `put` takes `egress=`, and there is
 //! `addresses CONTROLLER PROXY_IP… [own=IP token=HASH]`, whose effect `known_addresses` shows.
@@ -34,6 +34,7 @@
 
 use crate::alarm_commands;
 use crate::common;
+use crate::common::old_layouts::launch_at;
 use crate::common::templates;
 use crate::common::{Replica, form, from_drone, idempotent, plain, register, state_of};
 use crate::dump::dump;
@@ -112,7 +113,7 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
     text.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect()
 }
 
-fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
+fn executable_arg(args: &mut ArgumentConsumer<'_>, level: u32) -> Launch {
     if let Some(id) = args.take_key("code") {
         return common::code::launch(id.parse().unwrap());
     }
@@ -120,7 +121,8 @@ fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
         "exclude" => common::files::excluding(),
         on_loss => common::files::executable(on_loss),
     });
-    args.take_key("egress").map(|arg| templates::with_egress(&launch, arg)).unwrap_or(launch)
+    args.take_key("egress")
+        .map_or_else(|| launch_at(&launch, level), |arg| templates::with_egress(&launch, arg))
 }
 
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
@@ -187,7 +189,7 @@ fn addresses_command(args: &mut ArgumentConsumer<'_>) -> Result<Command> {
     Ok(Command::Addresses { controller, own: own.into_iter().collect(), proxies })
 }
 
-fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+fn template_command(name: &str, args: &mut ArgumentConsumer<'_>, level: u32) -> Result<Command> {
     Ok(match name {
         "put" => {
             let template = Template {
@@ -196,7 +198,7 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
                 lifetime_limit_seconds: args.take_key("lifetime").map(str::parse).transpose()?,
                 max_idle_seconds: args.take_key("max_idle").map(str::parse).transpose()?,
                 key_domain: args.take_key("domain").map(str::parse).transpose()?,
-                launch: executable_arg(args),
+                launch: executable_arg(args, level),
                 ..templates::template()
             };
             templates::put(&next(args, "the template")?, template)
@@ -249,6 +251,7 @@ impl World {
     }
 
     fn command(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+        let level = self.replica.view().format_level()?;
         Ok(match name {
             "form" => {
                 let keep_ms = time_arg(args, "keep")?.unwrap_or(3_600_000);
@@ -271,7 +274,7 @@ impl World {
                 };
                 let data = data_arg(args);
                 let from = text_arg(args, "from");
-                let reads_v2 = args.take_key("reads_v2").map(str::parse).transpose()?.unwrap_or(false);
+                let reads_v2 = args.take_key("reads_v2").map(str::parse).transpose()?.unwrap_or(true);
                 let condition = args.take_key("store").map(|arg| match reads_v2 {
                     true => common::files::newer_condition(arg),
                     false => common::files::condition(arg, None),
@@ -308,7 +311,7 @@ impl World {
                 let max_idle_seconds = args.take_key("max_idle").map(str::parse).transpose()?;
                 let subdomain = args.take_key("subdomain").map(str::to_owned);
                 let is_confined = args.take_key("confined").map(str::parse).transpose()?.unwrap_or(false);
-                let launch = executable_arg(args);
+                let launch = executable_arg(args, level);
                 let spawn = match args.next_pos() {
                     None => None,
                     Some(id) => {
@@ -547,7 +550,7 @@ impl World {
                 alarm_commands::command(&self.replica, name, args)?
             }
             name if machine_commands::NAMES.contains(&name) => machine_commands::command(name, args)?,
-            other => template_command(other, args)?,
+            other => template_command(other, args, level)?,
         })
     }
 

@@ -2,11 +2,10 @@
 
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
 use holdfast_keys::{Lock, LockToken, RenewKey, RenewOutcome, RenewRound};
-use holdfast_state::cluster::{FormCluster, SuccessorCommand};
+use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_tables::old_levels::FORMAT_LEVEL_SUCCESSORS;
 use holdfast_tables::{Outage, RestoreOrigin, TermStart};
 use holdfast_types::KeyConfig;
 
@@ -20,8 +19,7 @@ fn run(replica: &mut Replica, command: Command) -> Outcome {
 /// A cluster that had no leader from 2,000 s to 2,060 s by the wall clock.
 fn after_outage() -> Replica {
     let mut replica = Replica::default();
-    let Command::FormCluster(first) = form(LEASE, 1000) else { panic!("another command") };
-    run(&mut replica, Command::FormCluster(FormCluster { format_level: FORMAT_LEVEL_SUCCESSORS, ..first }));
+    run(&mut replica, form(LEASE, 1000));
     let outage = Outage { from_wall_ms: 2_000_000, to_wall_ms: 2_060_000, ended_at_ms: FORMED_MS };
     run(&mut replica, Command::Successor(SuccessorCommand::NoteOutage(outage)));
     run(&mut replica, register("d1", "i1", "s1", false));

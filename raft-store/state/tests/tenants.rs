@@ -13,11 +13,12 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::{Command, Sweep};
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::VersionReads;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::KeyConfig;
 
 /// Also returns the version of the template `t`, which serves all namespaces.
 fn with_template() -> (Fleet, u64) {
-    let mut fleet = Fleet::at_level(3);
+    let mut fleet = Fleet::formed();
     fleet.apply(put("t", template()));
     let version = fleet.replica.index;
     (fleet, version)
@@ -141,7 +142,7 @@ fn a_revocation_is_replayed_only_to_the_same_issuer_in_the_same_namespace() {
         applied.replayed
     };
     assert!(!is_replayed(&mut fleet, revoke_key_tokens("k", None)));
-    fleet.apply(Command::RaiseFormatLevel { level: 3, members: Vec::new() });
+    fleet.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
     assert!(is_replayed(&mut fleet, revoke_key_tokens("k", None)));
     for is_repeated in [false, true] {
         for (namespace, issuer) in [("", "web"), ("a", "web"), ("a", "other")] {

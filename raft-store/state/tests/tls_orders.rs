@@ -15,7 +15,7 @@ use proptest::prelude::*;
 const NAME: &str = "a.test";
 
 fn fleet() -> Fleet {
-    let mut fleet = Fleet::at_level(6);
+    let mut fleet = Fleet::formed();
     fleet.apply(put("t", template()));
     fleet.apply(enable("ca", &[]));
     fleet.apply(add_host(NAME, ""));
@@ -190,7 +190,7 @@ fn a_name_that_has_failed_comes_last_and_is_offered_to_other_controllers_first()
 
 #[test]
 fn the_hosts_of_a_running_cluster_are_scheduled_in_bounded_steps() {
-    let mut fleet = Fleet::at_level(5);
+    let mut fleet = Fleet::formed();
     fleet.apply(put("t", template()));
     for number in 0..=TLS_REVIEW_HOSTS_MAX {
         fleet.apply(add_host(&format!("h{number}.test"), ""));

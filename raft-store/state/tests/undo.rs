@@ -1,17 +1,20 @@
 //! A trial starts from saved files, and those are restored if its backend never becomes ready.
 
 use crate::checkpoints::save;
-use crate::common::files::{STORE, command, condition, executable};
+use crate::common::files::{STORE, command, condition, executable, launch};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
+use crate::common::old_layouts::launch_at;
 use crate::common::templates::{CONNECT, end_trial, put, start, template, try_template};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, Launch};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::{DueUndo, FileReads, FilesAction, TRIAL_SAVE_WAIT_MS, UndoReads};
 use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::Template;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
+use serde_json::json;
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are
 /// not saved yet.
@@ -35,9 +38,9 @@ impl Site {
             fleet.set_condition(id, condition(STORE, None));
         }
         fleet.apply(command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
-        fleet.apply(put("t", Template { launch: executable("resume"), ..template() }));
+        fleet.apply(put("t", Template { launch: launch_at(&executable("resume"), level), ..template() }));
         let old = fleet.start("k", BOTH).unwrap();
-        let tried = Template { launch: tried_executable.clone(), ..template() };
+        let tried = Template { launch: launch_at(tried_executable, level), ..template() };
         let Outcome::Stored { version, .. } = fleet.apply(try_template("t", tried, None, 10_000)) else {
             panic!("the version is not stored")
         };
@@ -49,7 +52,7 @@ impl Site {
     }
 
     fn new() -> Self {
-        Self::with(4, &executable("resume"))
+        Self::with(FORMAT_LEVEL_MAX, &executable("resume"))
     }
 
     /// With a new current version in place of the trial.
@@ -136,7 +139,7 @@ fn a_trial_does_not_wait_for_a_home_that_cannot_save() {
 
 #[test]
 fn a_released_version_waits_for_the_final_save_too() {
-    let mut site = Site::released(5);
+    let mut site = Site::released(FORMAT_LEVEL_MAX);
     assert!(is_brief(site.start_current()));
     site.close(&site.old.clone());
     site.start_current().unwrap();
@@ -144,20 +147,20 @@ fn a_released_version_waits_for_the_final_save_too() {
 
 #[test]
 fn a_released_version_starts_although_the_final_save_is_late_or_fails() {
-    let mut site = Site::released(5);
+    let mut site = Site::released(FORMAT_LEVEL_MAX);
     site.fleet.advance(TRIAL_SAVE_WAIT_MS - 1);
     assert!(is_brief(site.start_current()));
     site.fleet.advance(1);
     site.start_current().unwrap();
 
-    let mut site = Site::released(5);
+    let mut site = Site::released(FORMAT_LEVEL_MAX);
     site.fail_saves();
     site.start_current().unwrap();
 }
 
 #[test]
 fn neither_the_same_version_nor_a_cluster_at_level_4_waits_for_the_final_save() {
-    Site::with(5, &executable("resume")).start_current().unwrap();
+    Site::with(FORMAT_LEVEL_MAX, &executable("resume")).start_current().unwrap();
     Site::released(4).start_current().unwrap();
 }
 
@@ -204,8 +207,8 @@ fn a_backend_that_is_lost_before_it_is_ready_is_undone_without_its_final_save() 
 }
 
 #[test]
-fn a_key_that_cannot_be_restored_starts_again_and_a_late_restore_is_refused() {
-    let mut site = Site::new();
+fn at_level_5_a_key_that_cannot_be_restored_starts_again_and_a_late_restore_is_refused() {
+    let mut site = Site::with(5, &executable("resume"));
     let (_, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     site.close(&id);
@@ -223,7 +226,7 @@ fn a_key_that_cannot_be_restored_starts_again_and_a_late_restore_is_refused() {
 
 #[test]
 fn the_writes_of_a_backend_that_may_have_served_stay() {
-    let ready_at_once = &Launch::from_json(r#"{"run_options":{"files":{},"ready":"none"}}"#.to_owned());
+    let ready_at_once = &launch(json!({"files": {}, "ready": "none"}));
     let probed = &executable("resume");
     for (executable, is_ready, exit_code) in
         [(probed, true, 1), (probed, false, 0), (ready_at_once, false, 1)]

@@ -13,6 +13,7 @@ use holdfast_state::templates::VersionState::{Failed, OnTrial, Released, Withdra
 use holdfast_state::templates::{
     TEMPLATE_VERSIONS_MAX, Template, TemplateReads, Trial, VersionReads, VersionState,
 };
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::files::FilesChange;
 use holdfast_types::{DroneCondition, TerminationReason};
 
@@ -25,7 +26,7 @@ fn named(source: &str) -> Template {
 impl Fleet {
     /// With the template `t`, whose version is returned too.
     fn with_template() -> (Self, u64) {
-        let mut fleet = Self::at_level(3);
+        let mut fleet = Self::formed();
         let version = fleet.store(put("t", named("old")));
         (fleet, version)
     }
@@ -85,7 +86,7 @@ fn the_history_begins_with_the_version_that_was_current_at_level_2() {
     let mut fleet = Fleet::at_level(2);
     fleet.store(put("t", named("forgotten")));
     let old = fleet.store(put("t", named("old")));
-    fleet.apply(Command::RaiseFormatLevel { level: 3, members: Vec::new() });
+    fleet.apply(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
     assert_eq!(fleet.history(), [(old, Released)]);
     let new = fleet.store(put("t", named("new")));
     assert_eq!(fleet.history(), [(new, Released), (old, Released)]);

@@ -81,14 +81,10 @@ pub(super) fn tables_agree(state: &MemState) {
     assert_eq!(counts.unsaved, rows(Table::UnsavedAlarms).len() as u64);
     if view.format_level().unwrap() < FORMAT_LEVEL_LASTING_ALARMS {
         assert_eq!(counts.unsaved, 0);
-        assert!(rows(Table::Alarms).iter().all(|(_, bytes)| bytes[0] == 1), "version 0.4 reads one layout");
-        assert!(rows(Table::Backends).iter().all(|(_, bytes)| bytes[0] <= 5), "version 0.4 reads five");
+        assert!(rows(Table::Alarms).iter().all(|(_, bytes)| bytes[0] == 1), "level 3 has one layout");
+        assert!(rows(Table::Backends).iter().all(|(_, bytes)| bytes[0] <= 5), "level 3 has five");
     }
     if view.format_level().unwrap() < FORMAT_LEVEL_ALARMS {
-        assert_eq!(
-            state.get(Table::Meta, row_keys::ALARM_COUNTS).unwrap(),
-            None,
-            "a released replica has none"
-        );
+        assert_eq!(state.get(Table::Meta, row_keys::ALARM_COUNTS).unwrap(), None, "levels 1 and 2 have none");
     }
 }

@@ -7,6 +7,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_FILES;
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveFormat};
 use holdfast_types::{DroneCondition, FilesCondition};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 pub const STORE: &str = "store";
@@ -17,9 +18,15 @@ pub fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
 
 /// An executable with files. `on_loss` is `resume` or `wait`.
 pub fn executable(on_loss: &str) -> Launch {
-    Launch::from_json(format!(r#"{{"run_options":{{"files":{{"on_loss":"{on_loss}"}}}}}}"#))
+    launch(json!({"files": {"on_loss": on_loss}}))
 }
 
+/// An empty executable with these options.
+pub fn launch(options: Value) -> Launch {
+    Launch::new(json!({}), serde_json::from_value(options).unwrap())
+}
+
+/// The condition of a drone that reads only format 1, as old logs have it.
 pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {
     let files = FilesCondition {
         store: store.to_owned(),
@@ -29,7 +36,7 @@ pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {
     DroneCondition { files: Some(Box::new(files)), ..DroneCondition::default() }
 }
 
-/// That of a drone which reads format 2.
+/// The condition of a drone that reads format 2.
 pub fn newer_condition(store: &str) -> DroneCondition {
     let files =
         FilesCondition { store: store.to_owned(), format: SaveFormat::V2, ..FilesCondition::default() };
@@ -38,7 +45,7 @@ pub fn newer_condition(store: &str) -> DroneCondition {
 
 /// An executable with files that only such a drone honours.
 pub fn excluding() -> Launch {
-    Launch::from_json(r#"{"run_options":{"files":{"exclude":["*.log"]}}}"#.to_owned())
+    launch(json!({"files": {"exclude": ["*.log"]}}))
 }
 
 /// The indexes have exactly the entries of the records, and each store's counts are those of its records.

@@ -3,14 +3,14 @@
 use super::templates::{CONNECT, placed, start};
 use super::{
     LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register_from, renew, report, spawn,
-    stamp, state_of, tables_agree,
+    stamp, state_of, tables_agree, with_level,
 };
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord, Spawn};
-use holdfast_state::cluster::FormCluster;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{TemplateReads, VersionReads};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::{
     BackendState, BackendStatus, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
 };
@@ -30,10 +30,13 @@ pub struct Fleet {
 }
 
 impl Fleet {
+    pub fn formed() -> Self {
+        Self::at_level(FORMAT_LEVEL_MAX)
+    }
+
     pub fn at_level(format_level: u32) -> Self {
-        let Command::FormCluster(form) = form(LEASE, KEEP_MS) else { unreachable!() };
         let mut fleet = Self::default();
-        fleet.apply(Command::FormCluster(FormCluster { format_level, ..form }));
+        fleet.apply(with_level(form(LEASE, KEEP_MS), format_level));
         for &id in BOTH {
             fleet.register(id, "i1");
         }

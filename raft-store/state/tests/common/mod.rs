@@ -5,6 +5,7 @@ pub mod alarms;
 pub mod code;
 pub mod files;
 pub mod fleet;
+pub mod old_layouts;
 pub mod rounds;
 pub mod templates;
 pub mod tls;
@@ -25,7 +26,7 @@ use holdfast_state::log::{Applied, Command, Proposal, apply_blank, apply_encoded
 use holdfast_state::proxies::ConnectedProxy;
 use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{decode, encode_at};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
 use holdfast_types::ListedBackend;
@@ -56,7 +57,7 @@ impl Replica {
 
     /// Applies a proposal in the layout of the format level in force.
     pub fn apply(&mut self, term: u64, stamp: Stamp, proposal: &Proposal) -> (Applied, Writes) {
-        let bytes = encode_at(proposal, self.view().format_level().unwrap());
+        let bytes = old_layouts::encode_proposal(proposal, self.view().format_level().unwrap());
         self.apply_bytes(term, stamp, &bytes)
     }
 
@@ -113,6 +114,7 @@ pub fn idempotent(command: Command, key: &str, digest: u8) -> Proposal {
     Proposal { command, idempotency: Some(Idempotency { key: key.to_owned(), body_digest: [digest; 16] }) }
 }
 
+/// Forms a cluster at the newest format level.
 pub fn form(lease: LeaseConfig, terminated_keep_ms: u64) -> Command {
     Command::FormCluster(FormCluster {
         cluster_id: "cluster-1".to_owned(),
@@ -120,7 +122,7 @@ pub fn form(lease: LeaseConfig, terminated_keep_ms: u64) -> Command {
         lease,
         terminated_keep_ms,
         key_events_kept: KEY_EVENTS_KEPT_DEFAULT,
-        format_level: 1,
+        format_level: FORMAT_LEVEL_MAX,
         admin_digest: None,
         max_ttl_ms: None,
     })
@@ -160,10 +162,14 @@ pub fn acquire(key: KeyConfig, spawn: Option<Spawn>) -> Command {
     Command::Acquire(Box::new(Acquire { key, spawn, ..Acquire::default() }))
 }
 
-/// A cluster at format level 2, with a ceiling.
+pub fn with_level(form: Command, format_level: u32) -> Command {
+    let Command::FormCluster(form) = form else { panic!("{form:?}") };
+    Command::FormCluster(FormCluster { format_level, ..form })
+}
+
 pub fn with_ceiling(form: Command, max_ttl_ms: u64) -> Command {
     let Command::FormCluster(form) = form else { panic!("{form:?}") };
-    Command::FormCluster(FormCluster { format_level: 2, max_ttl_ms: Some(max_ttl_ms), ..form })
+    Command::FormCluster(FormCluster { max_ttl_ms: Some(max_ttl_ms), ..form })
 }
 
 pub fn with_ttl(acquire: Command, ttl_ms: u64) -> Command {
@@ -385,7 +391,7 @@ pub fn tables_agree(state: &MemState) {
         if backend.id_supplied && backend.state().status() < BackendStatus::Terminated {
             supplied.insert(id.as_bytes());
         }
-        assert!(has_ranks || backend.start.is_none(), "a released replica cannot read {backend:?}");
+        assert!(has_ranks || backend.start.is_none(), "levels 1 and 2 cannot store {backend:?}");
         assert!(backend.history.windows(2).all(|w| w[0].1.status() < w[1].1.status() && w[0].0 <= w[1].0));
         let held_by_it = View(state)
             .key(&backend.key.namespace, &backend.key.name)
@@ -454,7 +460,7 @@ pub fn tables_agree(state: &MemState) {
             .map(|start| start.memory_bytes);
         assert_eq!(drone.scheduling().declared_bytes, declared.sum::<u64>(), "drone {id}");
         assert!(drone.scheduling().demotions.len() <= DEMOTIONS_MAX);
-        assert!(has_ranks || drone.scheduling.is_none(), "a released replica cannot read {drone:?}");
+        assert!(has_ranks || drone.scheduling.is_none(), "levels 1 and 2 cannot store {drone:?}");
         if let Some(digest) = drone.backends_digest {
             let backends = View(state).drone_backends(id, None, usize::MAX).unwrap();
             assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");

@@ -41,7 +41,7 @@ pub fn start(key: KeyConfig, template: &str, by: Starter, backend_id: &str, cand
     }))
 }
 
-/// The same start with the fields of format level 3.
+/// The same start with a memory limit and a version on trial.
 pub fn placed(start: Command, memory_bytes: u64, trial_version: Option<u64>) -> Command {
     let Command::Start(start) = start else { panic!("{start:?}") };
     Command::Start(Box::new(Start { memory_bytes, trial_version, ..*start }))
@@ -147,11 +147,7 @@ pub(super) fn tables_agree(state: &MemState) {
     };
     assert_eq!(view.template_counts().unwrap(), counts);
     if view.format_level().unwrap() < 2 {
-        assert_eq!(
-            state.get(Table::Meta, row_keys::TEMPLATE_COUNTS).unwrap(),
-            None,
-            "a released replica has none"
-        );
+        assert_eq!(state.get(Table::Meta, row_keys::TEMPLATE_COUNTS).unwrap(), None, "level 1 has none");
     }
 }
 
@@ -184,7 +180,7 @@ fn versions_agree(state: &MemState) {
         for (row, _) in state.scan(table, &[], None, usize::MAX).unwrap() {
             assert!(
                 view.format_level().unwrap() >= FORMAT_LEVEL_VERSIONS,
-                "a released replica has no {table:?}"
+                "levels 1 and 2 have no {table:?}"
             );
             let name = row.split(|byte| *byte == 0).next().unwrap();
             assert!(templates.contains_key(std::str::from_utf8(name).unwrap()), "{row:?}");

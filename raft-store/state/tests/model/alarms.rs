@@ -1,7 +1,7 @@
 //! Alarms against a model, which has every reason for which one may ring, change or disappear. [`Fleet`] checks the invariants of
 //! the tables after each entry.
 //!
-//! Half of the runs are at format level 3. The others are at level 4, where the keys have files.
+//! The keys have files, except in every fourth run. Those runs are at format level 3, whose alarms do not outlast a run.
 
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::files::{self, STORE};
@@ -17,6 +17,8 @@ use holdfast_state::kept::KeptReads;
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::Template;
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, SaveKind, Verdict};
 use holdfast_types::{StartCause, TerminationKind, TerminationReason};
 use proptest::prelude::*;
@@ -131,7 +133,7 @@ struct World {
     kept: BTreeMap<Name, Name>,
     alarms: BTreeMap<Name, AlarmRecord>,
     unsaved: BTreeMap<Name, Unsaved>,
-    is_level_4: bool,
+    has_lasting_alarms: bool,
     /// Oldest first.
     backends: Vec<Backend>,
     /// What has happened.
@@ -143,7 +145,8 @@ impl World {
         let mut fleet = Fleet::at_level(level);
         fleet.apply(files::command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
         BOTH.iter().for_each(|id| fleet.set_condition(*id, files::condition(STORE, None)));
-        let mut world = Self { fleet, is_level_4: level == 4, ..Self::default() };
+        let mut world =
+            Self { fleet, has_lasting_alarms: level >= FORMAT_LEVEL_LASTING_ALARMS, ..Self::default() };
         world.step(Op::Put("t"));
         world
     }
@@ -153,7 +156,7 @@ impl World {
         let command = match op {
             Op::Wake(key, name, at_ms) => {
                 if self.kept.get(key).is_none_or(|kept| *kept == name) && self.set(key, name, at_ms, index) {
-                    self.alarms.get_mut(key).unwrap().unread_since = self.is_level_4.then_some(index);
+                    self.alarms.get_mut(key).unwrap().unread_since = self.has_lasting_alarms.then_some(index);
                 }
                 wake(key, name, at_ms)
             }
@@ -196,7 +199,8 @@ impl World {
             }
             Op::Put(name) => {
                 self.templates.entry(name).or_insert(index);
-                let launch = if self.is_level_4 { files::executable("resume") } else { Launch::default() };
+                let launch =
+                    if self.has_lasting_alarms { files::executable("resume") } else { Launch::default() };
                 put(name, Template { launch, ..template() })
             }
             Op::Delete(name) => {
@@ -237,7 +241,7 @@ impl World {
         };
         let same = self.alarms.get(key).filter(|old| old.template == name && old.at_ms == at_ms);
         let mut rung_index = same.and_then(|old| old.rung_index);
-        if self.is_level_4 && rung_index.is_some() {
+        if self.has_lasting_alarms && rung_index.is_some() {
             rung_index = Some(self.next_index());
             self.events.push("set again while it was due");
         }
@@ -305,7 +309,7 @@ impl World {
     /// Returns whether there is something to wait for.
     fn await_save(&mut self, at: usize, at_ms: u64) -> bool {
         let Backend { key, template, token, .. } = self.backends[at];
-        let waits = self.is_level_4 && self.templates.get(template).is_some_and(|id| *id < token);
+        let waits = self.has_lasting_alarms && self.templates.get(template).is_some_and(|id| *id < token);
         if waits {
             let at_ms = self.unsaved.get(key).map_or(at_ms, |earlier| earlier.at_ms.min(at_ms));
             self.unsaved.insert(key, Unsaved { template, at_ms, token });
@@ -341,7 +345,7 @@ impl World {
     }
 
     fn open(&mut self, key: Name, id: &str, token: u64) {
-        if self.is_level_4 {
+        if self.has_lasting_alarms {
             let FilesRecord { head, is_open, .. } = self.files(key);
             self.change_files(
                 key,
@@ -415,7 +419,7 @@ impl World {
             self.backends[at].sequence = if at_ms.is_none() { Some(sequence) } else { last };
         } else if at_ms.is_none_or(|at_ms| self.set(key, template, at_ms, token)) {
             self.alarms.retain(|of, _| *of != key || at_ms.is_some());
-            if let Some(old) = old.filter(|_| self.is_level_4) {
+            if let Some(old) = old.filter(|_| self.has_lasting_alarms) {
                 self.keep_unread(at, &old);
             }
             self.backends[at].sequence = Some(sequence);
@@ -496,7 +500,7 @@ fn alarms_ring_change_and_end_only_for_their_reasons() {
     let runs = prop::collection::vec(op(), 50..120);
     for run in 0..600 {
         let ops = runs.new_tree(&mut runner).unwrap().current();
-        let mut world = World::at_level(3 + run % 2);
+        let mut world = World::at_level(if run % 4 == 0 { FORMAT_LEVEL_ALARMS } else { FORMAT_LEVEL_MAX });
         for (step, op) in ops.iter().enumerate() {
             world.step(*op);
             let view = world.fleet.replica.view();

@@ -234,8 +234,8 @@ impl Sim {
         match &due.record.action {
             PendingAction::Spawn { lease, token, .. } => {
                 let from_ms = due.lease_from_ms.ok_or("a spawn without its time")?;
-                if *lease != LEASE && !machine.own_leases {
-                    return Err(format!("{id} has its own timeline and is sent to a drone that knows none"));
+                if *lease != LEASE && machine.planes {
+                    return Err(format!("{id} has its own timeline and is sent to Plane's drone"));
                 }
                 spawned = Some(machine.spawn(real_ms, id, key, *token, *lease, from_ms));
             }

@@ -28,8 +28,6 @@ pub struct SimDrone {
     pub name: String,
     /// A Plane drone.
     pub planes: bool,
-    /// It takes keys with timelines of their own. Unlike a real drone, one that is downgraded still adopts their backends.
-    pub own_leases: bool,
     /// Of the data directory; `None` if the machine has it no more, and only guards are left.
     pub disk: Option<u64>,
     /// Where its sessions come from.
@@ -50,7 +48,6 @@ impl SimDrone {
             id,
             name: format!("d{id}"),
             planes,
-            own_leases: !planes,
             disk: Some(1),
             address: 1,
             alive: true,

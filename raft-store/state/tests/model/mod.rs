@@ -45,7 +45,7 @@ fn op() -> impl Strategy<Value = Op> {
         6 => Just(Op::Settle),
         3 => (1..25_000u64).prop_map(Op::Advance),
         5 => (0..KEYS, -2..4i64).prop_map(|(key, offset_ms)| Op::AdvanceToExpiry { key, offset_ms }),
-        2 => (0..DRONES, -40_000_000..40_000_000i64)
+        3 => (0..DRONES, -40_000_000..40_000_000i64)
             .prop_map(|(drone, wall_ms)| Op::Restart { drone, wall_ms }),
         1 => (0..DRONES, -40_000_000..40_000_000i64)
             .prop_map(|(drone, wall_ms)| Op::OtherMachine { drone, wall_ms }),
@@ -54,8 +54,6 @@ fn op() -> impl Strategy<Value = Op> {
         2 => (0..DRONES).prop_map(Op::OldMachineSpeaks),
         1 => (0..KEYS).prop_map(|key| Op::SecondSending { key }),
         1 => (0..DRONES).prop_map(Op::Crash),
-        1 => (0..DRONES).prop_map(Op::ChangeVersion),
-        1 => Just(Op::RaiseLevel),
         1 => (0..DRONES).prop_map(Op::MachineDies),
         2 => (0..DRONES, any::<bool>()).prop_map(|(drone, moved)| Op::Reconnect { drone, moved }),
         1 => (0..DRONES).prop_map(Op::ReportAgain),
@@ -86,8 +84,8 @@ const KEYS: usize = 3;
 const DRONES: usize = 3;
 
 fn run(ops: &[Op], faults: Faults) -> Result<Stats, String> {
-    // One run in three begins at format level 1.
-    let mut sim = Sim::new(DRONES, ops.len().is_multiple_of(3), faults);
+    let begins_at_level_1 = ops.iter().any(|op| matches!(op, Op::RaiseLevel));
+    let mut sim = Sim::new(DRONES, begins_at_level_1, faults);
     for (step, op) in ops.iter().enumerate() {
         sim.step(op)
             .and_then(|()| invariants::all(&mut sim))
@@ -102,6 +100,18 @@ proptest! {
     #[test]
     fn the_invariants_hold_whatever_happens(ops in prop_oneof![vec(op(), 1..120), vec(op_with_templates(), 1..120), vec(op_with_versions(), 1..120)]) {
         if let Err(broken) = run(&ops, Faults::none()) {
+            return Err(TestCaseError::fail(broken));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Keys, pages and drones of level 1 are still in the state of a raised cluster.
+    #[test]
+    fn the_invariants_hold_across_a_raise(before in vec(op(), 1..60), after in vec(op_with_versions(), 1..60)) {
+        if let Err(broken) = run(&[before, vec![Op::RaiseLevel], after].concat(), Faults::none()) {
             return Err(TestCaseError::fail(broken));
         }
     }
@@ -125,7 +135,7 @@ fn fixed_runs(count: usize, op: impl Strategy<Value = Op>, faults: Faults) -> (S
 /// The runs would prove nothing if these things did not happen.
 #[test]
 fn the_runs_reach_what_matters() {
-    let (stats, broken) = fixed_runs(1_400, op(), Faults::none());
+    let (stats, broken) = fixed_runs(2_000, op(), Faults::none());
     assert!(broken.is_empty(), "{broken:?}");
     println!("{stats:?}");
     for (what, count) in [

@@ -57,8 +57,6 @@ pub enum Op {
         key: usize,
     },
     Crash(usize),
-    /// The drone is restarted as a released one, or as today's again.
-    ChangeVersion(usize),
     /// A cluster of format level 1 gets the newest level.
     RaiseLevel,
     /// Every machine dies on which a drone of that name has run, and an operator says so. Later it is started again. What it has

@@ -3,10 +3,9 @@
 use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
 use super::templates::Rules;
-use crate::common::{Replica, form, key, plain, spawn};
+use crate::common::{Replica, form, key, plain, spawn, with_ceiling, with_level};
 use holdfast_keys::{KeyReads, KeyRecord, RenewKey, page_number};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
-use holdfast_state::cluster::FormCluster;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal, Sweep};
 use holdfast_state::starts::Acquire;
@@ -83,7 +82,7 @@ fn backend_id(number: u64) -> String {
 }
 
 impl Sim {
-    pub fn new(drones: usize, is_released: bool, faults: Faults) -> Self {
+    pub fn new(drones: usize, begins_at_level_1: bool, faults: Faults) -> Self {
         let rate = |i: usize| faults.drone_rate_permille.unwrap_or([950, 1000, 1050][i % 3]);
         let mut sim = Self {
             replica: Replica::default(),
@@ -96,7 +95,7 @@ impl Sim {
             gone: BTreeMap::new(),
             rules: Rules::default(),
             stats: Stats::default(),
-            ceiling_ms: if is_released { LEASE.expiry_ms } else { CEILING_MS },
+            ceiling_ms: if begins_at_level_1 { LEASE.expiry_ms } else { CEILING_MS },
             faults,
             clock: ClusterClock::default(),
             term: 1,
@@ -106,14 +105,8 @@ impl Sim {
             network: Vec::new(),
             next_backend: 0,
         };
-        sim.propose(match form(LEASE, RECORDS_KEEP_MS) {
-            Command::FormCluster(form) if !is_released => Command::FormCluster(FormCluster {
-                format_level: FORMAT_LEVEL_MAX,
-                max_ttl_ms: Some(CEILING_MS),
-                ..form
-            }),
-            form => form,
-        });
+        let form = form(LEASE, RECORDS_KEEP_MS);
+        sim.propose(if begins_at_level_1 { with_level(form, 1) } else { with_ceiling(form, CEILING_MS) });
         for drone in 0..drones {
             sim.connect_drone(drone);
         }
@@ -324,11 +317,6 @@ impl Sim {
             Op::SecondSending { key } => return self.second_sending(*key),
             Op::Crash(drone) if self.drones[*drone].planes => {}
             Op::Crash(drone) => self.drones[*drone].alive = false,
-            Op::ChangeVersion(drone) => {
-                let it = &mut self.drones[*drone];
-                it.own_leases = !it.own_leases && !it.planes;
-                return self.step(&Op::Restart { drone: *drone, wall_ms: 0 });
-            }
             Op::RaiseLevel => {
                 self.propose(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
             }
@@ -537,7 +525,7 @@ impl Sim {
     fn connect_drone(&mut self, drone: usize) {
         let it = &self.drones[drone];
         let (incarnation, data_id) = (it.incarnation_name(), it.data_id());
-        let (session, address, own_leases) = (it.session, it.address, it.own_leases);
+        let (session, address, own_leases) = (it.session, it.address, !it.planes);
         let digest = it.list().into_iter().map(|listed| listed.backend).collect();
         self.network.push(Message::Register {
             drone,

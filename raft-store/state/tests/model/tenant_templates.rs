@@ -110,7 +110,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut world = Self { fleet: Fleet::at_level(3), ..Self::default() };
+        let mut world = Self { fleet: Fleet::formed(), ..Self::default() };
         for digest in DIGESTS {
             world.fleet.apply(Command::CreateAccessToken {
                 digest: digest.to_owned(),

@@ -1,14 +1,15 @@
-//! Tenants against a model, across a raise of the format level: who gets a subdomain, whose answer is replayed, and what a
+//! Tenants against a model, also across a raise from format level 1: who gets a subdomain, whose answer is replayed, and what a
 //! listing shows and reads.
 
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register_from, report, spawn,
-    stamp, state_of, tables_agree,
+    stamp, state_of, tables_agree, with_level,
 };
 use holdfast_state::backends::{BackendReads, Spawn};
 use holdfast_state::drones::{FromDrone, Listed};
 use holdfast_state::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_state::log::{Applied, Command, Proposal, SweepReads};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, ReadState, Row, StateError, Table, View};
 use holdfast_types::{BackendStatus, KeyConfig};
 use proptest::prelude::*;
@@ -25,11 +26,11 @@ struct World {
 }
 
 impl World {
-    fn new() -> Self {
-        let mut world = Self { replica: Replica::default(), is_raised: false };
+    fn at_level(level: u32) -> Self {
+        let mut world = Self { replica: Replica::default(), is_raised: level == FORMAT_LEVEL_MAX };
         let listed = Listed { drone_id: 1, session: "s1".to_owned(), last: true, ..Listed::default() };
         for command in [
-            form(LEASE, 0),
+            with_level(form(LEASE, 0), level),
             register_from("d1", "i1", "s1", true, Some("m1"), ""),
             Command::Batch(vec![FromDrone::Listed(listed)]),
             Command::Heartbeats(vec![heartbeat(1, "s1", 0)]),
@@ -52,7 +53,7 @@ impl World {
     }
 
     fn raise(&mut self) {
-        self.apply(&plain(Command::RaiseFormatLevel { level: 2, members: Vec::new() }));
+        self.apply(&plain(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() }));
         self.is_raised = true;
     }
 
@@ -126,8 +127,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_tenant_neither_sees_nor_takes_what_belongs_to_another(ops in prop::collection::vec(op(), 1..50)) {
-        let mut world = World::new();
+    fn a_tenant_neither_sees_nor_takes_what_belongs_to_another(
+        level in prop::sample::select(&[1, FORMAT_LEVEL_MAX][..]),
+        ops in prop::collection::vec(op(), 1..50),
+    ) {
+        let mut world = World::at_level(level);
         // Oldest first, with tenant and subdomain.
         let mut backends: Vec<(String, u8, Option<String>)> = Vec::new();
         let mut owners: BTreeMap<String, u8> = BTreeMap::new();
@@ -183,7 +187,7 @@ proptest! {
 
 #[test]
 fn a_large_cluster_is_indexed_in_bounded_steps_and_a_listing_then_reads_only_its_own() {
-    let (mut alone, mut world) = (World::new(), World::new());
+    let (mut alone, mut world) = (World::at_level(1), World::at_level(1));
     let start = |world: &mut World, namespace, id: &str, subdomain| {
         let command = world.connect(namespace, id, subdomain);
         matches!(world.apply(&plain(command)).outcome, Outcome::Acquired(_))
