@@ -7,7 +7,6 @@ use crate::limits::Limits;
 use crate::server::Server;
 use holdfast_api::Build;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::unistd::Pid;
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
@@ -89,7 +88,7 @@ async fn run(config: Config, limits: Limits, inherited: Option<TcpListener>) -> 
 
 fn keep_port_open(server: &Server) {
     if let Some((systemd, socket)) = std::env::var_os("NOTIFY_SOCKET").zip(server.socket())
-        && let Err(error) = holdfast_logging::store_listener(Path::new(&systemd), Pid::this(), socket)
+        && let Err(error) = holdfast_logging::store_listener(Path::new(&systemd), socket)
     {
         tracing::warn!(%error, "systemd cannot keep the port open until the next start");
     }

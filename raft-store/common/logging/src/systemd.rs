@@ -1,7 +1,6 @@
 //! Notifications for a unit of `Type=notify`, and the unit's file descriptor store.
 
-use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, UnixCredentials, sendmsg};
-use nix::unistd::Pid;
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use sd_notify::NotifyState;
 use std::io::{self, IoSlice};
 use std::net::TcpListener;
@@ -20,15 +19,12 @@ pub fn notify_started(status: &str) {
     }
 }
 
-/// Has systemd keep `listener` open for the next process of the unit whose main process is `main`. Only root
-/// can name another process than its own.
-pub fn store_listener(notify_socket: &Path, main: Pid, listener: &TcpListener) -> io::Result<()> {
+/// Has systemd keep `listener` open for the next process of this unit.
+pub fn store_listener(notify_socket: &Path, listener: &TcpListener) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     let text = format!("FDSTORE=1\nFDNAME={LISTENER}\n");
-    let own = UnixCredentials::new();
-    let sender = UnixCredentials::from(libc::ucred { pid: main.as_raw(), uid: own.uid(), gid: own.gid() });
     let descriptors = [listener.as_raw_fd()];
-    let control = [ControlMessage::ScmRights(&descriptors), ControlMessage::ScmCredentials(&sender)];
+    let control = [ControlMessage::ScmRights(&descriptors)];
     let to = UnixAddr::new(notify_socket)?;
     sendmsg(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], &control, MsgFlags::empty(), Some(&to))?;
     Ok(())
