@@ -5,6 +5,7 @@
 
 use crate::contents::Fingerprint;
 use crate::wire::{Integrity, SMALL_BYTES_MAX};
+use atomic_write_file::AtomicWriteFile;
 use holdfast_files::{Folder, KEYS, ObjectName, list_directory};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FlockOperation, XattrFlags};
@@ -71,11 +72,9 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 
 /// Durably replaces a small file outside the replica.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    unless_missing(fs::remove_file(&temporary))?;
-    write_synced(&temporary, bytes)?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), sync_directory)
+    let mut file = AtomicWriteFile::options().mode(0o600).open(path)?;
+    file.write_all(bytes)?;
+    file.commit()
 }
 
 pub(crate) fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
