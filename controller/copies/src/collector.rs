@@ -12,7 +12,6 @@ use crate::wire::SizeClass::Bulk;
 use holdfast_files::{Folder, ObjectName};
 use holdfast_keys::KeyReads;
 use holdfast_state::files::{CopyReads, FileReads, RequiredSave};
-use holdfast_tables::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use parking_lot::Mutex;
@@ -151,9 +150,8 @@ impl Collector {
     async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
         let completer = &*self.completer;
         let raft = &completer.raft;
-        let knows_all_readers = raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS;
         let owns_store = raft.epoch()?.is_some();
-        if !knows_all_readers || !owns_store || completer.find_whole(key, anchor).await?.is_none() {
+        if !owns_store || completer.find_whole(key, anchor).await?.is_none() {
             return Ok(());
         }
         let collecting = completer.begin_collection(key, Some(anchor), BARRIER_TIMEOUT).await?;

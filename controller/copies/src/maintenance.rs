@@ -15,7 +15,6 @@ use futures::future::join_all;
 use holdfast_files::{COPY_MARKER, DirectoryUse, Folder, check_directory};
 use holdfast_state::files::{CopyReads, ReplicasCommand};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_COPIES;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
 use holdfast_types::planted::{Bug, planted};
@@ -50,7 +49,8 @@ pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option
 async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = raft.id();
     let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
-    if recorded != directory && raft.view().format_level()? >= FORMAT_LEVEL_COPIES {
+    // A new member does not know the voters until it has caught up.
+    if recorded != directory && raft.view().cluster()?.is_some() {
         let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
         raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
     }

@@ -14,7 +14,6 @@ use futures::{FutureExt, StreamExt};
 use holdfast_files::cluster::COPIES_TIMEOUT;
 use holdfast_files::{FilesError, Folder, ObjectName, Objects};
 use holdfast_state::files::CopyReads;
-use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 use holdfast_types::files::{CLUSTER_STORE, ReplicaId, SaveId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -52,13 +51,12 @@ impl Quorum {
         Self { peers, local, windows: [Small, Bulk].map(Window::new), confirmed: Mutex::default() }
     }
 
-    pub fn check_level(&self) -> Result<()> {
-        if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_COPIES {
+    /// Fails while this member does not know the cluster. It would take its own replica for the only one.
+    pub fn check_formed(&self) -> Result<()> {
+        if self.peers.raft.view().cluster()?.is_some() {
             return Ok(());
         }
-        Err(ReplicaError::Failed(format!(
-            "{CLUSTER_STORE} needs format level {FORMAT_LEVEL_COPIES}; see `holdfast cluster format-level`"
-        )))
+        Err(ReplicaError::Failed(format!("{CLUSTER_STORE} cannot be used until the cluster is formed here")))
     }
 
     pub async fn request(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
@@ -71,7 +69,7 @@ impl Quorum {
     }
 
     fn voters(&self) -> Result<Voters> {
-        self.check_level()?;
+        self.check_formed()?;
         let voters = self.peers.raft.view().copies()?.voters;
         if voters.directories.is_empty() {
             return Err(ReplicaError::Failed(format!(
@@ -171,7 +169,7 @@ impl Quorum {
         name: String,
         range: Option<Range<u64>>,
     ) -> Result<Option<Found>> {
-        self.check_level()?;
+        self.check_formed()?;
         let missing_on =
             if range.as_ref().is_some_and(Range::is_empty) { MissingOn::Majority } else { MissingOn::All };
         if missing_on == MissingOn::All {
@@ -202,14 +200,12 @@ impl Quorum {
         if let Some(local) = &self.local {
             local.note_client_read(folder, name, offset);
         }
-        if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS {
-            for member in self.peers.sources()? {
-                let peers = self.peers.clone();
-                let notice = Request::Reading { folder: folder.clone(), name: name.to_owned(), offset };
-                tokio::spawn(async move {
-                    timeout(NOTICE_TIMEOUT, peers.request(member, notice, Bytes::new())).await
-                });
-            }
+        for member in self.peers.sources()? {
+            let peers = self.peers.clone();
+            let notice = Request::Reading { folder: folder.clone(), name: name.to_owned(), offset };
+            tokio::spawn(async move {
+                timeout(NOTICE_TIMEOUT, peers.request(member, notice, Bytes::new())).await
+            });
         }
         Ok(())
     }

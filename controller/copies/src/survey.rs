@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
 use holdfast_state::files::{CopyReads, ReplicasRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_types::files::{ReplicaId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -101,7 +100,7 @@ impl Survey {
     }
 
     pub async fn poll_reports(&self) -> Result<Reports> {
-        self.quorum.check_level()?;
+        self.quorum.check_formed()?;
         let report = |reply: Result<Reply>| match reply {
             Ok(Reply::Report(report)) => Ok(*report),
             Ok(_) => Err("its reply is of another kind".to_owned()),
@@ -112,16 +111,13 @@ impl Survey {
     }
 
     fn can_verify(&self) -> Result<bool> {
-        let raft = &self.quorum.peers.raft;
-        Ok(raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS && raft.epoch()?.is_some())
+        Ok(self.quorum.peers.raft.epoch()?.is_some())
     }
 
     pub async fn scrub_now(&self) -> Result<()> {
         if !self.can_verify()? {
-            return Err(ReplicaError::Failed(format!(
-                "only a cluster that owns the built-in store and has format level {FORMAT_LEVEL_COPY_REQUESTS} can verify its \
-                 copies; see `holdfast files status`"
-            )));
+            let why = "only a cluster that owns the built-in store can verify its copies; see `holdfast files status`";
+            return Err(ReplicaError::Failed(why.to_owned()));
         }
         let replies = self.broadcast(Request::Verify, VERIFY_TIMEOUT).await?;
         let failed =

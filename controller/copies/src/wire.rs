@@ -56,7 +56,7 @@ pub(crate) enum Request {
         to: Folder,
         names: Vec<(String, String)>,
     },
-    /// A client is reading this object and may switch to this replica. From here on: format level 5.
+    /// A client is reading this object and may switch to this replica.
     Reading {
         folder: Folder,
         name: String,
