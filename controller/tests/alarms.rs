@@ -39,17 +39,14 @@ struct Site {
 impl Site {
     /// With the templates `app` and `other`, which allow alarms, and `plain`.
     async fn start() -> Self {
-        let site = Self::on(Server::start_with_tokens().await).await;
+        let server = Server::start_with_tokens().await;
+        let drone = server.drone_with_token(ADMIN, "dr-a").await;
+        server.wait_for_drone("dr-a").await;
+        let site = Self { server, drone, events: 0 };
         for (name, allow) in [("app", json!(["alarm"])), ("other", json!(["alarm"])), ("plain", json!([]))] {
             site.ok(&format!("PUT /ctrl/templates/{name}"), allowing(allow)).await;
         }
         site
-    }
-
-    async fn on(server: Server) -> Self {
-        let drone = server.drone_with_token(ADMIN, "dr-a").await;
-        server.wait_for_drone("dr-a").await;
-        Self { server, drone, events: 0 }
     }
 
     async fn ok(&self, line: &str, body: Value) -> Value {
@@ -251,24 +248,5 @@ async fn the_last_wait_ends_when_the_alarm_is_due_or_the_key_is_lost() {
     site.query(&backend, json!({"Read": {}})).await;
     site.exit(&backend, 0).await;
     assert_eq!(site.drone.next("AlarmReply").await, json!({"id": 201, "body": {"Err": "NotHolder"}}));
-    site.server.stop().await;
-}
-
-#[tokio::test]
-async fn alarms_and_permissions_need_format_level_3() {
-    let mut site = Site::on(Server::start_at_level(2).await).await;
-    site.ok("PUT /ctrl/templates/app", process()).await;
-    for (line, body) in [
-        ("PUT /ctrl/templates/app", allowing(json!(["awake"]))),
-        ("POST /ctrl/connect", json!({"spawn_config": allowing(json!(["awake"]))})),
-        ("POST /ctrl/key/wake", json!({"name": "k", "template": "app", "at": PAST})),
-        ("POST /ctrl/key/cancel-alarm", json!({"name": "k"})),
-    ] {
-        site.refused(line, body, 409, "format level").await;
-    }
-    let backend = site.connect("k").await;
-    assert_eq!(backend.options, json!({"started_by": "unknown"}));
-    let reply = site.query(&backend, change(1, Some(PAST))).await;
-    assert!(reply["Err"]["Refused"].as_str().unwrap().contains("format level"), "{reply}");
     site.server.stop().await;
 }

@@ -168,7 +168,6 @@ async fn a_drone_is_told_which_archived_output_the_caller_may_read() {
     let mut ask = async |path: &str| {
         let respond = async {
             let mut asked = drone.next("ReadLogs").await;
-            // So does a drone of version 0.5, which finds no backend without a name.
             drone
                 .send(&json!({"Logs": {"id": asked["id"], "lines": [], "last": true, "problem": "none"}}))
                 .await;

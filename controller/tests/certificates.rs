@@ -59,7 +59,7 @@ async fn assert_route_comes_next(proxy: &mut Client) {
 #[tokio::test]
 async fn a_proxy_gets_all_certificates_in_parts_and_later_only_what_has_changed() {
     let server = Server::start_with_tokens().await;
-    let mut older = open_proxy(&server, json!({})).await;
+    let mut planes = open_proxy(&server, json!({})).await;
     let all: BTreeSet<_> = (0..100).map(|number| format!("h{number}.test")).collect();
     install(&server, &Vec::from_iter(all.iter().map(String::as_str))).await;
 
@@ -80,7 +80,7 @@ async fn a_proxy_gets_all_certificates_in_parts_and_later_only_what_has_changed(
     let removal = take_update(&mut proxy).await;
     assert_eq!(removal["names"], json!([{"name": "h7.test"}]));
     assert_eq!(take_update(&mut resume(&server, &update["cursor"]).await).await, removal);
-    assert_route_comes_next(&mut older).await;
+    assert_route_comes_next(&mut planes).await;
     server.stop().await;
 }
 
@@ -109,15 +109,14 @@ async fn listings_show_the_certificate_of_a_host_and_neither_they_nor_the_audit_
 }
 
 #[tokio::test]
-async fn unusable_certificates_and_settings_are_refused_and_usable_ones_wait_for_format_level_5() {
-    let server = Server::start_at_level(4).await;
+async fn unusable_certificates_and_settings_are_refused() {
+    let server = Server::start_with_tokens().await;
     let expired = pem_until(&["a.test"], SystemTime::now() - Duration::from_secs(60));
     let acme = |email, directory| json!({"email": email, "directory": directory});
     for (path, body, expected, cause) in [
         (PATH, json!({"pem": "text"}), 400, "cannot be used"),
         (PATH, json!({"pem": expired}), 400, "has expired"),
         (PATH, json!({"pem": pem(&["192.0.2.1"])}), 400, "without a DNS name"),
-        (PATH, json!({"pem": pem(&["a.test"])}), 409, "level"),
         ("/ctrl/acme", acme("mailto:a@b.test", "https://ca.test"), 400, "one address"),
         ("/ctrl/acme", acme("a@b.test", "http://ca.test"), 400, "https URL"),
     ] {
@@ -127,7 +126,6 @@ async fn unusable_certificates_and_settings_are_refused_and_usable_ones_wait_for
     assert_eq!(ok(&server, "GET", "/ctrl/acme", None).await["enabled"], false);
     let mut proxy = resume(&server, &Value::Null).await;
     assert!(take_update(&mut proxy).await["cursor"].is_string());
-    ok(&server, "POST", "/ctrl/cluster/format-level", Some(json!({"level": 5}))).await;
     install(&server, &["a.test"]).await;
     assert_eq!(names(&take_update(&mut proxy).await["names"]), ["a.test"]);
     server.stop().await;

@@ -108,19 +108,3 @@ async fn a_drone_learns_the_proxies_of_other_controllers_and_keeps_them_when_tho
     assert_eq!(drone.read().await["ClusterAddresses"]["proxy_sources"], interfaces);
     futures::future::join_all(servers[1..].iter().map(Server::stop)).await;
 }
-
-#[tokio::test]
-async fn addresses_and_egress_wait_for_format_level_5() {
-    let server = Server::start_at_level(4).await;
-    let (status, refusal) =
-        server.ask(ADMIN, "PUT", "/ctrl/templates/t", Some(&with_egress(json!("none")))).await;
-    assert_eq!(status, 409, "{refusal}");
-    let _proxy = open_proxy(&server, CLUSTER, ADMIN, &["10.9.0.2"]).await;
-    let (mut drone, handshake) = open_drone(&server, CLUSTER).await;
-    assert_eq!(handshake.get("addresses"), None);
-    let (status, raised) =
-        server.ask(ADMIN, "POST", "/ctrl/cluster/format-level", Some(&json!({"level": 5}))).await;
-    assert_eq!(status, 200, "{raised}");
-    until_listed(&mut drone, "proxy_sources", json!(["10.9.0.2"])).await;
-    server.stop().await;
-}

@@ -1,7 +1,7 @@
 //! Key URLs in other people's applications: issuing, finding and revoking them, and what refused requests leave alone.
 
 use crate::access_tokens::create;
-use crate::common::{ADMIN, Client, Server, process, wait_until};
+use crate::common::{ADMIN, Client, process, wait_until};
 use crate::templates::{Site, question, template};
 use holdfast_state::backends::BackendReads;
 use serde_json::{Value, json};
@@ -138,26 +138,6 @@ async fn a_connect_token_revokes_what_it_has_issued_and_can_close_it_later() {
         is_refused(&site, line, closing, "close_connections: unknown field").await;
     }
     site.server.stop().await;
-}
-
-#[tokio::test]
-async fn origins_namespaces_and_the_new_revocations_need_format_level_3() {
-    let server = Server::start_at_level(2).await;
-    let web = create(&server, json!({"name": "web", "role": "connect"})).await;
-    for (token, method, path, body) in [
-        (ADMIN, "PUT", "/ctrl/templates/t", with(template(), json!({"namespaces": ["a"]}))),
-        (
-            ADMIN,
-            "POST",
-            "/ctrl/templates/t/check",
-            with(template(), json!({"allowed_origins": ["http://a"]})),
-        ),
-        (ADMIN, "POST", "/ctrl/key/revoke", json!({"name": "k", "close_connections": true})),
-        (&web, "POST", "/ctrl/key/revoke", json!({"name": "k"})),
-    ] {
-        assert_eq!(server.ask(token, method, path, Some(&body)).await.1["code"], "ChangeUnsafe", "{body}");
-    }
-    server.stop().await;
 }
 
 #[tokio::test]

@@ -339,16 +339,14 @@ async fn a_request_for_another_cluster_is_refused_before_its_token_is_checked_an
 }
 
 #[tokio::test]
-async fn only_a_caller_that_could_release_a_lock_stops_it_and_only_from_level_6() {
-    let server = Server::start_at_level(5).await;
+async fn only_a_caller_that_could_release_a_lock_stops_it() {
+    let server = Server::start_with_tokens().await;
     let ask = async |secret: &str, path: &str, body: Value| {
         let (status, response) = server.ask(secret, "POST", path, Some(&body)).await;
         (status.as_u16(), response)
     };
     let (_, held) = ask(ADMIN, "/ctrl/key/acquire", json!({"name": "job", "holder": "cron"})).await;
     let lock = json!({"name": "job", "token": held["token"]});
-    assert_eq!(ask(ADMIN, "/ctrl/key/stop", lock.clone()).await.1["code"], "ChangeUnsafe");
-    assert_eq!(ask(ADMIN, "/ctrl/cluster/format-level", json!({"level": 6})).await.0, 200);
     for grant in [
         json!({"name": "tenant", "role": "connect", "namespace": "a"}),
         json!({"name": "restricted", "role": "connect", "templates": ["t"]}),

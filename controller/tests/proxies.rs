@@ -83,20 +83,9 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     server.stop().await;
 }
 
-/// The backends whose ends the proxy hears of, up to that of `last`.
-async fn removed_until(proxy: &mut Client, last: &Value) -> Vec<Value> {
-    let mut removed = Vec::new();
-    while removed.last() != Some(&last["backend_id"]) {
-        removed.push(proxy.next("BackendRemoved").await["backend"].take());
-    }
-    removed.dedup();
-    removed
-}
-
-/// Below format level 3, a released controller may have given the proxy a route to another cluster's backend.
 #[tokio::test]
-async fn a_proxy_hears_of_the_end_of_another_clusters_backend_only_if_it_began_below_format_level_3() {
-    let server = Server::start_at_level(2).await;
+async fn a_proxy_does_not_hear_of_the_end_of_another_clusters_backend() {
+    let server = Server::start_with_tokens().await;
     let mut drone = server.drone_with_token(ADMIN, "dr-a").await;
     server.wait_for_drone("dr-a").await;
     let start = async |name: &str| {
@@ -116,20 +105,12 @@ async fn a_proxy_hears_of_the_end_of_another_clusters_backend_only_if_it_began_b
     let (mut own, mut other) = (open(CLUSTER, "px-a").await, open("other.example", "px-b").await);
     let ended = json!({"status": "terminated", "last_status": "ready", "exit_code": 0});
 
-    let (early, old) = (start("early").await, start("old").await);
-    report(&mut drone, 1, &early, ready()).await;
-    report(&mut drone, 2, &early, ended.clone()).await;
-    assert_eq!(removed_until(&mut other, &early).await, [early["backend_id"].clone()]);
-
-    let raised = server.ask(ADMIN, "POST", "/ctrl/cluster/format-level", Some(&json!({"level": 3}))).await;
-    assert_eq!(raised.0.as_u16(), 200, "{}", raised.1);
-    let new = start("new").await;
-    for (event_id, connected) in [(3, &new), (5, &old)] {
-        report(&mut drone, event_id, connected, ready()).await;
-        report(&mut drone, event_id + 1, connected, ended.clone()).await;
-    }
-    assert!(!removed_until(&mut other, &old).await.contains(&new["backend_id"]));
-    removed_until(&mut own, &new).await;
+    let connected = start("k").await;
+    report(&mut drone, 1, &connected, ready()).await;
+    report(&mut drone, 2, &connected, ended).await;
+    assert_eq!(own.next("BackendRemoved").await["backend"], connected["backend_id"]);
+    // The lookup waits for a linearizable read, so an announcement of the end would come before its response.
+    assert_eq!(reason(&mut other, &connected["token"]).await, "wrong_host");
     server.stop().await;
 }
 

@@ -313,7 +313,6 @@ async fn an_operator_resumes_a_superseded_cluster() {
     use holdfast_state::cluster::SuccessorCommand::{Judge, NoteOutage};
     use holdfast_tables::{Outage, RestoreOrigin};
     let (server, _drone) = Server::start_with_drone().await;
-    assert_eq!(server.post("/ctrl/cluster/format-level", &json!({"level": 6})).await.0.as_u16(), 200);
     let ended_at_ms = server.store.local().now_ms;
     let outage = Outage { from_wall_ms: 100_000, to_wall_ms: 900_000, ended_at_ms };
     let successor = RestoreOrigin {

@@ -328,23 +328,18 @@ async fn a_key_url_starts_its_free_key_and_waits_through_an_end() {
 }
 
 #[tokio::test]
-async fn a_proxy_of_version_0_3_keeps_waiting_for_a_drone_and_gets_no_new_reason() {
+async fn a_key_url_fails_while_no_drone_can_take_its_key() {
     let mut site = Site::start().await;
-    let handshake = json!({"version": {"version": "0.1.0", "git_hash": "x"}, "name": "px-old"});
-    let path = format!("/ctrl/c/{CLUSTER}/proxy-socket");
-    let mut old = Client::open_with_token(&site.server, &path, ADMIN, Some(handshake)).await.unwrap();
     let (url, _) = site.connect(ADMIN, None).await;
     site.exit().await;
     let mut nowhere = template();
     nowhere["pool"] = json!("none");
     site.ok(ADMIN, "PUT /ctrl/templates/app", nowhere).await;
-    let ask = json!({"RouteInfoRequest": {"token": url}});
-    old.send(&ask).await;
     assert_eq!(site.reason(&url).await, "no_drone");
     site.ok(ADMIN, "PUT /ctrl/templates/app", template()).await;
-    old.send(&ask).await;
+    site.question(&url).await;
     let backend = site.ready().await;
-    assert_eq!(old.next("RouteInfoResponse").await["route_info"]["backend_id"], backend);
+    assert_eq!(site.proxy.next("RouteInfoResponse").await["route_info"]["backend_id"], backend);
     site.server.stop().await;
 }
 

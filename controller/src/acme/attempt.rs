@@ -13,7 +13,6 @@ use holdfast_state::certificates::{
     PendingOrder, Validity,
 };
 use holdfast_state::proxies::{AddressesRecord, ProxyReads};
-use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
 use std::collections::BTreeSet;
@@ -45,8 +44,8 @@ struct OrderAttempt<'a> {
     pending: Option<PendingOrder>,
     last_reason: Option<String>,
     precheck: Precheck,
-    /// The name's failed orders of the last hour. `None` below the format level that knows of dead addresses.
-    failed_orders: Option<usize>,
+    /// The name's failed orders of the last hour.
+    failed_orders: usize,
     began: Instant,
     /// The leader's wall clock at `began`. This machine's may be wrong.
     began_ms: u64,
@@ -67,12 +66,11 @@ impl<'a> OrderAttempt<'a> {
             is_setup.then_some(joined),
             &point.view.addresses(point.now_ms)?,
         );
-        let knows_dead_addresses = point.view.format_level()? >= FORMAT_LEVEL_HOST_CHECKS;
         Ok(Self {
             lease,
             accounts,
             current: record.issued.filter(|issued| issued.directory == config.directory).zip(pem),
-            failed_orders: knows_dead_addresses.then_some(record.progress.attempts.len()),
+            failed_orders: record.progress.attempts.len(),
             pending: record.progress.order,
             last_reason: record.progress.failure.map(|failure| failure.reason),
             precheck,
@@ -106,14 +104,15 @@ impl<'a> OrderAttempt<'a> {
     /// machine is back, or its record is gone.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
-        match self.precheck.run(name).await?.zip(self.failed_orders) {
-            Some((address, failed)) if self.pending.is_none() && failed + 1 >= FAILED_ORDERS_PER_HOUR_MAX => {
+        let failed = self.failed_orders;
+        match self.precheck.run(name).await? {
+            Some(address) if self.pending.is_none() && failed + 1 >= FAILED_ORDERS_PER_HOUR_MAX => {
                 Err(AcmeError::Precheck(format!(
                     "{failed} orders have failed within an hour; {}",
                     dead(name, address)
                 )))
             }
-            found => Ok(found.map(|(address, _)| address)),
+            found => Ok(found),
         }
     }
 

@@ -8,7 +8,6 @@ use futures::StreamExt;
 use holdfast_acme::DnsVerdict;
 use holdfast_state::certificates::{CertificateReads, TlsCommand, TlsName};
 use holdfast_state::proxies::ProxyReads;
-use holdfast_tables::codec::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_types::backend::message;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -48,9 +47,6 @@ impl DnsWatch {
     async fn check_if_due(&mut self, app: &App) -> Result<(), AttemptError> {
         let point = app.store.local();
         let Some(config) = point.view.tls_settings()?.acme else { return Ok(()) };
-        if point.view.format_level()? < FORMAT_LEVEL_HOST_CHECKS {
-            return Ok(());
-        }
         let addresses = point.view.addresses(point.now_ms)?;
         let proxies = addresses.proxies.keys().flat_map(|proxy| proxy.machine.iter().copied()).collect();
         let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);

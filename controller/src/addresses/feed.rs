@@ -5,7 +5,6 @@ use crate::wakeups::{Topic, Wakeups};
 use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
 use holdfast_raft_store::{ReadPoint, Store};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_ISOLATION;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -13,7 +12,7 @@ use tokio::sync::{Notify, watch};
 /// New drones and joined machines are found by polling. A new proxy is announced at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// `None` below the format level, and while no drone asks.
+/// `None` while no drone asks.
 type Latest = Option<AddressDirectory>;
 
 /// Clones share the directory.
@@ -56,9 +55,6 @@ impl AddressFeed {
 }
 
 async fn read(ReadPoint { view, now_ms, .. }: ReadPoint) -> Result<Latest, StateError> {
-    if view.format_level()? < FORMAT_LEVEL_ISOLATION {
-        return Ok(None);
-    }
     let read = tokio::task::spawn_blocking(move || AddressDirectory::read(&view, now_ms)).await;
     read.map_err(|error| StateError::Read(error.to_string()))?.map(Some)
 }

@@ -9,7 +9,6 @@ use holdfast_raft_store::{ReadPoint, Store};
 use holdfast_state::log::Command;
 use holdfast_state::proxies::{PROXY_ADDRESSES_MARGIN_MS, ProxyReads};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_ISOLATION;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
@@ -37,8 +36,7 @@ pub async fn keep_recording(store: Store, proposer: Proposer, proxies: Connected
 /// A cluster that serves only locks has no use for addresses.
 fn is_needed(store: &Store, proxies: &ConnectedProxies) -> Result<bool, StateError> {
     let view = store.local().view;
-    Ok(view.format_level()? >= FORMAT_LEVEL_ISOLATION
-        && (view.progress()?.last_drone_id > 0 || !proxies.sightings().is_empty()))
+    Ok(view.progress()?.last_drone_id > 0 || !proxies.sightings().is_empty())
 }
 
 async fn record(

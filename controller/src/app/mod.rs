@@ -369,20 +369,6 @@ impl App {
         }
     }
 
-    /// Fails below this format level. An older leader could not read the command, leaving its outcome
-    /// unknown.
-    pub async fn require_level(&self, level: u32) -> Result<(), Failure> {
-        // The first leader serves reads before it has formed the cluster, which sets the level.
-        self.cluster().await?;
-        // This replica may not have applied the entry that raises the level.
-        if self.store.local().view.format_level()? < level
-            && self.read(Consistency::Linearizable).await?.view.format_level()? < level
-        {
-            return Err(holdfast_state::entry::Refusal::LevelTooLow.into());
-        }
-        Ok(())
-    }
-
     /// The cluster's record for a key that asks for this ttl. The longest ttl may have been raised since
     /// [`Self::cluster`] was read.
     pub async fn cluster_for(&self, ttl_ms: Option<u64>) -> Result<Cow<'_, ClusterRecord>, Failure> {

@@ -42,7 +42,7 @@ impl CodeRelay {
     ) -> Result<Self, Failure> {
         drones.retain(|(_, drone)| drone.scheduling().condition.mounts_code);
         let drones = StoreDrones::of(app, store, drones).map_err(|_| {
-            unavailable(&format!("no connected drone of version 0.6 or later has the --files-store {store}"))
+            unavailable(&format!("no connected drone mounts code and has the --files-store {store}"))
         })?;
         Ok(Self { app: app.clone(), template: template.to_owned(), drones })
     }

@@ -25,7 +25,7 @@ use crate::app::{App, Consistency};
 use crate::drones::schedule::TimedView;
 use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
-use crate::files::settings::{check_patterns, require_level};
+use crate::files::settings::check_patterns;
 use crate::secrets::ids;
 use crate::settings::shared_settings::connect_origin;
 use crate::wakeups::{Subscription, Topic};
@@ -35,11 +35,10 @@ use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::{BackendReads, CONNECTION_TOKEN_VALID_MS, Launch, outcome_of_found};
+use holdfast_state::backends::{BackendReads, Launch, outcome_of_found};
 use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
 use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
 use placement::Placement;
 use serde_json::Value;
 use std::sync::OnceLock;
@@ -316,24 +315,9 @@ pub async fn connect(
     if plan.key_is_generated {
         confined_to.unwrap_or_default().clone_into(&mut plan.key.namespace);
     }
-    plan.is_confined =
-        confined_to.is_some() && app.store.local().view.format_level()? >= FORMAT_LEVEL_TENANTS;
-    if plan.visitor.token_ttl_ms.is_some_and(|ttl_ms| ttl_ms > CONNECTION_TOKEN_VALID_MS) {
-        // Below that level a revocation is forgotten before such a token expires.
-        app.require_level(FORMAT_LEVEL_TENANTS).await?;
-    }
+    plan.is_confined = confined_to.is_some();
     if let Some(ttl_ms) = plan.spawn.as_ref().and_then(|spawn| spawn.config.ttl_ms) {
-        app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
         plan.own_ttl_ms = app.cluster_for(Some(ttl_ms)).await?.own_ttl_ms(Some(ttl_ms));
-    }
-    if let Some(config) = plan.spawn.as_ref().and_then(|spawn| spawn.config.files.as_ref()) {
-        require_level(app, config).await?;
-    }
-    // Most connects need no level, and are spared the read.
-    if let Some(level) = plan.spawn.as_ref().map(|spawn| Launch::required_level(&spawn.options))
-        && level > FORMAT_LEVEL_FIRST
-    {
-        app.require_level(level).await?;
     }
     let deadline = Instant::now() + plan.wait;
     let mut may_restart_idle = !plan.key_is_generated;

@@ -10,7 +10,6 @@ use holdfast_state::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, Start};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -24,8 +23,6 @@ pub(super) struct Placement {
     pub(super) program: String,
     pub(super) memory_bytes: u64,
     pub(super) trial_version: Option<u64>,
-    /// The level in force, as far as this replica knows.
-    pub(super) format_level: u32,
 }
 
 /// The first word of the command, or else the image.
@@ -59,11 +56,8 @@ impl Plan {
         let Some(spawn) = &self.spawn else { return Ok(Ok(placement)) };
         let PlannedSpawn { config, cluster, .. } = spawn;
         let launch = spawn.launch();
-        placement.format_level = local.view.format_level()?;
-        if placement.format_level >= FORMAT_LEVEL_PLACEMENT {
-            placement.program = program(&config.executable);
-            placement.memory_bytes = launch.memory_bytes();
-        }
+        placement.program = program(&config.executable);
+        placement.memory_bytes = launch.memory_bytes();
         let workload = Workload::Program(placement.program.clone());
         let need = local.view.need(&self.key, workload, None, placement.memory_bytes)?;
         let wanted = WantedStart {
@@ -83,7 +77,7 @@ impl Plan {
 
     /// The command, with fresh random parts.
     pub(super) fn acquire(&self, placement: Placement) -> Command {
-        let Placement { candidates, program, memory_bytes, trial_version, format_level } = placement;
+        let Placement { candidates, program, memory_bytes, trial_version } = placement;
         let key = self.key.clone();
         let secret_token = ids::secret();
         if let Some(template) = &self.template {
@@ -107,7 +101,7 @@ impl Plan {
                 pool: spawn.config.pool.clone(),
                 labels: spawn.config.labels.clone(),
                 candidates,
-                launch: spawn.launch().for_level(format_level),
+                launch: spawn.launch().clone(),
                 lifetime_limit_seconds: seconds(spawn.config.lifetime_limit_seconds),
                 max_idle_seconds: seconds(spawn.config.max_idle_seconds),
                 static_token: spawn

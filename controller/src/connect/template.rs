@@ -12,7 +12,6 @@ use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{TemplateReads, TemplateRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_TEMPLATES;
 
 /// Longest `auth` of a key URL, in bytes of JSON: its token becomes a cookie.
 const AUTH_BYTES_MAX: usize = 2048;
@@ -27,7 +26,6 @@ pub(super) struct PlannedTemplate {
 impl PlannedTemplate {
     /// Reads the current version, if the template exists for this key. Also returns the linearizable read that found it.
     pub(super) async fn read(app: &App, name: String, key: &KeyConfig) -> Result<(Self, ReadPoint), Failure> {
-        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
         let point = app.read(Consistency::Linearizable).await?;
         let found = point.view.template_in(&key.namespace, &name)?;
         let mut record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;

@@ -18,8 +18,6 @@
  *   problem?: string, loss?: Loss, note?: string, checkpoints?: Record<string, Save>}} Files
  */
 
-/** The first format level at which keys can have files. */
-const FILES_FORMAT_LEVEL = 3;
 /** How long the history may take, in milliseconds: longer than a controller waits for drones and their store. */
 const HISTORY_MS_MAX = 40000;
 /** Least time between two reads of a running key's history, in milliseconds. Its last save may change at every poll. */
@@ -52,7 +50,6 @@ const saveInWords = (save) =>
 
 /** @type {(query: string) => Promise<Files | null>} */
 async function readFiles(query) {
-  if (data.formatLevel() < FILES_FORMAT_LEVEL) return null;
   return read(`/ctrl/key/files?${query}`).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
 }
 
@@ -112,12 +109,6 @@ class FilesView extends ListView {
       columns: FILES_COLUMNS,
     });
     super({ path: "/ctrl/files", field: "files", listing });
-  }
-
-  async load() {
-    const level = data.formatLevel();
-    if (level >= FILES_FORMAT_LEVEL) await super.load();
-    else this.refusal = `Keys can have files from format level ${FILES_FORMAT_LEVEL} on. This cluster is at level ${level}.`;
   }
 }
 

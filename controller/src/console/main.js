@@ -38,9 +38,6 @@ const data = {
     const offsetAt = (ms) => (this.offsets.findLast(({ from }) => from <= ms) ?? this.offsets[0])?.offset_ms ?? 0;
     return this.clusterTime() - time + offsetAt(Infinity) - offsetAt(time);
   },
-  formatLevel() {
-    return this.cluster.format_level;
-  },
   /** Cluster time now, in milliseconds. */
   clusterTime() {
     return this.cluster.cluster_time + performance.now() - this.cluster.seenAt;

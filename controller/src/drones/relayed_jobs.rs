@@ -136,8 +136,7 @@ impl<J: DroneJob> RelayedJob<J> {
         }
     }
 
-    /// `None` if the drone has certainly not got the job, because its session has ended. A controller of
-    /// version 0.4 reports that as a failure.
+    /// `None` if the drone has certainly not got the job, because its session has ended.
     pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         let deadline = Instant::now() + self.timeout();
         let mut last = None;

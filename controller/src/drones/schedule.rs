@@ -140,7 +140,6 @@ impl DroneList {
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
             let wanted = Wanted { cluster, pool, labels, files, demand };
-            // The only other refusal is that of the format level, which a request has checked by now.
             if let Some(Refusal::FilesUnavailable { cause, is_brief }) =
                 view.need_files(key, &mut need, wanted, presence.now_ms)?
             {

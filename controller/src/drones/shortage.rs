@@ -16,18 +16,15 @@ pub enum Shortage {
     Runtime(BackendKind),
     #[error("its template has `egress`, and no suitable drone runs with --isolate-backends")]
     Isolation,
-    #[error("its template has code, and no suitable drone of version 0.6 or later has that --files-store")]
+    #[error("its template has code, and no suitable drone mounts code and has that --files-store")]
     Code,
-    #[error("the drones of its pool are too old for a ttl_ms")]
+    #[error("no drone of its pool takes a ttl_ms; Plane's drones do not")]
     OwnLeases,
     #[error("the key has `files`, and no suitable drone has a --files-store")]
     NoStore,
     #[error("the key's files are in {0}, which is the --files-store of no suitable drone")]
     OtherStore(String),
-    #[error(
-        "the key has run on a drone of version 0.5 or later, or its files have limits, `exclude` or `\"save\": \"always\"`, and all \
-         suitable drones are older; upgrade the drones"
-    )]
+    #[error("the key's files need format 2 of saves, which no suitable drone reads; upgrade the drones")]
     SaveFormat,
     #[error("all suitable drones are draining or shutting down")]
     Draining,

@@ -5,7 +5,6 @@ use crate::error::Failure;
 use holdfast_api::time::WallTime;
 use holdfast_state::files::{BackupChange, BackupReads};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_BACKUP_STATUS;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -32,9 +31,7 @@ pub async fn record_schedule(app: App) {
 async fn schedule(app: &App) -> Result<(), Failure> {
     let Some(target) = app.names.borrow().backup_target.clone() else { return Ok(()) };
     let view = app.store.local().view;
-    if view.format_level()? >= FORMAT_LEVEL_BACKUP_STATUS
-        && view.backups()?.scheduled.as_deref() != Some(normal(&target))
-    {
+    if view.backups()?.scheduled.as_deref() != Some(normal(&target)) {
         app.propose(command(&target, BackupChange::Scheduled, 0), None).await?;
     }
     Ok(())

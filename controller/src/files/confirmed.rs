@@ -1,6 +1,6 @@
 //! Proposes commands about files. A new save in the built-in store first needs the replicas' confirmations.
 
-use crate::app::{App, Consistency};
+use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
@@ -10,7 +10,6 @@ use holdfast_state::files::{
     CheckpointAction, CodeAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand,
 };
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_COPIES;
 use std::time::Duration;
 
 /// How often the confirmations are gathered while the voters or their directories keep changing.
@@ -19,10 +18,6 @@ const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Fails with `NotFound` if no controller has all of the save.
 pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure> {
-    if command.store == CLUSTER_STORE {
-        // Below it, `apply` would take the URL for that of a bucket.
-        app.require_level(FORMAT_LEVEL_COPIES).await?;
-    }
     let Some((key, save)) = unconfirmed(app, &command)? else {
         return app.propose(Command::Files(Box::new(command)), None).await;
     };
@@ -65,8 +60,6 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
 
 /// Lets the promotion or removal of this member go ahead without waiting for the replicas.
 pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
-    if app.read(Consistency::Linearizable).await?.view.format_level()? >= FORMAT_LEVEL_COPIES {
-        app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;
-    }
+    app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;
     Ok(())
 }

@@ -64,7 +64,7 @@ impl StoreDrones {
         self.0.retain(|drone| drone.scheduling().condition.files_format() >= format);
         if self.0.is_empty() {
             return Err(Failure::files_unavailable(
-                "the connected drones of their store are older than version 0.5, and cannot read them; upgrade the drones",
+                "no connected drone of their store reads their format; upgrade the drones",
             ));
         }
         Ok(self)

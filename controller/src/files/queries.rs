@@ -17,11 +17,10 @@ use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::backends::DroneReads;
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::Outcome;
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_FILES;
 use rand::seq::SliceRandom;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -74,10 +73,6 @@ fn failed(error: impl Into<Failure>) -> FilesFailure {
 
 impl QueryingDrone {
     pub async fn reply(self, query: FilesQuery) -> Result<FilesReply, FilesFailure> {
-        // This replica caught up before the session began, and the drone retries once the level is raised.
-        if self.app.store.local().view.format_level().map_err(failed)? < FORMAT_LEVEL_FILES {
-            return Err(FilesFailure::Refused(Refusal::LevelTooLow.to_string()));
-        }
         let mut verdict = Verdict::Done;
         let mut keys = Vec::new();
         match query {

@@ -1,14 +1,11 @@
-//! The checks of `spawn_config.files` that need the pattern parser or the format level.
+//! The checks of `spawn_config.files` that need the pattern parser.
 
-use crate::app::App;
 use crate::error::Failure;
-use holdfast_api::ApiErrorKind;
-use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig};
-use holdfast_tables::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
+use holdfast_api::files_record::EXCLUDE_FIELD;
 use ignore::gitignore::GitignoreBuilder;
 
 /// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name.
-/// [`FilesConfig::check`] must have bounded them.
+/// `FilesConfig::check` must have bounded them.
 pub fn check_patterns(patterns: &[String]) -> Result<(), Failure> {
     let mut builder = GitignoreBuilder::new("");
     builder.allow_unclosed_class(false);
@@ -44,20 +41,6 @@ fn likely_mistake(pattern: &str) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-/// Refuses settings that the cluster's format level lacks.
-pub async fn require_level(app: &App, config: &FilesConfig) -> Result<(), Failure> {
-    let Some(setting) = config.setting_of_format_2() else {
-        return app.require_level(FORMAT_LEVEL_FILES).await;
-    };
-    app.require_level(FORMAT_LEVEL_PAGED_SAVES).await.map_err(|failure| {
-        if failure.kind != ApiErrorKind::ChangeUnsafe {
-            return failure;
-        }
-        let message = format!("{setting} needs format level {FORMAT_LEVEL_PAGED_SAVES}; {}", failure.message);
-        Failure { message, ..failure }
-    })
 }
 
 #[cfg(test)]

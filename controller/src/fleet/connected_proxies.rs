@@ -22,7 +22,7 @@ const PROBLEMS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub struct ProxyCertificates {
-    /// Whether it takes the cluster's certificates. Older proxies, Plane's and those without TLS do not.
+    /// Whether it takes the cluster's certificates. Plane's proxies and those without TLS do not.
     pub is_fed: bool,
     pub report: Option<CertificateReport>,
     /// When the update was sent that it has not acknowledged yet.

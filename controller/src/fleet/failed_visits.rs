@@ -29,7 +29,7 @@ pub struct FailedVisits {
 pub struct ProxyTls {
     pub cluster: String,
     pub name: String,
-    /// Whether it takes the cluster's certificates. An older proxy does not, nor does one without TLS.
+    /// Whether it takes the cluster's certificates. Plane's proxy does not, nor does one without TLS.
     pub is_fed: bool,
     /// Whether it has left an update of them unconfirmed for long.
     pub is_behind: bool,

@@ -17,7 +17,7 @@ pub struct ProxyOrigin {
     pub from: Option<IpAddr>,
 }
 
-/// A connected proxy. Plane's, and ours before version 0.6, report neither `listen` nor `interfaces`.
+/// A connected proxy. Plane's reports neither `listen` nor `interfaces`.
 #[derive(Debug, Clone, Default)]
 pub struct ProxySighting {
     pub origin: ProxyOrigin,

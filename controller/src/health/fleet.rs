@@ -282,9 +282,9 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     for drone in in_use(pool) {
         storages.entry(mount_base(drone)).or_default().push(drone.name.clone());
     }
-    let each = storages.into_iter().map(|(storage, names)| {
-        format!("{} ({})", some_of(names, ", "), storage.unwrap_or("none, or an older version"))
-    });
+    let each = storages
+        .into_iter()
+        .map(|(storage, names)| format!("{} ({})", some_of(names, ", "), storage.unwrap_or("none")));
     let message = format!(
         "the drones of {name} are not known to share one --mount-base, so a key's `mount` may be empty or stale after it moves \
          between {}",
@@ -339,8 +339,8 @@ fn unavailable_code(template: &TemplateNeeds, drones: &[&DroneRecord]) -> Option
         return None;
     }
     let message = format!(
-        "the code of template {name} is in {store}, and no drone of its pool has both that --files-store and \
-         version 0.6 or later"
+        "the code of template {name} is in {store}, and no drone of its pool mounts code and has that \
+         --files-store"
     );
     Some(Finding::of(Kind::NoDroneReady, message))
 }
@@ -498,7 +498,7 @@ mod tests {
         assert_eq!(with(DroneRecord { heartbeat: None, draining: true, ..based("dr-gone", "", "2") }), "");
         for (other, expected) in [
             (based("dr-b", "", "2"), " dr-a (1); dr-b (2):"),
-            (drone("dr-b", |_| {}), " dr-b (none, or an older version); dr-a (1):"),
+            (drone("dr-b", |_| {}), " dr-b (none); dr-a (1):"),
             (based("dr-b", "gpu", "unknown: it hangs"), " dr-b (unknown: it hangs):"),
         ] {
             let said = with(other);

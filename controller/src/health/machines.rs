@@ -8,14 +8,11 @@ use holdfast_api::machines::{MachineInfo, PEER_PORT};
 use holdfast_raft_store::MemberStatus;
 use holdfast_state::backends::DroneReads;
 use holdfast_state::machines::{MachineReads, MachineRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use holdfast_tables::{ReadState, StateError, View};
 use std::net::{IpAddr, SocketAddr};
 
 /// A machine has this long after it has joined to start its programs, in milliseconds.
 const START_MS_MAX: u64 = 30_000;
-/// Below this level the cluster is being upgraded, and a machine may run a version that does not report.
-const FORMAT_LEVEL_ALL_REPORT: u32 = FORMAT_LEVEL_RETIRED_ISSUERS;
 
 /// All that is known about machines at one moment.
 pub struct Survey<'a, R: ReadState> {
@@ -54,8 +51,7 @@ impl<R: ReadState> Survey<'_, R> {
             problems: Vec::new(),
             report,
         };
-        let is_silent = is_overdue && self.view.format_level()? >= FORMAT_LEVEL_ALL_REPORT;
-        info.problems = problems(&info, is_silent, self.now_ms);
+        info.problems = problems(&info, is_overdue, self.now_ms);
         Ok(info)
     }
 
@@ -70,17 +66,7 @@ impl<R: ReadState> Survey<'_, R> {
             Finding::of(Kind::MachineProblem, format!("machine {name}: {}", machine.problems.join("; ")))
                 .with_advice(advice)
         });
-        let is_upgrading = self.view.format_level()? < FORMAT_LEVEL_ALL_REPORT;
-        let unchecked = machines.iter().filter(|machine| is_upgrading && machine.report.is_none());
-        let unchecked = super::some_of(unchecked.map(|machine| machine.name.clone()), ", ");
-        let note = (!unchecked.is_empty()).then(|| {
-            Finding::of(
-                Kind::MachinesUnchecked,
-                format!("the proxies and certificates of {unchecked} are not checked"),
-            )
-            .with_advice("run `holdfast upgrade` there")
-        });
-        Ok(Health::new(super::first_of_each_kind(problems.collect()), Vec::from_iter(note)))
+        Ok(Health::new(super::first_of_each_kind(problems.collect()), Vec::new()))
     }
 }
 

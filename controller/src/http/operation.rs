@@ -34,8 +34,6 @@ pub const ACCESS_TOKEN: &str = "accessToken";
 pub const UPDATED: &str = "`updated` indicates whether anything changed.";
 pub const NO_BACKEND: &str = "`NotFound`: there is no such backend.";
 pub const NO_TEMPLATE: &str = "`NotFound`: there is no such template.";
-pub const LEVEL_4: &str = "`ChangeUnsafe`: the cluster is below format level 4.";
-pub const LEVEL_1: &str = "`ChangeUnsafe`: the cluster is at format level 1.";
 
 /// Status, name and meaning of the refusals that many operations have.
 pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [

@@ -56,7 +56,6 @@ pub type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
 /// Proposes a command whose outcome is whether anything changed.
 pub async fn update(app: &App, command: Command, write: Write) -> Updated {
-    app.require_level(command.level()).await?;
     let answer = app.propose(command, write.idempotency).await?;
     let result = match answer.outcome {
         Outcome::Updated(updated) => DrainResult { updated, remaining: None },

@@ -6,12 +6,8 @@ use holdfast_api::names::is_same_cluster;
 #[derive(Debug)]
 pub struct AskingProxy {
     pub cluster: String,
-    /// Whether it is of version 0.3 or older, and so knows neither `KeyWaits` nor the newer reasons.
-    pub is_old: bool,
-    /// Whether it holds responses until their writes are saved.
+    /// Whether it holds all that must wait for a save. Plane's proxy does not.
     pub holds_responses: bool,
-    /// Whether it also holds reads and upgraded connections, which proxies of version 0.4 do not.
-    pub holds_everything: bool,
 }
 
 impl AskingProxy {
@@ -22,8 +18,7 @@ impl AskingProxy {
 
     /// Whether it holds all that must wait for a save in this mode.
     pub fn can_hold(&self, mode: SaveMode) -> bool {
-        mode == SaveMode::Interval
-            || (self.holds_responses && (mode == SaveMode::Response || self.holds_everything))
+        mode == SaveMode::Interval || self.holds_responses
     }
 }
 
@@ -33,12 +28,7 @@ mod tests {
 
     #[test]
     fn a_cluster_is_the_same_in_any_case_and_with_the_port_of_https() {
-        let proxy = AskingProxy {
-            cluster: "Apps.Example:443".into(),
-            is_old: true,
-            holds_responses: false,
-            holds_everything: false,
-        };
+        let proxy = AskingProxy { cluster: "Apps.Example:443".into(), holds_responses: false };
         let clusters = ["apps.example", "apps.example:443", "apps.example:8443", "eu.apps.example"];
         assert_eq!(clusters.map(|cluster| proxy.serves(cluster)), [true, true, false, false]);
     }

@@ -100,7 +100,6 @@ enum Next {
     Pause(NoRoute),
 }
 
-/// A proxy of version 0.3 would respond with 410 to an unknown reason, so its requests keep waiting instead.
 pub async fn find(
     app: &App,
     question: Question<'_>,
@@ -151,7 +150,7 @@ async fn follow(
                 match placed.shortage {
                     None if is_repetition => return Ok(Found::Route(Err(NoRoute::Failing))),
                     None => (start(app, &token, placed).await, NoRoute::Starting),
-                    Some(Shortage::Files { is_brief: false, .. }) if !proxy.is_old => {
+                    Some(Shortage::Files { is_brief: false, .. }) => {
                         return Ok(Found::Route(Err(NoRoute::FilesUnavailable)));
                     }
                     Some(Shortage::Files { .. }) => (None, NoRoute::FilesUnavailable),
@@ -270,7 +269,7 @@ fn decide<R: ReadState>(
     let prospect = view.start_decision(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
-    if may_start && let Some(reason) = gives_up(&tried, version, proxy.is_old) {
+    if may_start && let Some(reason) = gives_up(&tried, version) {
         return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
@@ -287,7 +286,7 @@ fn decide<R: ReadState>(
             return Ok(Next::Respond(Found::CannotHold));
         }
         StartDecision::Free(_) if starts::are_frozen(view, now_ms)? => {
-            return if proxy.is_old { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
+            return nowhere(NoRoute::Frozen);
         }
         StartDecision::Free(current) => {
             // Even on the same drone another start is worth waiting for if the key can go back to its own version.
@@ -356,10 +355,10 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
 
 /// Why a lookup should stop after the starts in `tried`. Only failures of the template's current `version`
 /// count, since that may well work even if another, such as one on trial, has failed.
-fn gives_up(tried: &[BackendRecord], version: u64, is_old_proxy: bool) -> Option<NoRoute> {
+fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
     // The proxy counts this like a refused connection, and retries the requests that may try another backend.
-    if last.was_ready() && last.ended_unasked() && !is_old_proxy {
+    if last.was_ready() && last.ended_unasked() {
         return Some(NoRoute::Exited);
     }
     let keeps_failing = has_failed(last, version) && last.never_ready() >= NEVER_READY_MAX;
@@ -393,6 +392,7 @@ fn reason(refusal: &Refusal) -> NoRoute {
 mod tests {
     use super::*;
     use crate::test_records;
+    use holdfast_api::{TerminationKind, TerminationReason};
     use holdfast_state::backends::{BackendTemplate, StartRecord};
 
     const CURRENT: u64 = 7;
@@ -420,20 +420,23 @@ mod tests {
 
     #[test]
     fn a_question_gives_up_at_the_third_failure_in_a_row_unless_that_was_another_versions() {
-        let after =
-            |version, earlier| gives_up(&[exited(version, BackendStatus::Waiting, earlier)], CURRENT, false);
+        let after = |version, earlier| gives_up(&[exited(version, BackendStatus::Waiting, earlier)], CURRENT);
         assert_eq!([0, 1, 2].map(|earlier| after(CURRENT, earlier)), [None, None, Some(NoRoute::Failing)]);
         assert_eq!(after(ON_TRIAL, 2), None);
     }
 
     #[test]
     fn a_question_waits_for_only_a_few_starts_however_they_end() {
-        for last_status in [BackendStatus::Waiting, BackendStatus::Ready] {
-            let after = |starts| gives_up(&vec![exited(ON_TRIAL, last_status, 0); starts], CURRENT, true);
+        let swept = BackendRecord {
+            termination_asked: Some((TerminationKind::Soft, TerminationReason::Swept)),
+            ..exited(ON_TRIAL, BackendStatus::Ready, 0)
+        };
+        for backend in [exited(ON_TRIAL, BackendStatus::Waiting, 0), swept] {
+            let after = |starts| gives_up(&vec![backend.clone(); starts], CURRENT);
             assert_eq!([STARTS_MAX - 1, STARTS_MAX].map(after), [None, Some(NoRoute::Failing)]);
         }
         let job = exited(CURRENT, BackendStatus::Ready, 0);
-        assert_eq!(gives_up(&[job], CURRENT, false), Some(NoRoute::Exited));
+        assert_eq!(gives_up(&[job], CURRENT), Some(NoRoute::Exited));
     }
 
     #[test]

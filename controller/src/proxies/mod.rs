@@ -32,9 +32,6 @@ use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-/// What the handshake of every release up to 0.3 says.
-const VERSION_UP_TO_0_3: &str = "0.1.0";
-
 /// Whom a socket is for.
 pub enum Client {
     Proxy(ProxyOrigin),
@@ -83,13 +80,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         Client::Proxy(origin) => {
             let cluster = origin.cluster.clone();
             let (version, git_hash) = (version.version, version.git_hash);
-            let is_old = version == VERSION_UP_TO_0_3;
-            let proxy = AskingProxy {
-                cluster: cluster.clone(),
-                is_old,
-                holds_responses: saves,
-                holds_everything: saves_always,
-            };
+            let proxy = AskingProxy { cluster: cluster.clone(), holds_responses: saves && saves_always };
             let prober = app.probers.enter(ProbingProgram {
                 kind: ProgramKind::Proxy,
                 cluster: cluster.clone(),

@@ -17,7 +17,6 @@ use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_keys::KeyReads;
 use holdfast_state::access::RevocationReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, Presence};
-use holdfast_tables::codec::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -70,16 +69,12 @@ fn look<R: ReadState>(
     token: &Token,
 ) -> Result<Route, StateError> {
     let id = token.backend_id();
-    // Level 1 controllers can give a token an index just below its backend's. For generated ids that is safe.
-    let has_exact_indexes = view.format_level()? >= FORMAT_LEVEL_TENANTS;
     let backend = view.backend(id)?.filter(|backend| match token {
         Token::Static { .. } => {
             backend.access.static_token.as_deref().is_some_and(|own| connection_token::is_same(own, text))
         }
         // An id can be used again. The fencing token is the log index at which this backend began.
-        Token::Issued(payload) => {
-            payload.issued_index >= backend.token || !(has_exact_indexes || backend.id_supplied)
-        }
+        Token::Issued(payload) => payload.issued_index >= backend.token,
     });
     let Some(backend) = backend else {
         // Anyone can write what looks like a static token, and must not learn from it which backends exist.
@@ -163,12 +158,7 @@ mod tests {
 
     /// For a proxy of the cluster of [`ready`].
     fn look(view: &View<MemState>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
-        let proxy = AskingProxy {
-            cluster: "c:1".into(),
-            is_old: false,
-            holds_responses: true,
-            holds_everything: true,
-        };
+        let proxy = AskingProxy { cluster: "c:1".into(), holds_responses: true };
         super::look(view, now_ms, &proxy, text, token)
     }
 
@@ -292,20 +282,12 @@ mod tests {
     #[test]
     fn a_token_does_not_reach_a_later_backend_with_the_same_id() {
         let Token::Issued(payload) = issued() else { panic!("a static token") };
-        let issued_at = |issued_index, level: u32, id_supplied| {
+        let issued_at = |issued_index| {
             let token = Token::Issued(Payload { issued_index, ..payload.clone() });
-            let mut view = state(&BackendRecord { id_supplied, ..ready() }, NOW_MS + 1);
-            view.0.commit(
-                [((Table::Meta, row_keys::FORMAT.to_vec()), Some(level.to_be_bytes().to_vec()))]
-                    .into_iter()
-                    .collect(),
-            );
-            look(&view, NOW_MS, "", &token).unwrap()
+            look(&state(&ready(), NOW_MS + 1), NOW_MS, "", &token).unwrap()
         };
-        assert_eq!(issued_at(ready().token - 1, 2, false), ENDED);
-        assert_eq!(issued_at(ready().token - 1, 1, true), ENDED);
-        assert!(matches!(issued_at(ready().token, 2, true), Route::To(_)));
-        assert!(matches!(issued_at(ready().token - 1, 1, false), Route::To(_)), "a released controller's");
+        assert_eq!(issued_at(ready().token - 1), ENDED);
+        assert!(matches!(issued_at(ready().token), Route::To(_)));
     }
 
     #[test]

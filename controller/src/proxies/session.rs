@@ -26,7 +26,6 @@ use crate::websocket::service::Service;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use holdfast_api::files_record::SaveMode;
 use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::proxy::{
     CertManagerRequest, CertManagerResponse, HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute,
@@ -37,7 +36,6 @@ use holdfast_files::{Share, Shares};
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
 use holdfast_state::drones::NAME_HELD_MS;
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_SITES;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -173,17 +171,10 @@ impl ProxySession {
         Ok(life(backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster))))
     }
 
-    /// Whether the proxy may have a route to this backend, and so must hear of its end.
-    ///
-    /// Controllers of version 0.3 and older also gave routes to other clusters' backends, and a proxy keeps its routes when it
-    /// reconnects. Those controllers cannot know a backend that began at [`FORMAT_LEVEL_SITES`] or above.
-    fn may_have_route(&self, backend: &str) -> Result<bool, StateError> {
-        let view = self.app.store.local().view;
-        let Some(backend) = view.backend(backend)? else { return Ok(true) };
-        // The fencing token is the log index at which the backend began.
-        Ok(self.proxy.serves(&backend.cluster)
-            || view.format_level()? < FORMAT_LEVEL_SITES
-            || backend.token < view.format_since()?)
+    /// Whether the backend is known to be another cluster's. The proxy has no route to it, and is not told of its end.
+    fn is_foreign(&self, backend: &str) -> Result<bool, StateError> {
+        let backend = self.app.store.local().view.backend(backend)?;
+        Ok(backend.is_some_and(|backend| !self.proxy.serves(&backend.cluster)))
     }
 
     /// Whether a template's backend should get no more requests by key URL.
@@ -251,9 +242,7 @@ impl ProxySession {
 
     /// Tells the proxy what the requests for a key URL wait for.
     fn tell_reason(&mut self, token: &str, reason: NoRoute) {
-        if !self.proxy.is_old
-            && let Some(lookup) = self.lookups.get_mut(token)
-        {
+        if let Some(lookup) = self.lookups.get_mut(token) {
             lookup.reason = Some(reason);
             self.answers.push_back(MessageToProxy::KeyWaits { token: token.to_owned(), reason });
         }
@@ -281,7 +270,7 @@ impl ProxySession {
     /// Why this proxy must not get the route (invariant 5).
     fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
         route.save_token?;
-        if !self.proxy.can_hold(if route.saves_always { SaveMode::Always } else { SaveMode::Response }) {
+        if !self.proxy.holds_responses {
             return Some(self.cannot_hold());
         }
         if route.cluster == self.proxy.cluster {
@@ -292,13 +281,9 @@ impl ProxySession {
     }
 
     fn cannot_hold(&mut self) -> NoRoute {
-        self.warn_withheld(if self.proxy.holds_responses {
-            "cannot hold reads and WebSockets for `save: always`; upgrade it, or use `save: response`"
-        } else {
-            "cannot hold responses; upgrade it, or use `save: interval`"
-        });
-        // Either is a 503, so that the client may try another proxy.
-        if self.proxy.is_old { NoRoute::Failing } else { NoRoute::FilesUnavailable }
+        self.warn_withheld("cannot hold responses; use Holdfast's proxy, or `save: interval`");
+        // It is a 503, so that the client may try another proxy.
+        NoRoute::FilesUnavailable
     }
 
     fn warn_withheld(&mut self, why: &str) {
@@ -382,11 +367,7 @@ impl ProxySession {
                 if take_warning(&mut self.no_drone_warned_at) {
                     tracing::warn!(template, "no drone can take the key of a key URL: {shortage}");
                 }
-                if self.proxy.is_old {
-                    self.resume(token, search);
-                } else {
-                    self.finish(Done::Lookup { token, found: Found::Route(Err(NoRoute::NoDrone)), search })?;
-                }
+                self.finish(Done::Lookup { token, found: Found::Route(Err(NoRoute::NoDrone)), search })?;
             }
             Done::Lookup { token, found: Found::Route(Ok(route)), search }
                 if Question::parse(&token).is_some() && self.is_ending(&route.backend_id)? =>
@@ -447,13 +428,10 @@ impl ProxySession {
         match change {
             Ok(Some(backend)) => {
                 if self.life_at_address(&backend)? == Life::Ended {
-                    if self.may_have_route(&backend)? {
+                    if !self.is_foreign(&backend)? {
                         self.remove(backend.as_ref().to_owned());
                     }
-                } else if self.serves_key_urls
-                    && self.is_ending(&backend)?
-                    && self.may_have_route(&backend)?
-                {
+                } else if self.serves_key_urls && self.is_ending(&backend)? && !self.is_foreign(&backend)? {
                     self.answers
                         .push_back(MessageToProxy::BackendEnding { backend: backend.as_ref().to_owned() });
                 }
@@ -461,7 +439,7 @@ impl ProxySession {
             Ok(None) | Err(RecvError::Lagged(_)) => {
                 let ended = self.app.store.local().view.terminated(self.followed_until_ms, MISSED_MAX)?;
                 for (_, backend) in ended {
-                    if self.may_have_route(&backend)? {
+                    if !self.is_foreign(&backend)? {
                         self.remove(backend);
                     }
                 }

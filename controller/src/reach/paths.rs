@@ -84,7 +84,7 @@ impl Probers {
         let mut all = PathStepResult::default();
         for (member, result) in members.iter().zip(results) {
             let Some(PathStepResult { ports, paths }) = result else {
-                let why = "it does not respond, or is too old";
+                let why = "it does not respond";
                 all.paths.unchecked.push(format!("the drones and proxies of controller {member}: {why}"));
                 continue;
             };
@@ -167,7 +167,9 @@ async fn request(
     message: Numbered<String>,
     mut replies: broadcast::Receiver<Numbered<PathReply>>,
 ) -> (ProbingProgram, Result<PathReply, String>) {
-    let Some(out) = program.out.clone() else { return (program, Err("its version is too old".to_owned())) };
+    let Some(out) = program.out.clone() else {
+        return (program, Err("it takes no part in this test".to_owned()));
+    };
     let replied = async move {
         out.upgrade()?.send(Message::text(message.body)).await.ok()?;
         loop {

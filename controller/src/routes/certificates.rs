@@ -33,7 +33,6 @@ const TEXT_BYTES_MAX: usize = 255;
 const CLOCK_SKEW_MS: u64 = 5 * 60_000;
 
 pub fn routes() -> Vec<Route> {
-    const LEVEL_5: &str = "`ChangeUnsafe`: the cluster is below format level 5.";
     vec![
         Operation::get("/ctrl/acme", "getAcme", "Get the settings for ordering certificates")
             .reads()
@@ -46,12 +45,11 @@ pub fn routes() -> Vec<Route> {
             )
             .body::<EnableAcme>()
             .answers::<AcmeStatus>("The new settings.")
-            .refuses(409, &format!("{LEVEL_5} Also if the CA has not replaced the account."))
+            .refuses(409, "`ChangeUnsafe`: the CA has not replaced the account.")
             .serve(Users::Admins, enable_acme),
         Operation::delete("/ctrl/acme", "disableAcme", "Stop ordering certificates")
             .about("Proxies serve the present certificates until they expire.")
             .answers::<DrainResult>(UPDATED)
-            .refuses(409, LEVEL_5)
             .serve(Users::Admins, disable_acme),
         Operation::get("/ctrl/certificates", "listCertificates", "List the certificates that proxies serve")
             .paged()
@@ -61,12 +59,10 @@ pub fn routes() -> Vec<Route> {
             .about("All proxies serve it for each of its DNS names, in place of any earlier one.")
             .body::<InstallCertificate>()
             .answers::<CertificatePage>("One row for each of its names.")
-            .refuses(409, LEVEL_5)
             .serve(Users::Admins, install),
         Operation::delete("/ctrl/certificates/{name}", "removeCertificate", "Remove your own certificate")
             .in_path("name", Name::schema(), "A host name or wildcard. The certificate's other names stay.")
             .answers::<DrainResult>(UPDATED)
-            .refuses(409, LEVEL_5)
             .serve(Users::Admins, uninstall),
     ]
 }

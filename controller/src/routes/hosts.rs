@@ -7,7 +7,7 @@ use crate::error::{Failure, shortened};
 use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_4, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, Updated, scan, update};
 use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::settings::key_hosts;
@@ -52,14 +52,13 @@ pub fn routes() -> Vec<Route> {
             .answers::<DrainResult>(UPDATED)
             .recorded()
             .refuses(404, NO_TEMPLATE)
-            .refuses(409, &format!("`KeyHeld`: another key has the name. {LEVEL_4}"))
+            .refuses(409, "`KeyHeld`: another key has the name.")
             .checks_templates()
             .serve(Users::AuditedConnectors, add),
         Operation::delete("/ctrl/hosts/{host}", "removeHost", "Remove a host name")
             .about(&format!("Proxies stop serving it within 10 s. Open connections stay. {WHO}"))
             .in_path("host", HostName::schema(), "The host name.")
             .answers::<DrainResult>("`updated` is false if the caller sees no such name.")
-            .refuses(409, LEVEL_4)
             .checks_templates()
             .serve(Users::AuditedConnectors, remove),
     ]

@@ -6,7 +6,7 @@ use crate::files::replace::{holder, is_files_lock, retry_while_locked, wait_for_
 use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_4, Operation, Route};
+use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::{delete_files, to_the_end};
@@ -26,7 +26,6 @@ use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::{KeySettingsCommand, SettingsReads};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_SETTINGS;
 use holdfast_tables::{StateError, row_keys};
 
 pub fn routes() -> Vec<Route> {
@@ -46,9 +45,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<DrainResult>("`updated` is false if nothing was stored of the key. Its URLs are revoked in any case.")
             .refuses(
                 409,
-                &format!(
-                    "`KeyHeld`: a program holds the key. `ChangeInProgress`: its backend has not ended yet. {LEVEL_4}"
-                ),
+                "`KeyHeld`: a program holds the key. `ChangeInProgress`: its backend has not ended yet.",
             )
             .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store of its files.")
             .serve(Users::Admins, delete),
@@ -127,7 +124,6 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     let KeyName { name, namespace } = write.json()?;
     check_key(&name, &namespace)?;
     let key = KeyConfig { name, namespace, tag: String::new() };
-    app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
     // The key is suspended between the steps, so they must not end with the request.
     to_the_end(&app, delete_in_steps(app.clone(), key)).await?;

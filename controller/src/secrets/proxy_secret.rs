@@ -1,6 +1,6 @@
 //! The secret by which a backend recognises requests from a proxy: `HOLDFAST_PROXY_SECRET`.
 //!
-//! It is derived, and not stored, so all controllers agree on it at every format level. The secret in a backend's record would not
+//! It is derived, and not stored, so all controllers agree on it. The secret in a backend's record would not
 //! do, because the connect that starts the backend is told that one.
 
 use holdfast_tables::{ReadState, StateError, View};

@@ -1,14 +1,12 @@
 //! The drone's acknowledgements of its actions.
 
 use super::actions::is_recorded;
-use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
 use holdfast_raft_store::ProposeError;
 use holdfast_state::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
 use holdfast_state::entry::Outcome;
-use holdfast_tables::row_keys;
 
 /// Acknowledgements that wait for an entry. If one does not fit, its action is sent again.
 const QUEUED_MAX: usize = 8192;
@@ -26,16 +24,6 @@ impl Acknowledgements {
         if is_recorded(&action_id) && self.action_ids.len() < QUEUED_MAX {
             self.action_ids.push(action_id);
         }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.action_ids.is_empty()
-    }
-
-    /// Whether all that is queued acknowledges spawns, which have the number 0 within their entries.
-    pub fn can_wait(&self) -> bool {
-        self.action_ids.len() <= DEFERRED_MAX
-            && self.action_ids.iter().all(|id| matches!(row_keys::split_action_id(id), Some((_, 0))))
     }
 
     /// The next proposal, if one can begin now.
@@ -66,8 +54,7 @@ impl Acknowledgements {
     }
 }
 
-/// Tells all replicas that the drone has closed its socket: by an acknowledgement of nothing, which changes no state, so that
-/// controllers of every version can apply it.
+/// Tells all replicas that the drone has closed its socket: by an acknowledgement of nothing, which changes no state.
 pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let app = drone.app.clone();
     let session = drone.session.clone();

@@ -17,7 +17,6 @@ use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_ALARMS;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
@@ -103,7 +102,6 @@ struct Claimant {
 
 impl Claimant {
     async fn reply(self, action: AlarmAction) -> AlarmReply {
-        self.app.require_level(FORMAT_LEVEL_ALARMS).await.map_err(failed)?;
         match action {
             AlarmAction::Read {} => self.read().await,
             AlarmAction::Wait {} => self.wait().await,

@@ -1,7 +1,7 @@
 //! The results of the drone's own checks.
 //!
 //! The drone sends each change once and gets no acknowledgement. The session keeps the latest and compares it with the drone's
-//! record now and then, which makes up for a proposal that was lost or overtaken, or that the format level did not allow.
+//! record now and then, which makes up for a proposal that was lost or overtaken.
 
 use super::drone::Drone;
 use crate::websocket::End;
@@ -11,10 +11,9 @@ use holdfast_api::names::check_text;
 use holdfast_api::network::MACHINE_ADDRESSES_MAX;
 use holdfast_api::{DroneCondition, FieldError};
 use holdfast_raft_store::ProposeError;
-use holdfast_state::backends::{DroneReads, condition_for_level};
+use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use std::time::Duration;
 
 /// How long a proposal may wait for its outcome.
@@ -44,8 +43,6 @@ pub struct Condition {
     latest: Option<DroneCondition>,
     /// The record may differ from `latest`.
     is_due: bool,
-    /// The format level lacks a field that `latest` sets. Starts may need it as soon as the level is raised.
-    awaits_level: bool,
     is_in_flight: bool,
     /// One proposal per tick is the limit.
     has_proposed: bool,
@@ -68,7 +65,7 @@ impl Condition {
     /// `compares`: the record is to be read even if nothing has changed.
     pub fn tick(&mut self, compares: bool) {
         self.has_proposed = false;
-        self.is_due |= compares || self.awaits_level;
+        self.is_due |= compares;
     }
 
     /// The next proposal, if one is needed and can begin now.
@@ -81,18 +78,13 @@ impl Condition {
         }
         let Some(latest) = &self.latest else { return Ok(None) };
         let view = drone.app.store.local().view;
-        let level = view.format_level()?;
-        let condition = condition_for_level(latest.clone(), level);
-        self.awaits_level = condition != *latest;
         let record = view.drone(drone.id)?.filter(|record| record.session.id == drone.session);
-        if level < FORMAT_LEVEL_PLACEMENT
-            || record.is_none_or(|record| record.scheduling().condition == condition)
-        {
+        if record.is_none_or(|record| record.scheduling().condition == *latest) {
             return Ok(None);
         }
         let app = drone.app.clone();
         let session = drone.session.clone();
-        let command = Command::DroneCondition { drone_id: drone.id, session, condition };
+        let command = Command::DroneCondition { drone_id: drone.id, session, condition: latest.clone() };
         // The next tick compares again, so a failed proposal is repeated.
         (self.is_in_flight, self.has_proposed, self.is_due) = (true, true, true);
         Ok(Some(async move {

@@ -27,14 +27,12 @@ pub struct Drone {
     pub lease: LeaseConfig,
     /// The longest ttl that the drone was told of, or a lower one.
     pub ceiling_ms: u64,
-    /// The drone takes keys with timelines of their own, which the format level did not allow to record.
-    pub awaits_level: bool,
+    /// The format level before the drone registered, or a lower one. A higher level may record more of its handshake.
+    pub format_level: u32,
     /// A response to renewals may be split into several messages. Drones without `own_leases` may expect one.
     pub takes_parts: bool,
-    /// The drone knows the messages about commands in its backends.
+    /// The drone knows the messages about commands in its backends. Plane's drone does not.
     pub takes_exec: bool,
-    /// The drone knows their directory, variables and timeout, and takes their input in bulk.
-    pub takes_exec_options: bool,
     pub prober: Prober,
     pub outbox: DroneOutbox,
 }

@@ -100,7 +100,7 @@ impl Notices {
         };
         let mut items = Vec::new();
         for item in backends {
-            // Older drones report a backend even if it has no idle limit.
+            // A drone reports every backend whose spawn lacked `no_idle_limit`, which an old journal may.
             if view.backend(&item.backend)?.is_none_or(|backend| backend.limits.max_idle_seconds.is_some()) {
                 items.push(report(item));
             }

@@ -4,9 +4,7 @@ use super::drone::Drone;
 use crate::websocket::End;
 use holdfast_api::bulk;
 use holdfast_api::drone::MessageToDrone;
-use holdfast_api::exec::{
-    ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecCaller, ExecFailure, ExecQuery, ExecResult,
-};
+use holdfast_api::exec::{ABANDONED_AFTER, ExecAction, ExecCaller, ExecFailure, ExecQuery, ExecResult};
 use holdfast_api::files_socket::Numbered;
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_state::access::AccessReads;
@@ -49,20 +47,16 @@ impl ExecQueries {
         drone: &mut Drone,
     ) -> Result<(), End> {
         self.waiting.remove_if(|pending| pending.to.is_closed());
-        let (bytes, needs_options) = match &query.action {
-            ExecAction::Start(request) => (request.size_bytes(), request.has_options()),
-            ExecAction::Input(input) => (input.data.len(), input.data.len() > CHUNK_BYTES_MAX),
-            ExecAction::Output(_) | ExecAction::Close | ExecAction::Kill => (0, false),
+        let bytes = match &query.action {
+            ExecAction::Start(request) => request.size_bytes(),
+            ExecAction::Input(input) => input.data.len(),
+            ExecAction::Output(_) | ExecAction::Close | ExecAction::Kill => 0,
         };
         let lane = Lane::of_size(bytes);
         let of_backend = self.waiting.values().filter(|it| it.command.backend == query.backend).count();
         let is_full = self.waiting.len() >= QUERIES_MAX || of_backend >= BACKEND_QUERIES_MAX;
         let failure = if !drone.takes_exec {
-            ExecFailure::Refused("it is older than version 0.5, and cannot run commands".to_owned())
-        } else if needs_options && !drone.takes_exec_options {
-            let why =
-                "it is older than version 0.6, and takes no directory, variables, timeout or bulk input";
-            ExecFailure::Refused(why.to_owned())
+            ExecFailure::Refused("it cannot run commands; use a drone of this version of Holdfast".to_owned())
         } else if is_full || (bytes > 0 && (drone.outbox.is_busy() || drone.outbox.is_full(lane))) {
             ExecFailure::Failed("it has too much to do; try again".to_owned())
         } else {
@@ -115,8 +109,7 @@ impl ExecQueries {
             self.callers.remove(&command);
             let CommandName { backend, id } = command;
             tracing::info!(%backend, "closing a command, since its access token was revoked or has expired");
-            let action = if drone.takes_exec_options { ExecAction::Kill } else { ExecAction::Close };
-            let query = ExecQuery { backend, id, action, bulk: false, caller: None };
+            let query = ExecQuery { backend, id, action: ExecAction::Kill, bulk: false, caller: None };
             Self::push(self.waiting.allocate_id(), query, Lane::FIRST, drone)?;
         }
         Ok(())

@@ -17,7 +17,7 @@
 //! 2. Deadlines that answer a renewal start at that request's own `local_time`, and are never sent once the soft one of
 //!    them has passed.
 //! 3. State reports are proposed one batch at a time, in the order in which they came, and acknowledged after they are
-//!    applied. The early states of a start may wait briefly for its `ready` (`deferral.rs`); no other state does.
+//!    applied.
 //! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again. A
 //!    repetition of a renewal or report that still waits is dropped.
 //! 5. A spawn goes only to the incarnation that it was made for or, for Plane's drones, once to the session.
@@ -32,7 +32,6 @@ mod alarms;
 mod backend_list;
 mod code;
 mod condition;
-mod deferral;
 mod drone;
 mod drone_notices;
 mod drone_outbox;

@@ -20,16 +20,16 @@ use holdfast_api::drone::{ControllerHandshake, DroneHandshake};
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
 use holdfast_api::reach::ProgramKind;
-use holdfast_state::backends::{DroneReads, DroneRecord, condition_for_level};
+use holdfast_state::backends::{DroneReads, DroneRecord};
 use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::{FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_OWN_LEASES};
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// How long everything between a drone's handshake and the answer may take. Shorter than the 2 s for which the oldest
+/// How long everything between a drone's handshake and the answer may take. Shorter than the time for which
 /// drones wait: a session that is registered after the drone has gone to another controller would
 /// replace the one there.
 const REGISTER_DEADLINE: Duration = Duration::from_millis(1800);
@@ -134,8 +134,7 @@ pub async fn register(
     };
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
-    let takes_exec = handshake.exec;
-    let takes_exec_options = handshake.exec_options && parts;
+    let takes_exec = handshake.exec && handshake.exec_options;
     let addresses_of = handshake.addresses.then(|| origin.cluster.clone());
     let program = ProbingProgram {
         kind: ProgramKind::Drone,
@@ -148,11 +147,9 @@ pub async fn register(
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
-    let level = app.store.local().view.format_level()?;
+    // This replica may not have applied the entry that forms the cluster yet.
+    let format_level = app.store.local().view.format_level()?.max(FORMAT_LEVEL_MIN);
     let condition = Condition::new(handshake.condition.clone());
-    handshake.condition = handshake.condition.map(|condition| condition_for_level(condition, level));
-    let awaits_level = own_leases && level < FORMAT_LEVEL_OWN_LEASES;
-    handshake.own_leases &= !awaits_level;
     // Otherwise the drone would learn it only after the registration's whole deadline.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
         return Err(End::go_elsewhere("this controller lags behind the cluster"));
@@ -203,18 +200,15 @@ pub async fn register(
         is_admin,
         lease,
         ceiling_ms: cluster.ceiling_ms(),
-        awaits_level,
+        format_level,
         takes_parts: own_leases,
         takes_exec,
-        takes_exec_options,
         prober: app.probers.enter(program),
         outbox: DroneOutbox::new(out.clone(), parts),
     };
     let mut addresses = addresses_of.map(|cluster| app.addresses.subscribe(cluster));
     // No backend may start before the drone has them.
-    if let Some(addresses) = &mut addresses
-        && app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION
-    {
+    if let Some(addresses) = &mut addresses {
         let first = tokio::time::timeout(BEHIND_MAX, addresses.next()).await;
         drone.send(&first.map_err(|_| End::go_elsewhere("the cluster's addresses cannot be read here"))?)?;
     }

@@ -3,7 +3,6 @@
 //! A drone repeats a report until it is acknowledged. A repetition of one that waits is dropped, so late
 //! acknowledgements cause no further entries.
 
-use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use super::renewals::Answers;
 use crate::app::App;
@@ -11,12 +10,11 @@ use crate::proposals::batcher::Urgency;
 use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, BackendReport, MessageToDrone};
-use holdfast_api::{BackendState, BackendStatus, StartCause};
+use holdfast_api::{BackendState, BackendStatus};
 use holdfast_raft_store::ProposeError;
-use holdfast_state::backends::{BackendReads, BackendRecord};
+use holdfast_state::backends::BackendReads;
 use holdfast_state::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
 use holdfast_state::entry::{Outcome, ReportOutcome};
-use holdfast_tables::StateError;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -28,8 +26,6 @@ pub struct Reports {
     queue: VecDeque<BackendReport>,
     /// Event ids of the reports that are queued or in flight.
     unanswered: HashSet<i64>,
-    /// How many reports at the front of the queue were deferred.
-    deferred: usize,
     pub is_in_flight: bool,
 }
 
@@ -45,34 +41,12 @@ impl Reports {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.queue.is_empty()
-    }
-
-    /// Whether all queued reports can wait for a later one. If so, they count as deferred.
-    pub fn defer(&mut self, drone: &Drone) -> Result<bool, StateError> {
-        // This comes first, so that a drone that reports all states at once causes no reads.
-        if self.queue.len() > DEFERRED_MAX || self.queue.iter().any(is_due) {
-            return Ok(false);
-        }
-        for BackendReport { event, .. } in self.queue.iter().skip(self.deferred) {
-            let backend = drone.app.store.local().view.backend(&event.backend_id)?;
-            let own = backend.filter(|it| it.drone.id == drone.id && it.drone.data_id == drone.data_id);
-            if !own.is_some_and(|backend| can_wait(event, &backend)) {
-                return Ok(false);
-            }
-        }
-        self.deferred = self.queue.len();
-        Ok(true)
-    }
-
     /// The next proposal, if one can begin now.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.queue.is_empty() || drone.outbox.is_busy() {
             return None;
         }
-        let has_waited = std::mem::take(&mut self.deferred) > 0;
-        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), self.take(), has_waited))
+        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), self.take()))
     }
 
     fn take(&mut self) -> Vec<BackendReport> {
@@ -112,20 +86,6 @@ impl Reports {
         }
         Ok(answers.unheld)
     }
-}
-
-/// Whether a report is no early state, or has waited at the drone.
-fn is_due(report: &BackendReport) -> bool {
-    report.held_ms > 0 || report.event.state.status() >= BackendStatus::Ready
-}
-
-/// Whether nothing depends on this early state of a backend. A report of one that must not run is answered by an order to end it,
-/// and the leader starts further kept keys and alarms on a drone only when earlier ones are `waiting`.
-fn can_wait(event: &BackendEvent, backend: &BackendRecord) -> bool {
-    let is_paced =
-        backend.start.as_ref().is_some_and(|it| matches!(it.cause, StartCause::Keep | StartCause::Alarm));
-    let is_expected = event.token.is_none_or(|token| token == backend.token) && !backend.is_waited_for();
-    is_expected && !(is_paced && event.state.status() == BackendStatus::Waiting)
 }
 
 /// Counts a state that was recorded.
@@ -185,19 +145,12 @@ pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
     answers
 }
 
-/// Records states in order. Retries are safe, since states only rise. Deferred reports do not linger again.
-async fn propose(
-    app: App,
-    drone_id: i32,
-    session: String,
-    batch: Vec<BackendReport>,
-    has_waited: bool,
-) -> Proposed {
+/// Records states in order. Retries are safe, since states only rise.
+async fn propose(app: App, drone_id: i32, session: String, batch: Vec<BackendReport>) -> Proposed {
     let command = || {
         FromDrone::ReportStates(ReportStates { drone_id, session: session.clone(), reports: reports(&batch) })
     };
-    let urgent = has_waited || is_urgent(&app.wakeups, &batch);
-    let urgency = if urgent { Urgency::Now } else { Urgency::MayLinger };
+    let urgency = if is_urgent(&app.wakeups, &batch) { Urgency::Now } else { Urgency::MayLinger };
     let answer = app.proposals.batcher.propose(command, urgency).await;
     Proposed { batch, answer }
 }
@@ -214,9 +167,6 @@ fn is_urgent(wakeups: &Wakeups, batch: &[BackendReport]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_records;
-    use holdfast_api::{TerminationKind, TerminationReason};
-    use holdfast_state::backends::Presence;
 
     fn report(event_id: i64, backend_id: &str, state: BackendState) -> BackendReport {
         BackendEvent { event_id, backend_id: backend_id.into(), state, timestamp: 0, token: Some(1) }.into()
@@ -253,35 +203,11 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_has_waited_at_the_drone_is_neither_deferred_nor_lingers() {
+    fn a_report_that_has_waited_at_the_drone_does_not_linger() {
         for (held_ms, expected) in [(0, false), (50, true)] {
             let report = BackendReport { held_ms, ..report(1, "b", BackendState::Loading) };
-            assert_eq!(is_due(&report), expected);
             assert_eq!(is_urgent(&Wakeups::default(), &[report]), expected);
         }
-    }
-
-    #[test]
-    fn an_early_state_waits_unless_its_backend_must_end_or_it_paces_the_leaders_starts() {
-        let started =
-            |cause| BackendRecord { start: Some(test_records::start(cause)), ..test_records::backend() };
-        let waits = |backend: BackendRecord| {
-            let address = "127.0.0.1:1".parse().unwrap();
-            [BackendState::Loading, BackendState::Waiting { address }].map(|state| {
-                let event =
-                    BackendEvent { event_id: 1, backend_id: "b".into(), state, timestamp: 0, token: Some(9) };
-                can_wait(&event, &backend)
-            })
-        };
-        assert_eq!(waits(started(StartCause::KeyUrl)), [true, true]);
-        assert_eq!(waits(started(StartCause::Keep)), [true, false]);
-        assert_eq!(waits(started(StartCause::Alarm)), [true, false]);
-        assert_eq!(waits(BackendRecord { token: 10, ..test_records::backend() }), [false, false]);
-        let termination_asked = Some((TerminationKind::Soft, TerminationReason::External));
-        assert_eq!(waits(BackendRecord { termination_asked, ..test_records::backend() }), [false, false]);
-        let mut leaving = test_records::backend();
-        leaving.drone.presence = Presence::Leaving;
-        assert_eq!(waits(leaving), [false, false]);
     }
 
     #[test]

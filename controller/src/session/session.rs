@@ -6,7 +6,6 @@ use super::alarms::{self, Alarms};
 use super::backend_list::{BackendList, Compared};
 use super::code::CodeJobs;
 use super::condition::{self, Condition};
-use super::deferral::Deferral;
 use super::drone::Drone;
 use super::drone_notices::{self, Notices};
 use super::exec::ExecQueries;
@@ -33,7 +32,6 @@ use holdfast_api::drone::{BackendReport, MessageFromDrone};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_link::flow_control::Parts;
 use holdfast_state::drones::{HeartbeatItem, RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
-use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
@@ -91,7 +89,6 @@ pub struct Session {
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
-    deferral: Deferral,
     notices: Notices,
     condition: Condition,
     addresses: Option<AddressSubscription>,
@@ -149,7 +146,6 @@ impl Session {
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
-            deferral: Deferral::Idle,
             notices: Notices::default(),
             condition,
             addresses,
@@ -218,7 +214,6 @@ impl Session {
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let stopping = self.drone.app.stopping.clone();
         loop {
-            let deferral = self.deferral;
             let addresses = OptionFuture::from(self.addresses.as_mut().map(AddressSubscription::next));
             tokio::select! {
                 () = stopping.cancelled() => Err(End::go_elsewhere("this controller is stopping")),
@@ -245,7 +240,6 @@ impl Session {
                     self.tick()
                 }
                 room = self.drone.outbox.room() => room,
-                () = deferral.ended() => Ok(()),
             }?;
             self.advance()?;
         }
@@ -388,35 +382,14 @@ impl Session {
         Ok(())
     }
 
-    fn has_queued_records(&self) -> bool {
-        !(self.reports.is_empty() && self.acknowledgements.is_empty())
-    }
-
-    /// Defers the queued reports and acknowledgements if all of them can wait, and returns whether it has.
-    fn defer_records(&mut self) -> Result<bool, End> {
-        // Plane's drones may start a second process if an unrecorded acknowledgement causes a resent spawn.
-        if !self.has_queued_records() || self.drone.data_id.is_none() {
-            return Ok(false);
-        }
-        let Some(deferral) = self.deferral.continued(Instant::now()) else { return Ok(false) };
-        let can_wait = self.acknowledgements.can_wait() && self.reports.defer(&self.drone)?;
-        if can_wait {
-            self.deferral = deferral;
-        }
-        Ok(can_wait)
-    }
-
-    /// Defers nothing once the session `has_ended`, since the next session would void what is not recorded.
+    /// Acknowledgements do not linger once the session `has_ended`, since the next session would void what is not recorded.
     fn begin_records(&mut self, has_ended: bool) -> Result<(), End> {
-        if has_ended || !self.defer_records()? {
-            // Acknowledgements linger, so they must come first to share the entry of an urgent report.
-            if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
-                self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
-            }
-            if let Some(reports) = self.reports.next(&self.drone) {
-                self.in_flight.push(reports.map(Done::Reports).boxed());
-            }
-            self.deferral = if self.has_queued_records() { Deferral::Over } else { Deferral::Idle };
+        // Acknowledgements linger, so they must come first to share the entry of an urgent report.
+        if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
+            self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
+        }
+        if let Some(reports) = self.reports.next(&self.drone) {
+            self.in_flight.push(reports.map(Done::Reports).boxed());
         }
         if let Some(notice) = self.notices.next(&mut self.drone)? {
             self.in_flight.push(notice.map(Done::Notice).boxed());
@@ -468,9 +441,6 @@ impl Session {
         if app.proposals.proposer.behind_for() > BEHIND_MAX {
             return Err(End::go_elsewhere("this controller lags behind the cluster"));
         }
-        if self.drone.awaits_level && app.store.local().view.format_level()? >= FORMAT_LEVEL_OWN_LEASES {
-            return Err(End::go_elsewhere("the format level was raised: register again"));
-        }
         self.drone.outbox.check_progress()?;
         if !std::mem::take(&mut self.has_pinged) {
             self.ping();
@@ -480,15 +450,11 @@ impl Session {
         let reads = self.ticks.is_multiple_of(TICKS_PER_READ);
         self.condition.tick(reads);
         if reads {
-            if self
-                .drone
-                .app
-                .store
-                .local()
-                .view
-                .cluster()?
-                .is_some_and(|it| it.ceiling_ms() > self.drone.ceiling_ms)
-            {
+            let view = self.drone.app.store.local().view;
+            if view.format_level()? > self.drone.format_level {
+                return Err(End::go_elsewhere("the format level was raised: register again"));
+            }
+            if view.cluster()?.is_some_and(|it| it.ceiling_ms() > self.drone.ceiling_ms) {
                 return Err(End::go_elsewhere("the longest ttl was raised: register again"));
             }
             self.actions.send_new(&mut self.drone)?;

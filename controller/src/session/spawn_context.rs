@@ -7,7 +7,6 @@ use holdfast_api::output::Provenance;
 use holdfast_state::backends::BackendRecord;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::templates::{TemplateReads, VersionReads};
-use holdfast_tables::codec::FORMAT_LEVEL_KEY_OUTPUT;
 use holdfast_tables::{ReadState, StateError, View};
 
 /// [`RunOptions`] describes the fields.
@@ -29,10 +28,7 @@ impl SpawnContext {
         if options.probe_as_visitor || matches!(options.ready, Some(ReadyCheck::Http(_))) {
             context.visitor_origins = visitor_origins(view, names, backend)?;
         }
-        // Below this level, nothing would hide the archived output of a deleted key.
-        if view.format_level()? >= FORMAT_LEVEL_KEY_OUTPUT
-            && let Some(cluster) = view.cluster()?
-        {
+        if let Some(cluster) = view.cluster()? {
             let template = backend.template_name().map(str::to_owned);
             context.provenance = Some(Box::new(Provenance { cluster_id: cluster.cluster_id, template }));
         }

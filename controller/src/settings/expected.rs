@@ -51,7 +51,7 @@ impl Members {
         self.0.keys().next().copied().unwrap_or_default()
     }
 
-    /// As an init takes them. Ids are named only if they must be, since format level 1 has no such names.
+    /// As an init takes them. An id is named only if it differs from the member's place.
     pub fn for_init(&self) -> Vec<String> {
         let member = |(place, (id, addr)): (u64, (&u64, &String))| match place == *id {
             true => addr.clone(),

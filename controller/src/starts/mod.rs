@@ -26,7 +26,6 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{NeedReads, Start, Starter, VersionChoiceReads};
 use holdfast_state::templates::{Template, TemplateReads, TemplateRecord, VersionReads};
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, View};
 use namespace_turns::{DueRange, NamespaceTurns};
 use rand::RngExt;
@@ -136,8 +135,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
     ) -> Result<PlacedStart, StateError> {
         let Self { view, drones, presence, own_term, may_wait } = self;
         let Template { cluster, pool, labels, launch, ttl_ms, .. } = template;
-        let knows_memory = view.format_level()? >= FORMAT_LEVEL_PLACEMENT;
-        let memory_bytes = if knows_memory { launch.memory_bytes() } else { 0 };
+        let memory_bytes = launch.memory_bytes();
         let mut need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         need.needs_isolation = launch.needs_isolation();
         need.code_store = view.code_store(launch)?;

@@ -8,7 +8,6 @@ use futures::stream::SplitStream;
 use holdfast_api::FieldError;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::names::check_text;
-use holdfast_tables::codec::FORMAT_LEVEL_ISOLATION;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
@@ -82,7 +81,7 @@ pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
         closes: true,
         undelivered: true,
         certificates: true,
-        addresses: app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION,
+        addresses: true,
     })
 }
 

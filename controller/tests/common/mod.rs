@@ -129,15 +129,7 @@ impl Server {
     /// A member of a cluster of two, the other of which never starts. So it has heard of no leader yet.
     pub async fn start_without_leader(access: Access) -> Self {
         let lease = LEASE.parse().unwrap();
-        Self::prepare(2, lease, access, None, &|_| ()).await.remove(0).start(lease).await
-    }
-
-    /// As [`Self::start_with_tokens`], at an earlier format level.
-    pub async fn start_at_level(level: u32) -> Self {
-        let lease = LEASE.parse().unwrap();
-        let server = Self::prepare(1, lease, TOKENS, Some(level), &|_| ()).await.remove(0).start(lease).await;
-        server.wait_until_ready().await;
-        server
+        Self::prepare(2, lease, access, &|_| ()).await.remove(0).start(lease).await
     }
 
     pub async fn start_cluster_with(
@@ -148,7 +140,7 @@ impl Server {
     ) -> Vec<Self> {
         let lease: LeaseConfig = lease.parse().unwrap();
         let mut servers = Vec::new();
-        for waiting in Self::prepare(count, lease, access, None, change).await {
+        for waiting in Self::prepare(count, lease, access, change).await {
             servers.push(waiting.start(lease).await);
         }
         for server in &servers {
@@ -162,7 +154,6 @@ impl Server {
         count: u64,
         lease: LeaseConfig,
         access: Access,
-        format_level_max: Option<u32>,
         change: &dyn Fn(&mut Settings),
     ) -> Vec<Prepared> {
         let mut waiting = Vec::new();
@@ -175,7 +166,6 @@ impl Server {
             members: waiting.iter().map(|prepared| prepared.settings.advertise_peer.clone()).collect(),
             lease,
             max_ttl_ms: None,
-            format_level_max,
             admin_digest: matches!(access, Access::Tokens { .. }).then(|| hex::encode(Sha256::digest(ADMIN))),
         };
         if let Some(first) = waiting.first() {

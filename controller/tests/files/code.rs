@@ -59,10 +59,10 @@ impl FilesDrone {
 }
 
 #[tokio::test]
-async fn a_version_keeps_its_code_unless_told_otherwise_and_only_newer_drones_get_it() {
+async fn a_version_keeps_its_code_unless_told_otherwise_and_only_drones_that_mount_code_get_it() {
     let server = Server::start_with_tokens().await;
     let _older = FilesDrone::owner(&server, "dr-older", STORE).await;
-    assert_refused(server.call(ADMIN, UPLOAD, template()).await, 503, "FilesUnavailable", "version 0.6");
+    assert_refused(server.call(ADMIN, UPLOAD, template()).await, 503, "FilesUnavailable", "mounts code");
     let mut drone = FilesDrone::mounting_code(&server, "dr-newer").await;
     let id = upload(&server).await;
     let stored = ok(&server, PUT, with_code(&id)).await["spawn_config"].take();

@@ -1,7 +1,6 @@
-//! `exclude`, `"save": "always"`, and drones that read only the first format of saves.
+//! `exclude`, `"save": "always"`, and drones whose records say that they read only the first format of saves.
 
 use super::*;
-use holdfast_state::backends::DroneReads;
 
 fn newer_settings() -> [Value; 2] {
     [json!({"exclude": ["*.log"]}), json!({"save": "always"})]
@@ -28,33 +27,6 @@ async fn a_bad_pattern_is_refused_by_name_in_a_connect_and_in_a_template() {
         let stored = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
         assert_refused(stored, 400, "InvalidRequest", says);
     }
-    server.stop().await;
-}
-
-#[tokio::test]
-async fn at_level_3_the_newer_settings_are_refused_and_a_newer_drone_writes_the_first_format() {
-    let server = Server::start_at_level(3).await;
-    for files in newer_settings() {
-        assert_refused(
-            connect(&server, "k", files.clone(), 0).await,
-            409,
-            "ChangeUnsafe",
-            "needs format level 4",
-        );
-        let stored = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(files)).await;
-        assert_refused(stored, 409, "ChangeUnsafe", "needs format level 4");
-    }
-    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
-    let files = json!({"store": STORE, "set_aside": 1, "format": "V2", "lacks_watches": true});
-    drone.send(json!({"Condition": {"files": files}}));
-    wait_until("the condition is recorded without the newer fields", || {
-        let (_, record) = server.store.local().view.drone_by_name(CLUSTER, "dr-a").unwrap().unwrap();
-        json!(record.scheduling().condition.files) == json!({"store": STORE, "set_aside": 1})
-    })
-    .await;
-    drone.leave_unsaved("k", json!(true)).await;
-    let record = drone.query(json!({"Read": {"key": key("k")}})).await["Ok"]["keys"][0]["record"].take();
-    assert_eq!((&record["is_open"], record.get("format")), (&json!(true), None));
     server.stop().await;
 }
 
@@ -93,7 +65,7 @@ async fn an_older_drone_gets_no_start_and_no_job_of_a_key_that_a_newer_one_has_h
     let mut reply = home.query(json!({"Read": {"key": key("k")}})).await;
     assert_eq!(reply["Ok"]["keys"][0]["record"]["format"].take(), "V2");
 
-    // The only drone is replaced by the earlier version.
+    // The only drone's record now lacks format 2.
     home.report(json!({"store": STORE, "set_aside": 0})).await;
     assert_refused(
         connect(&server, "k", json!(true), 0).await,

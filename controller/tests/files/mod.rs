@@ -82,7 +82,7 @@ impl FilesDrone {
 
     async fn connect_as(server: &Server, token: &str, name: &'static str, store: Option<&str>) -> Self {
         let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name, "incarnation": "one",
-            "exec": true,
+            "exec": true, "exec_options": true,
             "data_id": format!("disk-{name}"), "condition": {"files": store.map(|store| json!({"store": store}))}});
         let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
         let mut client = Client::open_with_token(server, &path, token, Some(handshake)).await.unwrap();

@@ -2,8 +2,9 @@
 
 use super::*;
 
-async fn open_proxy(server: &Server, cluster: &str, version: &str, saves: bool) -> Client {
-    let handshake = json!({"version": {"version": version, "git_hash": "x"}, "name": "px-a", "saves": saves});
+async fn open_proxy(server: &Server, cluster: &str, saves: bool) -> Client {
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a",
+        "saves": saves, "saves_always": saves});
     let path = format!("/ctrl/c/{cluster}/proxy-socket");
     let mut proxy = Client::open_with_token(server, &path, ADMIN, Some(handshake)).await.unwrap();
     proxy.read().await;
@@ -40,7 +41,7 @@ async fn a_proxy_that_cannot_hold_responses_starts_no_key_whose_responses_wait()
     ok(&server, "PUT /ctrl/templates/app", with_files(json!({"save": "response"}))).await;
     let url =
         ok(&server, "POST /ctrl/key/url", json!({"name": "k", "template": "app", "ttl_ms": 600_000})).await;
-    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", false).await;
+    let mut proxy = open_proxy(&server, CLUSTER, false).await;
     proxy.send(&json!({"RouteInfoRequest": {"token": crate::templates::question(&url)}})).await;
     assert_eq!(proxy.read().await["RouteInfoResponse"]["reason"], "files_unavailable");
     assert_eq!(holder(&server, "k"), None);
@@ -63,13 +64,12 @@ async fn only_a_proxy_that_holds_responses_gets_a_route_whose_responses_wait() {
         drone.next("AckEvent").await;
         let key_url = connected["key_url"].as_str().unwrap();
         let by_key = key_url.replace("https://", "start/").replace("?holdfast-token=", "");
-        for (cluster, version, saves, reason) in [
-            (CLUSTER, "0.4.0", true, None),
-            (CLUSTER, "0.4.0", false, Some("files_unavailable")),
-            (CLUSTER, "0.1.0", false, Some("failing")),
-            ("other.example", "0.4.0", true, Some("wrong_host")),
+        for (cluster, saves, reason) in [
+            (CLUSTER, true, None),
+            (CLUSTER, false, Some("files_unavailable")),
+            ("other.example", true, Some("wrong_host")),
         ] {
-            let mut proxy = open_proxy(&server, cluster, version, saves).await;
+            let mut proxy = open_proxy(&server, cluster, saves).await;
             for asked in [connected["token"].as_str().unwrap(), by_key.as_str()] {
                 proxy.send(&json!({"RouteInfoRequest": {"token": asked}})).await;
                 let response = proxy.next("RouteInfoResponse").await;
@@ -89,7 +89,7 @@ async fn a_request_for_a_save_follows_the_home_from_controller_to_controller() {
     let servers = Server::start_cluster_with_tokens(3).await;
     let mut drone = FilesDrone::owner(&servers[0], "dr-a", STORE).await;
     let backend = run(&mut drone).await;
-    let mut proxy = open_proxy(&servers[1], CLUSTER, "0.4.0", true).await;
+    let mut proxy = open_proxy(&servers[1], CLUSTER, true).await;
     request_save(&mut proxy, &backend, 60_000).await;
     for result in [json!({"Err": {"Failed": "the store is down"}}), json!({"Ok": []})] {
         let job = save_job(&mut drone, backend.1).await;
@@ -123,7 +123,7 @@ async fn the_record_decides_while_the_home_does_not_respond() {
         let server = Server::start_with_tokens().await;
         let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
         let backend = run(&mut drone).await;
-        let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+        let mut proxy = open_proxy(&server, CLUSTER, true).await;
         request_save(&mut proxy, &backend, 60_000).await;
         save_job(&mut drone, backend.1).await;
         drone.end("k").await;
@@ -144,7 +144,7 @@ async fn a_request_gets_a_no_once_the_home_is_lost_although_nothing_starts_the_k
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     let backend = run(&mut drone).await;
-    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    let mut proxy = open_proxy(&server, CLUSTER, true).await;
     request_save(&mut proxy, &backend, 300_000).await;
     save_job(&mut drone, backend.1).await;
     drop(drone);
@@ -161,7 +161,7 @@ async fn a_successor_on_the_same_copy_saves_for_its_predecessor() {
     drone.end("k").await;
     start(&server, "k", json!(true)).await;
     let successor = drone.open("k", Value::Null, true).await;
-    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    let mut proxy = open_proxy(&server, CLUSTER, true).await;
     request_save(&mut proxy, &backend, 60_000).await;
     let job = save_job(&mut drone, successor).await;
     drone.finish(&job, json!({"Ok": []}));
@@ -174,7 +174,7 @@ async fn a_request_gets_a_no_after_its_timeout_and_for_a_backend_that_is_not_the
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     let (id, token) = run(&mut drone).await;
-    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    let mut proxy = open_proxy(&server, CLUSTER, true).await;
     request_save(&mut proxy, &(id.clone(), token), 100).await;
     assert!(!is_saved(&mut proxy).await);
     drone.end("k").await;
@@ -185,7 +185,7 @@ async fn a_request_gets_a_no_after_its_timeout_and_for_a_backend_that_is_not_the
         (CLUSTER, ("ba-none".to_owned(), token), false),
         ("other.example", (id.clone(), token), false),
     ] {
-        let mut proxy = open_proxy(&server, cluster, "0.4.0", true).await;
+        let mut proxy = open_proxy(&server, cluster, true).await;
         request_save(&mut proxy, &backend, 60_000).await;
         assert_eq!(is_saved(&mut proxy).await, saved, "{cluster} {backend:?}");
     }
@@ -219,7 +219,7 @@ async fn a_small_save_that_is_not_committed_ends_no_job() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     let backend = run(&mut drone).await;
-    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    let mut proxy = open_proxy(&server, CLUSTER, true).await;
     request_save(&mut proxy, &backend, 60_000).await;
     let job = save_job(&mut drone, backend.1).await;
     // Only the built-in store takes a manifest in this way.

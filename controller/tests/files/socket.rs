@@ -119,15 +119,3 @@ async fn a_query_about_an_impossible_key_ends_the_session() {
     assert_eq!(drone.closed().await, 4400);
     server.stop().await;
 }
-
-#[tokio::test]
-async fn files_need_format_level_3() {
-    let server = Server::start_at_level(2).await;
-    let mut drone = FilesDrone::connect(&server, "dr-a", Some(STORE)).await;
-    assert!(drone.query(json!({"Own": {"epoch": 1}})).await["Err"]["Refused"].is_string());
-    assert_refused(connect(&server, "k", json!(true), 0).await, 409, "ChangeUnsafe", "level");
-    let template = server.call(ADMIN, "PUT /ctrl/templates/app", with_files(json!(true))).await;
-    assert_refused(template, 409, "ChangeUnsafe", "level");
-    assert_eq!(start(&server, "k", json!(false)).await, "dr-a");
-    server.stop().await;
-}

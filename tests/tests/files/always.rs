@@ -219,14 +219,13 @@ async fn they_are_as_free_in_a_directory_that_is_large_enough_to_be_watched() {
 }
 
 #[tokio::test]
-async fn a_proxy_of_0_4_gets_no_route_and_the_controller_says_why() {
+async fn planes_proxy_gets_no_route_and_the_controller_says_why() {
     let service = setup(plan(), None).await.start().await;
     let cluster = &service.site.cluster;
     let token = service.site.try_connect(&service.key).await.json()["token"].clone();
     let url = format!("{}/ctrl/c/{}/proxy-socket", cluster.url(0).replacen("http", "ws", 1), cluster.name);
     let (mut proxy, _) = connect_async(url).await.unwrap();
-    let handshake =
-        json!({"version": {"version": "0.4.0", "git_hash": "x"}, "name": "px-old", "saves": true});
+    let handshake = json!({"version": {"version": "0.5.6", "git_hash": "x"}, "name": "px-plane"});
     for message in [handshake, json!({"RouteInfoRequest": {"token": token}})] {
         proxy.send(Message::text(message.to_string())).await.unwrap();
     }
@@ -238,5 +237,5 @@ async fn a_proxy_of_0_4_gets_no_route_and_the_controller_says_why() {
         }
     };
     assert_eq!(response, json!({"token": token, "route_info": null, "reason": "files_unavailable"}));
-    cluster.controllers[0].wait_log(0, "cannot hold reads and WebSockets for `save: always`", LONG).await;
+    cluster.controllers[0].wait_log(0, "this proxy cannot hold responses", LONG).await;
 }

@@ -169,7 +169,7 @@ impl CertificateFacts {
         let unfed = some_of(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");
         let message = format!("the cluster's certificates are not served by {unfed}");
         let note = Finding::of(Kind::CertificateWarning, message)
-            .with_advice("a proxy needs --tls-cert, and a later version than 0.5");
+            .with_advice("a proxy needs --tls-cert, and Plane's proxy takes none");
         (!unfed.is_empty() && !self.stored.is_empty()).then_some(note)
     }
 

@@ -48,7 +48,6 @@ pub fn routes() -> Vec<Route> {
             .about("A name that is in use is rejected with 400.")
             .body::<CreateAccessToken>()
             .answers::<CreatedAccessToken>("The new token. Its secret is returned only once.")
-            .refuses(409, "`ChangeUnsafe`: `templates` needs format level 2.")
             .serve(Users::Admins, create),
         Operation::delete("/ctrl/tokens", "revokeAccessToken", "Revoke an access token")
             .required_query("name", AccessTokenName::schema(), "The token's name.")
@@ -80,7 +79,6 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTok
 
 /// Proposes a change and waits until it is applied here, so that a revoked token is refused at once.
 pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
-    app.require_level(command.level()).await?;
     let answer = app.propose(command, None).await?;
     if let Outcome::Refused(refusal) = answer.outcome {
         return Err(refusal.into());

@@ -51,7 +51,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(
                 409,
                 "`KeyHeld`: the key is held by a program, with a different tag or template, or by a backend that is still \
-                 terminating; or the key is kept for a template. `ChangeUnsafe`: a field needs a higher format level. \
+                 terminating; or the key is kept for a template. \
                  `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before.",
             )
             .refuses(

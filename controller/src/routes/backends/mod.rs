@@ -188,7 +188,7 @@ impl Filter {
     }
 }
 
-/// A page of a listing. Only namespaces have an index, from format level 2 on. If very many backends fail another filter, the page
+/// A page of a listing. Only namespaces have an index. If very many backends fail another filter, the page
 /// can hold few or none although more follow.
 fn page<R: ReadState>(
     view: &View<R>,

@@ -12,7 +12,9 @@ use holdfast_api::time::{ClusterTime, WallTime};
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/ctrl/cluster/clock", "getClockOffsets", "Convert cluster times to times of day")
-            .answers::<ClockOffsets>("Below format level 3 only the present offset is known.")
+            .answers::<ClockOffsets>(
+                "The present offset, and the earlier ones that the cluster has recorded.",
+            )
             .serve(Users::All, offsets),
     ]
 }

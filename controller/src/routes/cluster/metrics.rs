@@ -485,7 +485,7 @@ mod tests {
     use crate::health::drone_state::DRONE_SHOWN_MS;
     use crate::test_records;
     use holdfast_state::backends::BackendRecord;
-    use holdfast_tables::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
+    use holdfast_tables::codec::{FORMAT_LEVEL_MAX, encode};
     use holdfast_tables::{ClusterRecord, MemState, Table, Writes, row_keys};
 
     /// A cluster with the default lease and a two-hour ceiling, whose only drone was last seen at time 0.
@@ -495,7 +495,7 @@ mod tests {
         let drone = DroneRecord { heartbeat, backend_count: own_ttls_ms.len() as u64, ..drone };
         let mut writes = Writes::new();
         let mut put = |table, key: &[u8], value| writes.insert((table, key.to_vec()), Some(value));
-        put(Table::Meta, row_keys::FORMAT, FORMAT_LEVEL_OWN_LEASES.to_be_bytes().to_vec());
+        put(Table::Meta, row_keys::FORMAT, FORMAT_LEVEL_MAX.to_be_bytes().to_vec());
         put(Table::Meta, row_keys::CLUSTER, encode(&cluster));
         put(Table::Drones, &row_keys::drone(1), encode(&drone));
         put(Table::DronesHeard, &row_keys::timed(0, &row_keys::drone(1)), Vec::new());

@@ -100,7 +100,6 @@ pub fn routes() -> Vec<Route> {
             .about("A lower value than the present one is rejected with 400. To restore a backup from before, pass `--quarantine`.")
             .body::<MaxTtl>()
             .answers::<DrainResult>(UPDATED)
-            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 4.")
             .serve(Users::Admins, raise_max_ttl),
         Operation::post(
             "/ctrl/cluster/checksum",
@@ -115,7 +114,6 @@ pub fn routes() -> Vec<Route> {
         Operation::post("/ctrl/cluster/resume", "resumeCluster", "Resume a superseded cluster")
             .about("First stop the cluster that was restored in its place, or a key can run in both.")
             .answers::<DrainResult>(UPDATED)
-            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 6, where it never stops.")
             .serve(Users::Admins, resume),
     ]
 }
@@ -275,7 +273,7 @@ mod tests {
             snapshot: 0,
             members: Vec::new(),
             checksums: ChecksumStatus::default(),
-            format_level: 1,
+            format_level: holdfast_tables::codec::FORMAT_LEVEL_MAX,
             no_leader: None,
         }
     }

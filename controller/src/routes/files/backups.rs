@@ -21,7 +21,7 @@ pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/ctrl/files/backups", "listBackups", "Get the age and the result of backups")
             .reads()
-            .answers::<BackupList>("Below format level 5 it is empty.")
+            .answers::<BackupList>("One row for each target.")
             .serve(Users::ReadersOfAll, list),
         Operation::post("/ctrl/files/backups", "reportBackup", "Report what has become of a backup")
             .about(
@@ -29,7 +29,6 @@ pub fn routes() -> Vec<Route> {
             )
             .body::<BackupReport>()
             .answers::<DrainResult>(UPDATED)
-            .refuses(409, "`ChangeUnsafe`: the format level is below 5.")
             .serve(Users::Admins, report),
     ]
 }

@@ -19,7 +19,6 @@ use holdfast_api::files_record::{SaveFormat, check_checkpoint_name};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::files::{CheckpointAction, FileReads};
-use holdfast_tables::codec::FORMAT_LEVEL_CHECKPOINTS;
 
 pub fn routes() -> Vec<Route> {
     let post =
@@ -37,14 +36,14 @@ pub fn routes() -> Vec<Route> {
             .body::<FilesRequest>()
             .answers::<FilesInfo>("The state afterwards.")
             .refuses(404, "`NotFound`: the key has no files, or no save of that name.")
-            .refuses(409, "`KeyHeld`: the files are being replaced. `ChangeUnsafe`: the format level is below 4.")
+            .refuses(409, "`KeyHeld`: the files are being replaced.")
             .serve(Users::AuditedConnectors, forget),
         post("/ctrl/key/files/copy", "copyFiles", "Copy a key's files to another key")
             .about(&format!("Outside the built-in store, a drone copies the objects, which may take 5 minutes. {BY_TEMPLATE}"))
             .body::<CopyFiles>()
             .answers::<FilesInfo>("The state of the target.")
             .refuses(404, "`NotFound`: the source has no files, or no such save.")
-            .refuses(409, "`KeyHeld`: the target is held or kept. `ChangeUnsafe`: it has files, or the format level is below 4.")
+            .refuses(409, "`KeyHeld`: the target is held or kept. `ChangeUnsafe`: it has files.")
             .serve(Users::AuditedConnectors, copy),
     ]
 }
@@ -78,11 +77,10 @@ async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 /// Saves the files, and gives that save a name.
 async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
     check_checkpoint_name(&name)?;
-    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
     save_completely(app, &key).await?;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     if record_of(app, &key).await?.format < SaveFormat::V2 {
-        // A name takes the key away from drones of version 0.4, so there must be another.
+        // A name raises the key to format 2, so a drone must be able to read that.
         StoreDrones::of(app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
     }
     let epoch = owned_epoch(&store)?;
@@ -111,7 +109,6 @@ async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<
     if checkpoint.parse::<holdfast_api::files::SaveId>().is_err() {
         check_checkpoint_name(&checkpoint)?;
     }
-    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
     if !record_of(&app, &key).await?.checkpoints.saves.contains_key(&checkpoint) {
         return Err(no_such_name(&checkpoint));
     }
@@ -129,7 +126,6 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
         Failure::invalid("to", format!("must be the name of a key: {}", failure.message))
     })?;
     let choice = SaveChoice::of(save, checkpoint, None)?;
-    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
     if let Some(template) = empty_target(&app, &to).await?.and_then(|record| record.checkpoints.template) {
         check_template(&app.store.local().view, &caller, &to, Some(template.as_str()))?;
     }

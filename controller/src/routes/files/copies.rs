@@ -16,14 +16,13 @@ use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
 use holdfast_api::schemas::of_type;
 use holdfast_state::files::CopyReads;
-use holdfast_tables::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 use utoipa::openapi::Type;
 
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/ctrl/files/status", "getFilesStatus", "Get the state of the controllers' copies of the files")
             .about("It asks every controller, and takes up to 3 s.")
-            .answers::<FilesStatus>("Below format level 4 it lists no controller.")
+            .answers::<FilesStatus>("The state of each copy.")
             .serve(Users::ReadersOfAll, status),
         Operation::get("/ctrl/files/heads", "listFilesHeads", "List the last saves in the built-in store")
             .about("After a take-over it also has the keys that `/ctrl/files` lacks.")
@@ -33,7 +32,6 @@ pub fn routes() -> Vec<Route> {
         Operation::post("/ctrl/files/verify", "verifyFiles", "Have the controllers read and repair their copies of the files")
             .about("It only begins that. `/ctrl/files/status` has `verifying` for each copy until it is done.")
             .answers::<FilesStatus>("Every controller has begun.")
-            .refuses(409, "`ChangeUnsafe`: the format level is below 5.")
             .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: a controller or its copy is down.")
             .serve(Users::Admins, verify),
         Operation::post("/ctrl/files/move", "moveFiles", "Switch keys to another store")
@@ -41,22 +39,20 @@ pub fn routes() -> Vec<Route> {
             .query("code", of_type(Type::Boolean), "The caller has copied the pinned saves of any code too.")
             .body::<MoveFiles>()
             .answers::<MovedFiles>("Each key has moved, or has a problem.")
-            .refuses(409, "`ChangeUnsafe`: the format level is below 4, or one of the stores is not ready for it.")
+            .refuses(409, "`ChangeUnsafe`: one of the stores is not ready for it.")
             .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: this cluster does not own `from`.")
             .serve(Users::Admins, move_files),
     ]
 }
 
 async fn status(State(app): State<App>) -> Result<Json<FilesStatus>, Failure> {
-    if app.read(Consistency::Linearizable).await?.view.format_level()? < FORMAT_LEVEL_COPIES {
-        return Ok(Json(FilesStatus::default()));
-    }
+    // The status must include all that was committed before the request.
+    app.read(Consistency::Linearizable).await?;
     Ok(Json(app.copies.exact_status().await?))
 }
 
 async fn verify(State(app): State<App>, write: Write) -> Result<Json<FilesStatus>, Failure> {
     write.no_body()?;
-    app.require_level(FORMAT_LEVEL_COPY_REQUESTS).await?;
     app.copies.scrub_now().await?;
     Ok(Json(app.copies.exact_status().await?))
 }
@@ -99,13 +95,12 @@ async fn move_files(
     if request.keys.len() > MOVED_KEYS_MAX {
         return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
     }
-    // Version 0.5 finds these keys in the store, but not their pins, and would leave earlier versions behind.
+    // A caller that finds these keys in the store, but not their pins, would leave earlier versions behind.
     if !query.flag("code")? && request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
-        let why = "include a template's code, which only the command line of version 0.6 or later can move";
+        let why = "include a template's code, so copy its pinned saves too, and pass code=true";
         return Err(Failure::invalid("keys", why));
     }
     let mut ordinary = request.keys.iter().filter(|key| !is_code_key(&key.namespace, &key.name));
     ordinary.try_for_each(|key| check_key(&key.name, &key.namespace))?;
-    app.require_level(FORMAT_LEVEL_COPIES).await?;
     Ok(Json(MovedFiles { problems: moves::move_files(&app, &request).await? }))
 }

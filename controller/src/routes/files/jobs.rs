@@ -31,17 +31,13 @@ use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::FileReads;
-use holdfast_tables::codec::{
-    FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES, FORMAT_LEVEL_UPLOADED_RESTORES,
-};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 pub(super) const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
 pub(super) const BY_TEMPLATE: &str =
     "A `connect` token may do this if the template that last had the key's files has `checkpoints`.";
-pub(super) const HELD: &str =
-    "`KeyHeld`: the key is held or kept. `ChangeUnsafe`: the format level is below 3, or a limit is reached.";
+pub(super) const HELD: &str = "`KeyHeld`: the key is held or kept. `ChangeUnsafe`: a limit is reached.";
 
 pub fn routes() -> Vec<Route> {
     let post =
@@ -58,7 +54,7 @@ pub fn routes() -> Vec<Route> {
             .query("store", text(STORE_URL_BYTES_MAX), "For a key without a record, if there are several stores.")
             .answers::<FilesHistory>("A drone has read them from the store.")
             .refuses(404, NO_FILES)
-            .refuses(409, "`ChangeUnsafe`: the format level is below 3, or the drone has refused.")
+            .refuses(409, "`ChangeUnsafe`: the drone has refused.")
             .refuses(503, UNAVAILABLE)
             .serve(Users::Readers, history),
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
@@ -90,12 +86,12 @@ pub fn routes() -> Vec<Route> {
             .optional_body::<TakeOver>()
             .answers::<FilesStoreInfo>("This cluster owns it.")
             .refuses(404, "`NotFound`: no store is known.")
-            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the format level is too low, the drone has refused, or it needs `accept_loss`.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the drone has refused, or it needs `accept_loss`.")
             .serve(Users::Admins, take_over),
         post("/ctrl/files/take-over/prepare", "prepareFilesTakeOver", "List what a take-over of the built-in store would lose")
             .about("It first gathers each key's newest save from the controllers and the connected drones. Repeat it while the response is `ChangeInProgress`.")
             .answers::<TakeOverPlan>("The plan is empty if this cluster owns the store.")
-            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the format level is below 4.")
+            .refuses(409, "`ChangeInProgress`.")
             .serve(Users::Admins, prepare_take_over),
     ]
 }
@@ -113,7 +109,6 @@ pub(super) async fn find_store(
     named: Option<&str>,
 ) -> Result<(FilesStoreInfo, Vec<(i32, DroneRecord)>), Failure> {
     named.iter().try_for_each(|url| check_store("store", url))?;
-    app.require_level(FORMAT_LEVEL_FILES).await?;
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = key.map(|key| view.files(key)).transpose()?.flatten();
     let url = match (record, named) {
@@ -236,9 +231,7 @@ async fn replace_by_drone(
             "cannot be given: all of the key's files are deleted, not one save",
         ));
     }
-    if restart {
-        app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
-    } else {
+    if !restart {
         replace::wait_for_end(&app, &key).await?;
     }
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
@@ -316,7 +309,6 @@ async fn stop_and_reserve(
     url: String,
     epoch: u64,
 ) -> Result<(u64, LeaseConfig), Failure> {
-    app.require_level(FORMAT_LEVEL_UPLOADED_RESTORES).await?;
     let hung_up = CancellationToken::new();
     let _cancels = hung_up.clone().drop_guard();
     to_the_end(&app.clone(), async move {
@@ -332,7 +324,6 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     if !matches!(request.save.kind, SaveKind::Import | SaveKind::Restore) {
         return Err(Failure::invalid("save.kind", "must be import or restore"));
     }
-    app.require_level(FORMAT_LEVEL_FILES).await?;
     let committed = to_the_end(&app.clone(), async move {
         replace::commit(&app, &key, request).await?;
         info(&app.read_back().await?, key)
@@ -373,11 +364,9 @@ async fn take_over(
 
 async fn prepare_take_over(State(app): State<App>, write: Write) -> Result<Json<TakeOverPlan>, Failure> {
     write.no_body()?;
-    app.require_level(FORMAT_LEVEL_COPIES).await?;
     Ok(Json(take_over::prepare(&app).await?))
 }
 
 async fn take_over_built_in(app: &App, query: &QueryArgs) -> Result<(), Failure> {
-    app.require_level(FORMAT_LEVEL_COPIES).await?;
     take_over::take_over(app, query.flag("accept_loss")?).await
 }

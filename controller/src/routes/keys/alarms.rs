@@ -22,14 +22,13 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads};
-use holdfast_tables::codec::FORMAT_LEVEL_ALARMS;
 
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::post("/ctrl/key/wake", "wakeKey", "Set a key's alarm")
             .about(
                 "It replaces any other alarm of the key. From its time on the key counts as kept, until its backend moves \
-                 or deletes the alarm, or was started after that time and exits with 0. From format level 4 on, a backend that is \
+                 or deletes the alarm, or was started after that time and exits with 0. A backend that is \
                  already running must read the alarm before it can move or delete it.",
             )
             .body::<WakeKey>()
@@ -40,7 +39,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(
                 409,
                 "`KeyHeld`: the key is kept with another template or tag, or its holder or alarm is not of a restricted \
-                 token's templates. `ChangeUnsafe`: the cluster is below format level 3.",
+                 token's templates.",
             )
             .checks_templates()
             .serve(Users::Connectors, wake),
@@ -49,7 +48,6 @@ pub fn routes() -> Vec<Route> {
             .body::<KeyName>()
             .answers::<DrainResult>(UPDATED)
             .recorded()
-            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 3.")
             .checks_templates()
             .serve(Users::Connectors, cancel),
     ]
@@ -80,7 +78,6 @@ async fn wake(
     check_name("template", &template)?;
     caller.check_namespace(&key.namespace)?;
     caller.check_template(Some(&template))?;
-    app.require_level(FORMAT_LEVEL_ALARMS).await?;
     let point = app.read(Consistency::Linearizable).await?;
     let at_ms = resolve(&app, &time, &point)?;
     let record = point

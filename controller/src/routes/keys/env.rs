@@ -6,7 +6,7 @@ use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_4, Operation, Route, UPDATED};
+use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::responses::{Updated, update};
 use axum::Json;
 use axum::extract::State;
@@ -42,7 +42,7 @@ pub fn routes() -> Vec<Route> {
             .body::<ChangeKeyEnv>()
             .answers::<DrainResult>(UPDATED)
             .recorded()
-            .refuses(409, &format!("{OTHER_TEMPLATE} {LEVEL_4}"))
+            .refuses(409, OTHER_TEMPLATE)
             .checks_templates()
             .serve(Users::AuditedConnectors, change),
     ]

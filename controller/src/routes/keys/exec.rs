@@ -26,7 +26,6 @@ use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_EXEC_OPTIONS;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +48,7 @@ pub fn routes() -> Vec<Route> {
                 "`NotFound`: the command was closed or abandoned, or its drone is lost or was restarted. \
                  Its outcome is unknown, so starting it again may run it twice.",
             )
-            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old.")
+            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is Plane's.")
             .refuses(503, "`NoLeader`, `Overloaded`: also if the drone does not respond. Repeat the request.")
     };
     vec![
@@ -61,7 +60,7 @@ pub fn routes() -> Vec<Route> {
             .body::<ExecRequest>()
             .answers::<ExecStarted>("It runs. Read its output to the end, and then close it.")
             .refuses(404, "`NotFound`: no backend of the key is running. A connect starts one.")
-            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old, an option needs format level 5, or the backend has 64 commands.")
+            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is Plane's, or the backend has 64 commands.")
             .serve(Users::AuditedConnectors, start),
         of_command(Operation::post(INPUT_PATH, "sendExecInput", "Send input to a command"))
             .about(
@@ -100,7 +99,6 @@ async fn ask_drone(
     let ReadPoint { view, now_ms, applied, .. } = app.store.local();
     query.caller =
         caller.digest().map(|digest| ExecCaller { digest: digest.to_owned(), known_at_index: applied });
-    query.bulk &= view.format_level()? >= FORMAT_LEVEL_EXEC_OPTIONS;
     let drone = view.drone(backend.drone.id)?;
     // A drone that is only between two sessions still has the command's output and its exit code.
     let is_silent =
@@ -152,9 +150,6 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     check_key(&request.name, &request.namespace)?;
     request.check_command()?;
     caller.check_namespace(&request.namespace)?;
-    if request.has_options() {
-        app.require_level(FORMAT_LEVEL_EXEC_OPTIONS).await?;
-    }
     let _slot = app.open.waiting_connects.take()?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let held = view.key(&request.namespace, &request.name)?;
@@ -189,7 +184,6 @@ async fn input(
     write: Write,
 ) -> Result<Json<ExecInputTaken>, Failure> {
     let (input, bytes_max) = if headers.get(CONTENT_TYPE).is_some_and(|it| it == bulk::MEDIA_TYPE) {
-        app.require_level(FORMAT_LEVEL_EXEC_OPTIONS).await?;
         let invalid =
             |error: serde_json::Error| Failure::invalid("body", format!("is not bulk input: {error}"));
         (bulk::decode::<ExecInput>(&write.body).map_err(invalid)?, PAYLOAD_BYTES_MAX)

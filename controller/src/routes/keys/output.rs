@@ -46,9 +46,7 @@ pub fn routes() -> Vec<Route> {
             "listKeyOutputs",
             "List a key's backends that have output",
         ))
-        .about(
-            "It asks every drone, for up to 10 s. Drones archive output for a week from format level 5 on.",
-        )
+        .about("It asks every drone, for up to 10 s. Drones archive output for a week.")
         .answers::<KeyOutputs>("Also for a key that is free, or was never used.")
         .serve(Users::Connectors, list),
         responds_with_output(archived).serve(Users::Connectors, read),

@@ -9,7 +9,7 @@ use crate::health::key_status::{crashes, why_not_running};
 use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Updated, scan, started_from, update};
 use crate::routes::backends::connect::check_numbers;
 use axum::Json;
@@ -33,9 +33,8 @@ use holdfast_tables::StateError;
 use utoipa::PartialSchema;
 
 pub fn routes() -> Vec<Route> {
-    let change = |path, id, summary| {
-        Operation::post(path, id, summary).answers::<DrainResult>(UPDATED).recorded().refuses(409, LEVEL_1)
-    };
+    let change =
+        |path, id, summary| Operation::post(path, id, summary).answers::<DrainResult>(UPDATED).recorded();
     vec![
         Operation::get("/ctrl/keys/kept", "listKeptKeys", "List the keys that are kept or suspended")
             .query("template", TemplateName::schema(), "Only keys kept with this template.")
@@ -56,23 +55,22 @@ pub fn routes() -> Vec<Route> {
             .body::<KeyUrlRequest>()
             .answers::<KeyUrlInfo>("The URL, whether or not the key is held.")
             .refuses(404, NO_TEMPLATE)
-            .refuses(409, LEVEL_1)
             .checks_templates()
             .serve(Users::Connectors, key_url),
-        Operation::post("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
-            .about(
-                "A `connect` token revokes only those that it has issued. Connections stay open without \
+        Operation::post(
+            "/ctrl/key/revoke",
+            "revokeKeyTokens",
+            "Revoke the key URLs and connection tokens of a key",
+        )
+        .about(
+            "A `connect` token revokes only those that it has issued. Connections stay open without \
                  `close_connections`. Rejected with 400 while the key's backend has a static token.",
-            )
-            .body::<RevokeKeyTokens>()
-            .answers::<DrainResult>(UPDATED)
-            .recorded()
-            .refuses(
-                409,
-                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `close_connections` or a `connect` token.",
-            )
-            .checks_templates()
-            .serve(Users::AuditedConnectors, revoke),
+        )
+        .body::<RevokeKeyTokens>()
+        .answers::<DrainResult>(UPDATED)
+        .recorded()
+        .checks_templates()
+        .serve(Users::AuditedConnectors, revoke),
     ]
 }
 

@@ -33,8 +33,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<DrainResult>("The token does not hold the key. `updated` indicates whether it did.")
             .refuses(
                 409,
-                "`KeyHeld`: the holder has not ended within the wait, and the stop stays in force. \
-                 `ChangeUnsafe`: a program holds the key, and the cluster is below format level 6.",
+                "`KeyHeld`: the holder has not ended within the wait, and the stop stays in force.",
             )
             .checks_templates()
             .serve(Users::AuditedConnectors, stop),
@@ -85,7 +84,6 @@ async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool
             Command::StopLock(held.clone())
         }
     };
-    app.require_level(command.level()).await?;
     match app.propose(command, None).await?.outcome {
         Outcome::Updated(_) | Outcome::Refused(Refusal::NoSuchBackend(_)) => Ok(true),
         other => Err(Failure::unexpected(&other)),

@@ -10,7 +10,6 @@ use holdfast_keys::{KeyReads, Lock, Withdrawal};
 use holdfast_raft_store::Answer;
 use holdfast_state::entry::{Idempotency, Outcome};
 use holdfast_state::log::{Command, ReplayReads};
-use holdfast_tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_STOPPED_LOCKS};
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -46,28 +45,23 @@ impl Attempt {
         claim: Option<&str>,
         is_managed: bool,
         mut idempotency: Option<Idempotency>,
-    ) -> Result<Self, Failure> {
-        let level = app.store.local().view.format_level()?;
-        let command = if level < FORMAT_LEVEL_CLAIMS {
-            Command::Lock(lock)
-        } else {
-            let id = |id: &[u8]| claim_id(&lock.key.namespace, &lock.key.name, id);
-            let claim = match (claim, &idempotency) {
-                (Some(claim), _) => {
-                    idempotency = None;
-                    id(claim.as_bytes())
-                }
-                (None, Some(Idempotency { key, body_digest })) => id(&[key.as_bytes(), body_digest].join(&0)),
-                (None, None) => rand::random(),
-            };
-            let attempt = rand::random();
-            if is_managed && level >= FORMAT_LEVEL_STOPPED_LOCKS {
-                Command::ClaimManaged { lock, claim, attempt }
-            } else {
-                Command::Claim { lock, claim, attempt }
+    ) -> Self {
+        let id = |id: &[u8]| claim_id(&lock.key.namespace, &lock.key.name, id);
+        let claim = match (claim, &idempotency) {
+            (Some(claim), _) => {
+                idempotency = None;
+                id(claim.as_bytes())
             }
+            (None, Some(Idempotency { key, body_digest })) => id(&[key.as_bytes(), body_digest].join(&0)),
+            (None, None) => rand::random(),
         };
-        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, slots })
+        let attempt = rand::random();
+        let command = if is_managed {
+            Command::ClaimManaged { lock, claim, attempt }
+        } else {
+            Command::Claim { lock, claim, attempt }
+        };
+        Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, slots }
     }
 
     pub async fn propose(&mut self) -> Result<Answer, Failure> {

@@ -100,7 +100,7 @@ impl Store {
             lease,
             terminated_keep_ms: 1,
             key_events_kept: 1,
-            format_level: 2,
+            format_level: holdfast_tables::codec::FORMAT_LEVEL_MAX,
             admin_digest: None,
             max_ttl_ms: None,
         };

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::http::args::{Clients, Write, id_header};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_1, Operation, Route};
+use crate::http::operation::{Operation, Route};
 use crate::http::responses::{Replayable, update};
 use crate::http::waited::Waited;
 use crate::reporting::metrics::HolderKind;
@@ -29,7 +29,6 @@ use holdfast_keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_tables::ClusterRecord;
-use holdfast_tables::codec::FORMAT_LEVEL_CLAIMS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -49,14 +48,13 @@ pub fn routes() -> Vec<Route> {
             .header(
                 CLAIM_HEADER,
                 matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX),
-                "A random id, shared by all attempts of one request and never reused. It replaces the `Idempotency-Key` from \
-                 format level 2 on, and is stored only while the key is held.",
+                "A random id, shared by all attempts of one request and never reused. It replaces the `Idempotency-Key`, \
+                 and is stored only while the key is held.",
             )
             .header(
                 MANAGED_HEADER,
                 words(&["true"]),
-                "Marks a lock whose program releases it by itself. From format level 6 on, `holdfast lock release` then \
-                 refuses it.",
+                "Marks a lock whose program releases it by itself. `holdfast lock release` then refuses it.",
             )
             .waits()
             .body::<AcquireLock>()
@@ -83,7 +81,6 @@ pub fn routes() -> Vec<Route> {
             .about("Frees the key if the claim holds it, and rejects later attempts with the same claim.")
             .body::<WithdrawClaim>()
             .answers::<ReleaseResult>("`updated` indicates whether the claim was holding the key.")
-            .refuses(409, LEVEL_1)
             .serve(Users::Connectors, withdraw),
     ]
 }
@@ -125,7 +122,7 @@ async fn acquire(
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster, level)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
-    let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), is_managed, write.idempotency)?;
+    let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), is_managed, write.idempotency);
     tokio::select! {
         lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
@@ -301,7 +298,6 @@ async fn withdraw(State(app): State<App>, caller: Caller, write: Write) -> Relea
     let WithdrawClaim { name, namespace, claim } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
-    app.require_level(FORMAT_LEVEL_CLAIMS).await?;
     let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
     free(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
 }

@@ -18,7 +18,6 @@ use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
 use holdfast_keys::{LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, RenewalPlan};
-use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ROUNDS;
 use std::collections::BTreeMap;
 
 /// How many locks of other rounds one request renews at a time.
@@ -32,7 +31,6 @@ pub fn route() -> Route {
         )
         .body::<RenewLocks>()
         .answers::<RenewedLocks>("The outcome for each key. Deadlines are measured from when this request was sent.")
-        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 5. Renew each key by itself.")
         .serve(Users::Connectors, renew_round)
 }
 
@@ -46,7 +44,6 @@ async fn renew_round(
     check(&request)?;
     let RenewLocks { round, namespace, mut keys } = request;
     caller.check_namespace(&namespace)?;
-    app.require_level(FORMAT_LEVEL_LOCK_ROUNDS).await?;
     let formed = app.cluster().await?.lease;
     let client = LockClient { id: claim_id(&namespace, "", round.as_bytes()), namespace };
     // A lock that is named many times must not cost many entries.

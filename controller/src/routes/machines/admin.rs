@@ -39,7 +39,6 @@ pub fn routes() -> Vec<Route> {
             .in_path("name", name(), "The token's name.")
             .answers::<DrainResult>("No more machines join with it. Those that have joined stay.")
             .refuses(404, "`NotFound`: there is no such token.")
-            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 3.")
             .serve(Users::Admins, revoke_token),
         Operation::get("/ctrl/machines", "listMachines", "List the machines that have joined")
             .reads()
@@ -48,11 +47,7 @@ pub fn routes() -> Vec<Route> {
         Operation::delete("/ctrl/machines/{name}", "removeMachine", "Remove a machine")
             .in_path("name", name(), "The machine's name.")
             .may_accept_loss()
-            .query(
-                "stolen",
-                of_type(Type::Boolean),
-                "Also revoke the key URLs that its tokens have issued. Below format level 4 they always are.",
-            )
+            .query("stolen", of_type(Type::Boolean), "Also revoke the key URLs that its tokens have issued.")
             .answers::<DrainResult>("Its controller is no member any more, and its tokens are revoked.")
             .refuses(404, "`NotFound`: there is no such machine.")
             .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
@@ -64,7 +59,6 @@ pub fn routes() -> Vec<Route> {
         )
         .in_path("name", name(), "The name that it had. A present machine of that name is not affected.")
         .answers::<DrainResult>(UPDATED)
-        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 4.")
         .serve(Users::Admins, revoke_key_urls),
     ]
 }

@@ -23,7 +23,6 @@ use holdfast_raft_store::{MemberChange, MemberStatus};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::log::Command;
 use holdfast_state::machines::{JoinTokenRecord, MachineCommand, MachineRecord};
-use holdfast_tables::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use std::path::Path;
 
 const NO_AUTHORITY: &str =
@@ -104,8 +103,7 @@ async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal
         )
         .await?;
     }
-    let keeps_urls = !how.is_stolen && app.store.local().view.format_level()? >= FORMAT_LEVEL_RETIRED_ISSUERS;
     let command =
-        if keeps_urls { MachineCommand::Retire { digest } } else { MachineCommand::Remove { digest } };
+        if how.is_stolen { MachineCommand::Remove { digest } } else { MachineCommand::Retire { digest } };
     propose(app, command).await.map(drop)
 }

@@ -23,10 +23,6 @@ use utoipa::openapi::schema::AdditionalProperties;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Info, OpenApi, Paths, Ref, RefOr, Schema, Tag, Type};
 
-/// Further names that schemas had in version 0.3. Generated clients may use them.
-const SCHEMA_ALIASES: [(&str, &str); 3] =
-    [("Connected", "ConnectResponse"), ("ClusterView", "ClusterInfo"), ("InitOptions", "InitCluster")];
-
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/ctrl/openapi.json", "getOpenApi", "Get the OpenAPI document")
@@ -107,9 +103,6 @@ fn document() -> OpenApi {
         for route in routes {
             route.describe(&mut paths, &mut components, tag);
         }
-    }
-    for (alias, name) in SCHEMA_ALIASES {
-        components.schemas.insert(alias.to_owned(), Ref::from_schema_name(name).into());
     }
     if let Some(RefOr::T(Schema::Object(codes))) = components.schemas.get_mut(ApiErrorKind::name().as_ref()) {
         codes.enum_values.get_or_insert_default().push(FILES_UNAVAILABLE.into());

@@ -19,15 +19,13 @@ use holdfast_state::backends::DroneRecord;
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CodeAction, CodeReads, FileReads};
 use holdfast_state::templates::{Template, TemplateReads};
-use holdfast_tables::codec::FORMAT_LEVEL_CODE;
 use holdfast_tables::{ReadState, View};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 pub(super) const UNAVAILABLE: &str =
     "`NoLeader`, `Overloaded`. `FilesUnavailable`: the store cannot be used.";
-pub(super) const FENCED: &str =
-    "`NotHolder`: the upload is over. `ChangeUnsafe`: the format level is below 5.";
+pub(super) const FENCED: &str = "`NotHolder`: the upload is over.";
 
 pub fn routes() -> Vec<Route> {
     let post = |path, id, summary| Operation::post(path, id, summary).of_template();
@@ -121,7 +119,6 @@ async fn begin(
 ) -> Result<Json<CodeUpload>, Failure> {
     check_name("name", &name)?;
     let (template, _) = parse(&write.body, &app.settings)?;
-    app.require_level(FORMAT_LEVEL_CODE).await?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let before = view.files(&code_key(&name))?.unwrap_or_default();
     let drones = drones::matching(&app, &template).await?;
@@ -149,7 +146,6 @@ async fn commit(
     if save.kind != SaveKind::Import {
         return Err(Failure::invalid("save.kind", "must be import"));
     }
-    app.require_level(FORMAT_LEVEL_CODE).await?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let store = view.files(&code_key(&name))?.ok_or_else(fenced)?.store;
     code::propose(&app, &name, (store.as_str(), save.id.generation.epoch), CodeAction::Commit(save)).await?;

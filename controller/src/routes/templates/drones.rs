@@ -11,8 +11,8 @@ use holdfast_state::templates::Template;
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
 const HEARD_MS_MAX: u64 = 60_000;
 
-pub const NO_DRONE_FOR_CODE: &str = "no connected drone with its cluster, pool, labels and runtime is of \
-    version 0.6 or later and has a --files-store for its code";
+pub const NO_DRONE_FOR_CODE: &str = "no connected drone with its cluster, pool, labels and runtime mounts code \
+    and has a --files-store for it";
 
 /// The connected drones that have a template's cluster, pool, labels and runtime.
 pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>, Failure> {
@@ -64,8 +64,8 @@ pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'stat
         None if drones.is_empty() => None,
         None => Some("it has `files`, and no drone with its cluster, pool and labels has a --files-store"),
         Some(newest) => (newest < needed).then_some(
-            "its `files` have limits, `exclude` or `\"save\": \"always\"`, and the drones with its cluster, pool and labels are older \
-             than version 0.5; upgrade the drones",
+            "its `files` have limits, `exclude` or `\"save\": \"always\"`, and no drone with its cluster, pool and labels reads \
+             format 2 of saves; upgrade the drones",
         ),
     }
 }

@@ -127,7 +127,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     Ok((template, code.map_or(unset_code, WantedCode::Save)))
 }
 
-/// Refuses a key domain under a cluster's name, where older proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
+/// Refuses a key domain under a cluster's name, where Plane's proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
 /// are the only ones that need no DNS, and are allowed for trials.
 fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
     let domain = host_name(domain);
@@ -201,16 +201,11 @@ impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
         let (template, code) = parse(body, &app.settings)?;
-        if let Some(files) = &template.launch.options().files {
-            crate::files::settings::require_level(app, files).await?;
-        }
-        app.require_level(template.required_level()).await?;
         let view = app.read(Consistency::Linearizable).await?.view;
-        let mut template = code.add_to(template, &view, name)?;
+        let template = code.add_to(template, &view, name)?;
         let code_store = view.code_store(&template.launch)?;
         let ceiling_ms = view.cluster()?.map_or(u64::MAX, |cluster| cluster.ceiling_ms());
         let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
-        template.launch = template.launch.for_level(view.format_level()?);
         let own_app = app.clone();
         let name = name.to_owned();
         let template =
@@ -287,18 +282,13 @@ pub fn routes() -> Vec<Route> {
             .answers::<StoredTemplate>("New backends get this version. Running ones keep theirs.")
             .recorded()
             .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
-            .refuses(
-                409,
-                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`, `allow`, `allowed_origins` and \
-                 `namespaces`, or below 5 for `egress`.",
-            )
             .serve(Users::Admins, put),
         Operation::delete(ONE, "deleteTemplate", "Delete a template")
             .of_template()
             .answers::<DrainResult>("Its key URLs are invalidated. Its backends keep running.")
             .recorded()
             .refuses(404, NO_TEMPLATE)
-            .refuses(409, "`ChangeUnsafe`: kept keys reference it, or the cluster is at format level 1.")
+            .refuses(409, "`ChangeUnsafe`: kept keys reference it.")
             .serve(Users::Admins, delete),
     ]
 }

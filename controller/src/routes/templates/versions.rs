@@ -7,7 +7,7 @@ use crate::health::key_status::shown_pin;
 use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, Updated, update};
 use crate::routes::templates::{Draft, shown};
 use axum::Json;
@@ -26,9 +26,6 @@ use holdfast_state::log::Command;
 use holdfast_state::templates::{
     KeyVersionReads, TemplateReads, TemplateVersion, VersionReads, VersionState,
 };
-use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
-
-const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
 
 pub fn routes() -> Vec<Route> {
     const TRIAL: &str = "/ctrl/templates/{name}/trial";
@@ -42,7 +39,6 @@ pub fn routes() -> Vec<Route> {
         .reads()
         .answers::<TemplateHistory>("Its last versions, any trial, and the keys that are pinned.")
         .refuses(404, NO_TEMPLATE)
-        .refuses(409, LEVEL_2)
         .checks_templates()
         .serve(Users::Readers, history),
         Operation::post(
@@ -54,7 +50,6 @@ pub fn routes() -> Vec<Route> {
         .body::<TemplateConfig>()
         .answers::<CheckedTemplate>("It is valid.")
         .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
-        .refuses(409, LEVEL_1)
         .serve(Users::Admins, check),
         Operation::post(TRIAL, "startTrial", "Try a new version on one key")
             .of_template()
@@ -65,13 +60,11 @@ pub fn routes() -> Vec<Route> {
             .recorded()
             .refuses(400, "`InvalidRequest`, also if no connected drone could take it; `NoClusterProvided`.")
             .refuses(404, NO_TEMPLATE)
-            .refuses(409, LEVEL_2)
             .serve(Users::Admins, start_trial),
         Operation::delete(TRIAL, "withdrawTrial", "Withdraw the version on trial")
             .of_template()
             .answers::<DrainResult>(UPDATED)
             .recorded()
-            .refuses(409, LEVEL_2)
             .serve(Users::Admins, withdraw_trial),
         Operation::post(
             "/ctrl/templates/{name}/rollback",
@@ -83,7 +76,7 @@ pub fn routes() -> Vec<Route> {
         .answers::<TemplateInfo>("A new version with the earlier content. Running backends keep theirs.")
         .recorded()
         .refuses(404, "`NotFound`: there is no such template or version.")
-        .refuses(409, "`ChangeUnsafe`: `from` is not current, or the cluster is below format level 3.")
+        .refuses(409, "`ChangeUnsafe`: `from` is not current.")
         .serve(Users::Admins, roll_back),
         Operation::post(
             "/ctrl/templates/{name}/unpin",
@@ -98,7 +91,6 @@ pub fn routes() -> Vec<Route> {
         )
         .recorded()
         .refuses(404, NO_TEMPLATE)
-        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 6.")
         .serve(Users::Admins, unpin),
     ]
 }
@@ -111,7 +103,6 @@ async fn history(
 ) -> Result<Json<TemplateHistory>, Failure> {
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
-    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     let view = app.read(query.consistency()?).await?.view;
     // The view is live. Read the trial first, so that if it has ended, the versions have its verdict and
     // include the current one.
@@ -167,7 +158,6 @@ async fn start_trial(
     let TrialRequest { spawn_config, key, .. } = write.json()?;
     key.iter().try_for_each(|key| key.check())?;
     let draft = Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?;
-    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     if let Some(reason) = never_fits(&draft.template, &draft.drones).or_else(|| draft.lacks_code_store()) {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
     }
@@ -197,7 +187,6 @@ async fn unpin(State(app): State<App>, PathArgs(name): PathArgs<String>, write: 
     check_name("name", &name)?;
     let UnpinRequest { key, .. } = write.json()?;
     key.check()?;
-    app.require_level(FORMAT_LEVEL_KEY_VERSIONS).await?;
     update(&app, Command::UnpinKey { template: name, key }, write).await
 }
 
@@ -234,14 +223,13 @@ async fn roll_back(
 ) -> Result<Replayable<Json<TemplateInfo>>, Failure> {
     check_name("name", &name)?;
     let RollbackRequest { to, from, cause, spare_keys, .. } = write.optional_json()?;
-    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
     // It is proposed without a target too, so that a retry gets the recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
-    let command = if spare_keys && view.format_level()? >= FORMAT_LEVEL_KEY_VERSIONS {
+    let command = if spare_keys {
         Command::RollBackSparingKeys { name: name.clone(), from, to: to.unwrap_or(0), cause }
     } else {
         Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause }

@@ -1,5 +1,4 @@
-//! Alarms, which start a key at a time of day: the bodies of their routes, and their messages on the drone socket. All need format
-//! level 3.
+//! Alarms, which start a key at a time of day: the bodies of their routes, and their messages on the drone socket.
 
 use crate::schemas;
 use holdfast_types::builders;

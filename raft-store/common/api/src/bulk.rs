@@ -3,7 +3,6 @@
 //!
 //! A message is plain JSON if its payload fits in [`CHUNK_BYTES_MAX`]. Otherwise the JSON has an empty
 //! payload, and is followed by a zero byte, the payload's length in four big-endian bytes, and the payload.
-//! Version 0.5 reads only plain JSON, so larger payloads need format level 5.
 
 use crate::code::{CodeJob, CodeReply};
 use crate::drone::{MessageFromDrone, MessageToDrone};
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_version_0_5_can_carry_stays_json() {
+    fn a_payload_of_one_chunk_stays_json() {
         let message = reply(CHUNK_BYTES_MAX);
         assert_eq!(serde_json::to_vec(&message).unwrap(), encode(message).unwrap());
     }

@@ -1,4 +1,4 @@
-//! The bodies of `/ctrl/certificates` and `/ctrl/acme`. Changes need format level 5.
+//! The bodies of `/ctrl/certificates` and `/ctrl/acme`.
 
 use holdfast_types::names::{check_subdomain, check_text};
 use holdfast_types::{FieldError, SecretText, builders};
@@ -138,7 +138,7 @@ pub struct CertificateInfo {
     /// Why the last attempt has failed, in the CA's own words if the CA has refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What is wrong with the name's DNS records, although it has an ordered certificate. Needs format level 6.
+    /// What is wrong with the name's DNS records, although it has an ordered certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_problem: Option<String>,
 }

@@ -1,5 +1,4 @@
-//! A template's code: the bodies of `/ctrl/templates/{name}/code`, and the jobs of drones. All need format
-//! level 5.
+//! A template's code: the bodies of `/ctrl/templates/{name}/code`, and the jobs of drones.
 
 use crate::exec::base64;
 use crate::files_socket::FilesFailure;

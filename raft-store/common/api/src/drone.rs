@@ -140,8 +140,7 @@ pub struct ControllerHandshake {
     /// Ours: a proxy that has asked gets [`crate::proxy::MessageToProxy::Certificates`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
-    /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action. Below format
-    /// level 5 this is false, and the message comes once the level is raised.
+    /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
@@ -327,7 +326,7 @@ pub struct ReadLogs {
     pub tail: usize,
     /// Send what comes later too, until the backend has ended.
     pub follow: bool,
-    /// What to read instead. `backend` is then empty, so a drone of version 0.5 responds with a problem.
+    /// What to read instead. `backend` is then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Box<TextSource>>,
 }

@@ -99,11 +99,6 @@ impl ExecRequest {
         with_timeout_ms(timeout_ms: u64) = Some(timeout_ms);
     }
 
-    /// Whether it has a field that version 0.5 does not know.
-    pub fn has_options(&self) -> bool {
-        self.cwd.is_some() || !self.env.is_empty() || self.timeout_ms.is_some()
-    }
-
     /// The size of the command, its directory and its variables together.
     pub fn size_bytes(&self) -> usize {
         let texts = self.command.iter().chain(&self.cwd).chain(self.env.keys()).chain(self.env.values());
@@ -232,7 +227,7 @@ pub struct ExecQuery {
     pub id: String,
     /// What to do.
     pub action: ExecAction,
-    /// Whether the drone may respond in [`crate::bulk`], or offer that for input. Older drones ignore it.
+    /// Whether the drone may respond in [`crate::bulk`], or offer that for input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bulk: bool,
     /// For the controller that has the drone's session, which does not pass it on.
@@ -260,7 +255,7 @@ pub enum ExecAction {
     Output(u64),
     /// Ends it with its children if it still runs, and forgets it.
     Close,
-    /// As `Close`, but spares no process that ignores SIGHUP. Only for a drone with `exec_options`.
+    /// As `Close`, but spares no process that ignores SIGHUP.
     Kill,
 }
 

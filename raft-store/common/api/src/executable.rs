@@ -97,8 +97,7 @@ pub struct DockerExecutable {
     #[serde(default)]
     pub network_name: Option<String>,
     /// Whether the engine's init runs as process 1, to reap orphans and pass signals on. By default it does
-    /// only if the image's command is `sleep` or `tail -f /dev/null`. Drones of version 0.5 or older ignore
-    /// it.
+    /// only if the image's command is `sleep` or `tail -f /dev/null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
     /// Not supported. A stored template may have it, which a drone with `--backend-user` refuses.

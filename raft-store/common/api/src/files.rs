@@ -95,7 +95,7 @@ pub struct FilesInfo {
     /// The template of the last backend that had them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Which version of the key's template its last saves belong to, oldest first. Needs format level 6.
+    /// Which version of the key's template its last saves belong to, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<FilesVersion>,
 }
@@ -175,15 +175,14 @@ pub struct FilesRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
     /// The name of a save: for `save` the one to give, for `restore` in place of `save`, and required for
-    /// `forget`. It has up to 64 letters, digits, `.`, `_` and `-`. Needs format level 4.
+    /// `forget`. It has up to 64 letters, digits, `.`, `_` and `-`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
-    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339. Needs
-    /// format level 4.
+    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     /// For `restore` and `import`: first terminate the key's backend and wait for its final save. Starts wait
-    /// meanwhile. Needs format level 4, and 6 for `import`.
+    /// meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
 }

@@ -1,4 +1,4 @@
-//! The age and the result of backups: the bodies of `/ctrl/files/backups`, which needs format level 5.
+//! The age and the result of backups: the bodies of `/ctrl/files/backups`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -59,7 +59,7 @@ pub struct BackupList {
 pub struct BackupStatus {
     /// The URL of the store that they are written to.
     pub target: String,
-    /// Whether it is the target of `holdfast init --files-backup`. Controllers before 0.7 do not say.
+    /// Whether it is the target of `holdfast init --files-backup`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scheduled: bool,
     /// Whether any run has succeeded.

@@ -1,4 +1,4 @@
-//! Bodies below `/ctrl/files` for the built-in store and for moves between stores. They need format level 4.
+//! Bodies below `/ctrl/files` for the built-in store and for moves between stores.
 
 use holdfast_types::files::{Save, SaveId};
 use serde::{Deserialize, Serialize};
@@ -47,8 +47,7 @@ pub struct CopyStatus {
     /// Whether it is reading all its objects for `holdfast files verify`.
     #[serde(default)]
     pub verifying: bool,
-    /// The number of damaged objects that it has repaired since its controller started; 0 below format level
-    /// 5.
+    /// The number of damaged objects that it has repaired since its controller started.
     #[serde(default)]
     pub repaired_objects: u64,
     /// Why it takes no saves, in human-readable form. If the controller does not respond, all numbers are 0.

@@ -162,7 +162,7 @@ pub enum FilesJob {
         save: SaveId,
     },
     /// Before a take-over of the built-in store, upload the closed working copies that are newer than its
-    /// saves. Drones of version 0.5 do not respond to this job.
+    /// saves.
     Rescue {},
 }
 
@@ -178,7 +178,7 @@ pub enum FilesFailure {
     /// The request may or may not have taken effect. Another attempt, or another drone, may succeed.
     #[error("{0}")]
     Failed(String),
-    /// Another attempt would fail too: the format level is too low, or a limit is reached.
+    /// Another attempt would fail too: for example, a limit is reached.
     #[error("{0}")]
     Refused(String),
 }

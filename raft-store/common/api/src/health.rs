@@ -76,7 +76,6 @@ pub enum FindingKind {
     // Notes.
     AlarmsOverdue,
     FilesHomeGone,
-    MachinesUnchecked,
     // Of backups. The last one is a note.
     BackupFailed,
     BackupOverdue,
@@ -118,7 +117,7 @@ pub struct Finding {
     /// What to do about it, unless the message says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The id of the member, if it is about a single one. Controllers of version 0.4 omit it.
+    /// The id of the member, if it is about a single one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<u64>,
 }

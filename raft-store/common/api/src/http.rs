@@ -247,7 +247,7 @@ pub struct KeyInfo {
     pub expires_at: u64,
     /// Cluster time until `expires_at` in milliseconds, negative once it has passed.
     pub expires_in_ms: i64,
-    /// How long each renewal holds the key, in milliseconds of cluster time. Controllers of version 0.2 omit it for backends.
+    /// How long each renewal holds the key, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// The template that the backend was started from.
@@ -295,12 +295,12 @@ pub struct KeyStatus {
     /// Its alarm, whether that is waiting or due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<AlarmInfo>,
-    /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
+    /// Number of consecutive most recent backends that exited or failed soon after their start.
     pub crashes: u32,
     /// Set if it keeps another version than its template's current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<crate::files::PinnedKey>,
-    /// Its last ten backends that are on record, newest first. Below format level 3, only its holder or a failed start.
+    /// Its last ten backends that are on record, newest first.
     pub backends: Vec<BackendInfo>,
 }
 
@@ -433,7 +433,7 @@ pub struct DroneInfo {
     pub clock_error_ppm: Option<i32>,
     /// Version reported in its handshake.
     pub version: String,
-    /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`; absent from controllers of version 0.3.
+    /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// Why backends would not work on it. It then gets one only if no other drone can take it. A problem with its store affects
@@ -452,7 +452,7 @@ pub struct DroneInfo {
     /// Whether it measures memory pressure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub short_of_memory: bool,
-    /// Whether it runs with `--isolate-backends`. Known from format level 5 on.
+    /// Whether it runs with `--isolate-backends`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
     /// Number of keys whose backends have ended on it, and whose files it has still to save; absent if it has no store for files.

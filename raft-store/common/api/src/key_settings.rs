@@ -1,4 +1,4 @@
-//! Bodies for a key's variables and host names, and for the list of all keys. Changes need format level 4.
+//! Bodies for a key's variables and host names, and for the list of all keys.
 
 use crate::alarms::AlarmInfo;
 use crate::certificates::CertificateInfo;

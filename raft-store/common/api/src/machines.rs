@@ -147,7 +147,7 @@ pub struct MachineInfo {
 pub struct MachineReport {
     /// The version of the shared settings that it has written.
     pub settings: SettingsVersion,
-    /// Says which of the shared settings its version knows: 0 up to version 0.5, and 1 with `isolation`.
+    /// Says which of the shared settings its version knows. It grows with each release that adds one.
     pub settings_level: u32,
     /// Whether its programs use those settings.
     pub is_applied: bool,
@@ -402,7 +402,7 @@ pub struct Joined {
     pub settings: SharedSettings,
     /// Certificates of the proxies' CAs, in PEM. The first one signs.
     pub proxy_ca: String,
-    /// The same for the API. Controllers of version 0.4 omit it.
+    /// The same for the API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_ca: Option<String>,
     /// Only for a controller, which signs its own certificates and admits other machines.

@@ -71,7 +71,7 @@ pub struct ArchivedBackend {
 pub struct KeyOutputs {
     /// The last 1,024, oldest first.
     pub outputs: Vec<KeyOutput>,
-    /// How many drones could not be searched: they are down, busy, or of version 0.5 or older.
+    /// How many drones could not be searched: they are down, busy, or Plane's.
     pub unsearched_drones: usize,
 }
 

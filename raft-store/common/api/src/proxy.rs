@@ -134,7 +134,7 @@ pub enum MessageToProxy {
         token: String,
         /// `null` if the token is unknown or revoked, or if its backend is ending or has ended.
         route_info: Option<Box<RouteInfo>>,
-        /// Ours: why `route_info` is `null`. Older controllers do not say.
+        /// Ours: why `route_info` is `null`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<NoRoute>,
     },
@@ -163,8 +163,7 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
-    /// Ours: why a [`crate::key_url::Question`] has no response yet. Sent when the reason changes and when the question is repeated,
-    /// but not to proxies of version 0.3.
+    /// Ours: why a [`crate::key_url::Question`] has no response yet. Sent when the reason changes and when the question is repeated.
     KeyWaits {
         /// Repeats the question.
         token: String,
@@ -245,7 +244,7 @@ pub struct RouteInfo {
     pub holder: Option<TokenHolder>,
 }
 
-/// Why a connection token or a key URL has no route. Proxies of 0.3 know only the reasons up to `Failing`.
+/// Why a connection token or a key URL has no route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoRoute {

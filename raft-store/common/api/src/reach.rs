@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct Reach {
     /// Sorted by kind, cluster and name.
     pub programs: Vec<ProgramReach>,
-    /// Members that did not respond, or are of version 0.5. Their drones and proxies are not listed.
+    /// Members that did not respond. Their drones and proxies are not listed.
     pub unasked: Vec<u64>,
 }
 

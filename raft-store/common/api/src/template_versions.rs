@@ -1,4 +1,4 @@
-//! Bodies for a template's versions: its history, trials and rollbacks. They need format level 3.
+//! Bodies for a template's versions: its history, trials and rollbacks.
 
 use crate::files::PinnedKey;
 use crate::templates::TemplateInfo;
@@ -57,7 +57,7 @@ pub struct TemplateHistory {
     /// The trial that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialInfo>,
-    /// The first 1,000 keys that keep another version than the current one. Needs format level 6.
+    /// The first 1,000 keys that keep another version than the current one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_keys: Vec<PinnedKey>,
 }
@@ -102,10 +102,10 @@ pub struct TemplateVersionInfo {
     pub version: u64,
     /// What became of it.
     pub state: TemplateVersionState,
-    /// Cluster time in milliseconds. Absent if it was stored below format level 3.
+    /// Cluster time in milliseconds. Absent if it was stored before the cluster kept a history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_ms: Option<u64>,
-    /// It was released without a trial, and no backend has worked with its content yet. Needs format level 6.
+    /// It was released without a trial, and no backend has worked with its content yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unproven: bool,
     /// Why it has failed, or why its first start has while no other has worked. Absent if the token is restricted to one namespace.
@@ -186,7 +186,7 @@ pub struct RollbackRequest {
     /// Marks the current version as failed, for this reason. It is cut to 512 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// Keys with files that have served with a later version keep it. Ignored below format level 6.
+    /// Keys with files that have served with a later version keep it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spare_keys: bool,
 }

@@ -1,4 +1,4 @@
-//! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
+//! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs.
 
 use crate::http::SpawnConfig;
 use crate::key_settings::check_variable;
@@ -31,23 +31,23 @@ pub struct TemplateConfig {
     /// `--default-key-domain`. It must not be under a cluster's name.
     pub key_domain: Option<String>,
     /// Exact origins, such as `https://app.example.com`, whose pages may frame and call the template's key
-    /// URLs. None may be under a key domain or a cluster's name. Needs format level 3.
+    /// URLs. None may be under a key domain or a cluster's name.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
-    /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
+    /// The only namespaces for whose keys the template exists; by default all.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
     /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
-    /// template. It needs `files`, and format level 4.
+    /// template. It needs `files`.
     pub checkpoints: Option<bool>,
     /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in
-    /// `env`. Needs format level 4.
+    /// `env`.
     #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
     pub key_env: Option<Vec<String>>,
-    /// Whether `connect` tokens may add and remove host names for its keys. Needs format level 4.
+    /// Whether `connect` tokens may add and remove host names for its keys.
     pub hosts: Option<bool>,
     /// The id of code that was uploaded for this template. If the field is absent the current code is kept,
-    /// and `null` removes it. Needs format level 5.
+    /// and `null` removes it.
     #[serde(default, deserialize_with = "crate::code::read_id")]
     #[schema(value_type = Option<String>)]
     pub code: Option<SaveId>,
@@ -246,7 +246,7 @@ pub struct RevokeKeyTokens {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Also closes the WebSockets and streams that were opened with these tokens. Needs format level 3.
+    /// Also closes the WebSockets and streams that were opened with these tokens.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub close_connections: bool,
 }
@@ -292,7 +292,7 @@ pub struct KeptKeyInfo {
     /// Why it is not running, in human-readable form. Absent if a ready backend or a program holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
+    /// Number of consecutive most recent backends that exited or failed soon after their start.
     #[serde(default)]
     pub crashes: u32,
     /// Whether it is kept only because its alarm is due.

@@ -100,7 +100,7 @@ impl KeyEventKind {
 pub const FILES_RESUMED: &str = "files_resumed";
 
 /// A watch event: a key has gone on from its last save, since the drone with its unsaved files was lost. Only a watch with
-/// `files=true` gets it, because released clients fail on a type that they do not know.
+/// `files=true` gets it, because other clients may fail on a type that they do not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesResumed {

@@ -89,11 +89,11 @@ async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_contr
     assert!(said.contains("replaces the current code"), "{said}");
     put(&site, "two").await;
 
-    // This is the request of version 0.5, which would have copied only the last upload.
+    // Without `code=true`, the caller may have copied only the last upload.
     let keys = json!([{"namespace": CODE_NAMESPACE, "name": TEMPLATE}]);
     let body = json!({"from": s3.url(), "to": STORE, "epoch": 2, "keys": keys});
     let refusal = site.cluster.http.post(&format!("{}/ctrl/files/move", site.url()), &body).await;
-    assert!(refusal.status == 400 && refusal.text.contains("version 0.6"), "{refusal:?}");
+    assert!(refusal.status == 400 && refusal.text.contains("code=true"), "{refusal:?}");
     switch(&mut site, &s3, STORE).await;
     site.steer(0).await;
     assert_eq!(release_of_a_new_key(&site, "a").await, "two");

@@ -60,7 +60,7 @@ pub struct ClusterInfo {
     /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_leader: Option<NoLeaderReason>,
-    /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed, and from controllers of version 0.2.
+    /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
     /// The state from which this cluster was restored; absent if it was not, and from controllers before

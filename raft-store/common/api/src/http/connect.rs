@@ -45,12 +45,12 @@ pub struct ConnectRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
-    /// Ours: how long the connection token is valid, in milliseconds; by default an hour. A longer lifetime needs format level 2.
+    /// Ours: how long the connection token is valid, in milliseconds; by default an hour.
     /// Rejected if the backend has a static token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
     pub token_ttl_ms: Option<u64>,
-    /// Ours: the template to start if the key is free, in place of `spawn_config`. Needs format level 2.
+    /// Ours: the template to start if the key is free, in place of `spawn_config`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::TemplateName>)]
     pub template: Option<String>,
@@ -107,20 +107,6 @@ impl ConnectRequest {
     pub fn capped_wait_ms(&self) -> u64 {
         self.wait_ms.unwrap_or(WAIT_MS_DEFAULT).min(WAIT_MS_MAX)
     }
-
-    /// The name of a field that is set, and that controllers of version 0.2 ignore.
-    pub fn field_unknown_to_0_2(&self) -> Option<&'static str> {
-        let spawn = self.spawn_config.as_ref();
-        [
-            ("spawn_config.ttl_ms", spawn.is_some_and(|spawn| spawn.ttl_ms.is_some())),
-            ("spawn_config.live", spawn.is_some_and(|spawn| spawn.live.is_some())),
-            ("template", self.template.is_some()),
-            ("key_url_ttl_ms", self.key_url_ttl_ms.is_some()),
-            ("token_ttl_ms", self.token_ttl_ms.is_some()),
-        ]
-        .into_iter()
-        .find_map(|(field, is_set)| is_set.then_some(field))
-    }
 }
 
 /// How to start a backend.
@@ -167,7 +153,7 @@ pub struct SpawnConfig {
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
     /// Ours: how long a requested termination waits for open connections before SIGTERM; by default 10 in
-    /// a template, and otherwise 0. Drones of version 0.5 do not wait. Needs format level 5.
+    /// a template, and otherwise 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub drain_seconds: Option<u32>,
@@ -179,19 +165,18 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
     /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A TTL above the cluster's
-    /// ceiling is lowered to it. Needs format level 2.
+    /// ceiling is lowered to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
-    /// Ours: a ready backend that fails this check is terminated. Drones of version 0.2 ignore it.
+    /// Ours: a ready backend that fails this check is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
     /// Ours: HTTP probes have a host name of the key and the proxy's headers, and without `ready` the backend
-    /// is ready once `GET /` returns a status below 500 other than 400 and 421. Drones of version 0.5 ignore
-    /// it. Needs format level 5.
+    /// is ready once `GET /` returns a status below 500 other than 400 and 421.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
-    /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`. Needs format level 3.
+    /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -199,11 +184,11 @@ pub struct SpawnConfig {
     )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
-    /// Ours: what the backend may ask for on its socket. `alarm` is only for templates. Needs format level 3.
+    /// Ours: what the backend may ask for on its socket. `alarm` is only for templates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
     /// Ours, only for templates: what the backend may connect to. It then starts only on a drone with
-    /// `--isolate-backends`. Needs format level 5.
+    /// `--isolate-backends`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
 }
@@ -324,14 +309,13 @@ pub struct ConnectResponse {
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
-    /// Ours: the TTL of the key in milliseconds, as set by the connect request that started the backend. Controllers of version 0.2
-    /// omit it, and ignore `ttl_ms`, `live` and `token_ttl_ms` in a request.
+    /// Ours: the TTL of the key in milliseconds, as set by the connect request that started the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// Ours: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_expires_at_ms: Option<u64>,
-    /// Ours: echoes the `template` of the request. Controllers of version 0.2 ignore that field, and omit this one.
+    /// Ours: echoes the `template` of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
     /// Ours: a URL that belongs to the key, and starts the template whenever the key is free.
@@ -340,7 +324,7 @@ pub struct ConnectResponse {
     /// Ours: when the key URL expires, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url_expires_at: Option<u64>,
-    /// Ours: set if the backend has the key's files. Controllers before version 0.4 ignore `files` in a request, and omit this.
+    /// Ours: set if the backend has the key's files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesConfig>,
 }
