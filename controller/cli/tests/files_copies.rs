@@ -117,7 +117,7 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
     save(&site, "other", "1-2-1", SaveKind::End, "").await;
     let cluster = controller(&site, IDLE).await;
     let first = site.run(&cluster, &format!("files backup {url} --keep 7d")).await;
-    assert!(stdout(&first).ends_with("1 generation, kept for 7days\n"), "{first:?}");
+    assert!(stdout(&first).ends_with("1 generation, kept for 7d\n"), "{first:?}");
 
     let folder = Folder::Key { namespace: String::new(), name: "k".to_owned() };
     std::fs::remove_dir_all(target.directory().unwrap().join(folder.path())).unwrap();

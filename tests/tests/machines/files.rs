@@ -110,13 +110,13 @@ async fn a_backup_that_begins_afresh_keeps_a_week_without_the_first_machines_set
     one.start();
     wait_status(&one, "files status", &backup).await;
     // The drone claims the store first.
-    wait_status(&one, &format!("files backup {backup} --keep 2d"), "kept for 2days").await;
-    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 2days"));
+    wait_status(&one, &format!("files backup {backup} --keep 2d"), "kept for 2d").await;
+    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 2d"));
 
     fs::remove_dir_all(site.dir.path().join("backup")).unwrap();
     let forgotten = one.cli_command(&format!("files status --forget-backup {backup}")).output().unwrap();
     assert!(String::from_utf8_lossy(&forgotten.stderr).contains("bare mount point"), "{forgotten:?}");
-    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 7days"));
+    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 7d"));
 }
 
 async fn wait_status(machine: &Machine, words: &str, text: &str) {

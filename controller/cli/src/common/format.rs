@@ -7,10 +7,21 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A duration in its two largest units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3days 4h`.
+/// A duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`. `humantime` would print months,
+/// which no flag takes.
 pub(crate) fn duration(ms: u64) -> String {
-    let shown = if ms < 1_000 { Duration::from_millis(ms) } else { Duration::from_secs(ms / 1_000) };
-    Vec::from_iter(humantime::format_duration(shown).to_string().split(' ').take(2)).join(" ")
+    let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
+        0 => format!("{big}{big_unit}"),
+        _ => format!("{big}{big_unit} {small}{small_unit}"),
+    };
+    let seconds = ms / 1_000;
+    match seconds {
+        0 => format!("{ms}ms"),
+        1..60 => format!("{seconds}s"),
+        60..3_600 => two(seconds / 60, "m", seconds % 60, "s"),
+        3_600..86_400 => two(seconds / 3_600, "h", seconds / 60 % 60, "m"),
+        _ => two(seconds / 86_400, "d", seconds / 3_600 % 24, "h"),
+    }
 }
 
 /// Time until something expires, or `expired`.
@@ -120,15 +131,15 @@ mod tests {
     #[test]
     fn durations_have_at_most_two_units() {
         for (ms, text) in [
-            (0, "0s"),
+            (0, "0ms"),
             (999, "999ms"),
             (1_000, "1s"),
             (42_999, "42s"),
             (60_000, "1m"),
             (185_000, "3m 5s"),
             (7_800_000, "2h 10m"),
-            (86_400_000, "1day"),
-            (273_661_000, "3days 4h"),
+            (86_400_000, "1d"),
+            (273_661_000, "3d 4h"),
         ] {
             assert_eq!(duration(ms), text);
         }
