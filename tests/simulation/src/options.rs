@@ -32,7 +32,7 @@ pub struct Options {
     /// If the run has files, an operator changes keys' variables, host names and checkpoints, and deletes
     /// keys.
     pub has_key_settings: bool,
-    /// Keys join rounds at the format levels that have them, and requests sometimes leave one out.
+    /// Keys join rounds, and requests sometimes leave one out.
     pub has_rounds: bool,
     /// Two programs hold several locks each, unless the run has a lasting fault or a broken drone.
     pub has_lock_rounds: bool,
@@ -101,10 +101,5 @@ impl Options {
 
     pub(crate) fn store_url(&self) -> &'static str {
         if self.has_built_in_store { CLUSTER_STORE } else { BUCKET_URL }
-    }
-
-    /// Whether the run is at the newest format level, and has no released drones.
-    pub(crate) fn needs_newest_version(&self) -> bool {
-        self.broken_drone.is_some() || self.has_files || self.has_alarms || self.has_joins
     }
 }

@@ -51,7 +51,6 @@ pub struct Counts {
     pub longer: u64,
     pub drone_rounds: RoundCounts,
     pub lock_rounds: RoundCounts,
-    pub lock_rounds_below_level: u64,
     pub locks_of_other_rounds: u64,
     pub locks_prevented: u64,
     pub lost_locks_released: u64,
@@ -96,11 +95,11 @@ pub struct Counts {
     pub copied_saves: u64,
     pub copies_emptied: u64,
     pub voter_changes_with_saves: u64,
-    /// Journals that a released drone could not read.
-    pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
     pub sessions_left: u64,
     pub levels_raised: u64,
+    /// Faults that hit a leader just after it had proposed a raise.
+    pub faults_in_raises: u64,
     pub restores: u64,
     /// Of these, from a backup that was made during a quarantine.
     pub restores_in_quarantine: u64,
@@ -135,6 +134,7 @@ impl Counts {
         self.runs = 1;
         self.early_elections = invariants.early_terms.len() as u64;
         self.simulated_s = crate::runtime::now_ns() / SECOND;
+        self.levels_raised = invariants.serves_only_when_raised.raises;
         self.expired = invariants.keys.expired;
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
@@ -190,7 +190,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 78] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 77] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -228,7 +228,6 @@ impl Counts {
             ("renewed rounds of locks", &mut self.lock_rounds.renewed),
             ("refused rounds of locks", &mut self.lock_rounds.refused),
             ("locks left out of a round", &mut self.lock_rounds.left_out),
-            ("rounds of locks below their format level", &mut self.lock_rounds_below_level),
             ("locks named in another round", &mut self.locks_of_other_rounds),
             ("prevented locks named in a round", &mut self.locks_prevented),
             ("lost locks given back", &mut self.lost_locks_released),
@@ -264,9 +263,9 @@ impl Counts {
             ("saves in the built-in store", &mut self.copied_saves),
             ("copies emptied", &mut self.copies_emptied),
             ("changes of the voters that keep saves", &mut self.voter_changes_with_saves),
-            ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),
+            ("faults during a raise", &mut self.faults_in_raises),
             ("restores", &mut self.restores),
             ("restores during a quarantine", &mut self.restores_in_quarantine),
             ("times everything healed", &mut self.healed),

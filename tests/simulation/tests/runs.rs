@@ -47,7 +47,6 @@ fn all_invariants_hold_in_simulated_clusters() {
         "rounds refused",
         "keys left out of a round",
         "renewed rounds of locks",
-        "backends that a released drone could not adopt",
         "sessions left for an overdue renewal",
         "keys started by the leader",
         "keys started by a key URL",
@@ -88,6 +87,19 @@ fn the_controllers_keep_every_save_while_they_are_replaced() {
         simulate(&["--seeds", "404..408", "--minutes", "4", "--built-in-store", "--faults", faults]);
     assert!(passed, "{printed}");
     assert_has_happened(&printed, "changes of the voters that keep saves");
+}
+
+/// One seed for each level from 1 to 5. A run passes only if every key is served after its faults.
+#[test]
+fn a_cluster_of_an_old_format_level_raises_itself_under_faults_and_serves() {
+    let mut faults = 0;
+    for seed in [3, 7, 11, 15, 19] {
+        let Outcome { result, counts, .. } = run(&Options { minutes: 2, ..Options::new(seed) });
+        assert!(result.is_ok(), "seed {seed}: {result:?}");
+        assert_ne!(counts.levels_raised, 0, "seed {seed}");
+        faults += counts.faults_in_raises;
+    }
+    assert_ne!(faults, 0);
 }
 
 /// The cluster does recover, and everything would heal, so no other invariant notices this.
@@ -163,11 +175,9 @@ fn programs_hold_their_locks_in_rounds_in_simulated_clusters() {
         "renewed rounds of locks",
         "refused rounds of locks",
         "locks left out of a round",
-        "rounds of locks below their format level",
         "locks named in another round",
         "prevented locks named in a round",
         "lost locks given back",
-        "format levels raised",
     ] {
         assert_has_happened(&printed, event);
     }

@@ -1,7 +1,7 @@
 //! A client's connect, as in `controller/src/connect/mod.rs`: it finds the backend of a key, or acquires the
 //! key for a new one.
 
-use super::{Controller, propose, read};
+use super::{Controller, launch, propose, read};
 use crate::dice::Dice;
 use crate::invariants::{Choice, observe};
 use crate::runtime::{SimInstant, SimRuntime, random};
@@ -14,7 +14,6 @@ use holdfast_state::backends::{BackendReads, DroneReads, Spawn, Workload};
 use holdfast_state::entry::{Holder, Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, StartFilesReads, Wanted};
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::files::FilesConfig;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -54,11 +53,8 @@ impl Connect {
         FILES_KEYS.contains(&self.key.as_str()).then(|| FilesConfig::default().with_every_seconds(1))
     }
 
-    /// The program and the memory limit that a command names. Below format level 3 it has neither.
-    fn workload(&self, controller: &Controller) -> (String, u64) {
-        if controller.format_level() < FORMAT_LEVEL_PLACEMENT {
-            return (String::new(), 0);
-        }
+    /// The program and the memory limit that a command names.
+    fn workload(&self) -> (String, u64) {
         ("backend".to_owned(), self.memory_bytes)
     }
 }
@@ -141,7 +137,7 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
     let key = request.key_config();
     let labels = Labels::new();
-    let (program, memory_bytes) = request.workload(controller);
+    let (program, memory_bytes) = request.workload();
     let need = controller.state.read(|view| view.need(&key, Workload::Program(program), None, memory_bytes));
     let mut need = need.expect("the state can be read");
     let refusal = controller.state.read(|view| {
@@ -180,7 +176,7 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<ConnectSt
             }
         }
         let backend = backend_id();
-        let command = command(controller, request, backend.clone(), candidates.clone());
+        let command = command(request, backend.clone(), candidates.clone());
         match propose(controller, command, DEADLINE).await {
             Ok(answer) => match answer.outcome {
                 Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. } => {
@@ -224,8 +220,8 @@ fn done(holder: Holder, spawned: bool, now_ms: u64) -> ConnectState {
     }
 }
 
-fn command(controller: &Controller, request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
-    let (program, memory_bytes) = request.workload(controller);
+fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
+    let (program, memory_bytes) = request.workload();
     Command::Acquire(Box::new(Acquire {
         key: request.key_config(),
         ttl_ms: request.ttl_ms,
@@ -236,7 +232,7 @@ fn command(controller: &Controller, request: &Connect, backend_id: String, candi
             pool: String::new(),
             labels: Labels::new(),
             candidates,
-            launch: controller.launch(request.files()),
+            launch: launch(request.files()),
             lifetime_limit_seconds: request.lifetime_limit_seconds,
             max_idle_seconds: None,
             static_token: None,

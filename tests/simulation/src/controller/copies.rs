@@ -193,7 +193,7 @@ pub async fn follow_saves(controller: Arc<Controller>) {
         let Some((copy, cursor)) = controller.copy_progress() else { continue };
         if controller.copies().voters.knows(copy) {
             catch_up(&controller, copy, cursor).await;
-        } else if controller.state.is_formed() {
+        } else if controller.serves() {
             let _ = propose(&controller, registration(&controller, copy), DEADLINE).await;
         }
     }

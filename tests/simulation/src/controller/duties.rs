@@ -1,9 +1,9 @@
-//! What a controller does by itself: it keeps track of the membership, and as the leader forms the cluster, keeps cluster time
-//! moving, sweeps, and promotes learners. What is due is decided by `tasks/leader_duties.rs` and `membership/duties.rs` of
-//! `raft-store`.
+//! What a controller does by itself: it keeps track of the membership, and as the leader forms the cluster, raises an old
+//! format level, keeps cluster time moving, sweeps, and promotes learners. What is due is decided by `tasks/leader_duties.rs`,
+//! `migration/` and `membership/duties.rs` of `raft-store`.
 
 use super::{Controller, copies_allow, index_of};
-use crate::runtime::{SimRuntime, boot_ms};
+use crate::runtime::{SimRuntime, boot_ms, now_ns};
 use crate::world::Formation;
 use bytes::Bytes;
 use holdfast_raft_store::simulated::{
@@ -70,6 +70,14 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
             form(&controller, formation).await;
             continue;
         }
+        if let Some(raise) = controller.due_raise() {
+            if now_ns() >= formation.upgrade_ns {
+                let host = controller.owner.host;
+                crate::world::later(move |world| world.raise_proposed(host));
+                write(&controller, raise, None).await;
+            }
+            continue;
+        }
         let (now_ms, quiet_ms) = (controller.now_ms(), boot_ms() - last_applied.1);
         let sweeps = boot_ms() >= sweeps_at_ms;
         if sweeps {
@@ -87,7 +95,7 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
     }
 }
 
-async fn form(controller: &Controller, Formation { lease, max_ttl_ms, format_level }: Formation) {
+async fn form(controller: &Controller, Formation { lease, max_ttl_ms, format_level, .. }: Formation) {
     let form = FormCluster {
         cluster_id: controller.endpoint.me.cluster_id.clone(),
         token_secret: [7; 32],

@@ -77,7 +77,8 @@ async fn propose_at(
     proposal: &Bytes,
     within: Duration,
 ) -> Result<StoreAnswer, ProposeRefusal> {
-    let leader = controller.leader().ok_or(ProposeRefusal::NotLeader)?;
+    let leader = controller.leader().filter(|_| controller.due_raise().is_none());
+    let leader = leader.ok_or(ProposeRefusal::NotLeader)?;
     if leader == controller.owner.member {
         return controller.propose_here(proposal.clone(), within).await;
     }
@@ -116,10 +117,15 @@ pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndex
         match SimRuntime::timeout(left, controller.reads.confirmed()).await {
             Ok(Some(at)) => {
                 observe(|it| it.read_confirmed(at.index, at_least));
-                return controller.state.reaches(at.index, search.left()).await.then_some(ReadIndexReply {
-                    now_ms: at.now_ms.max(controller.state.cluster_time_ms()),
-                    ..at
-                });
+                if !controller.state.reaches(at.index, search.left()).await {
+                    return None;
+                }
+                if controller.due_raise().is_some() {
+                    search.changed().await;
+                    continue;
+                }
+                let now_ms = at.now_ms.max(controller.state.cluster_time_ms());
+                return Some(ReadIndexReply { now_ms, ..at });
             }
             _ => search.changed().await,
         }

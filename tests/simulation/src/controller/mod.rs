@@ -26,10 +26,11 @@ use bytes::Bytes;
 use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
-    ReadIndexReply, ReadQueue, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
+    ReadIndexReply, ReadQueue, Stamper, Vote, answer_to, contradicts, due_raise, snapshot_contradicts,
     until_acknowledged, vote_despite_lease,
 };
 use holdfast_state::backends::Launch;
+use holdfast_state::log::Command;
 use holdfast_types::files::FilesConfig;
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::run_options::RunOptions;
@@ -84,15 +85,19 @@ impl Controller {
         now.membership_config.membership().get_node(&member).cloned()
     }
 
-    /// What all backends run, in the layout of the level that this controller knows to be in force.
-    pub fn launch(&self, files: Option<FilesConfig>) -> Launch {
-        let options = RunOptions { files, ..RunOptions::default() };
-        Launch::new(serde_json::json!({"command": ["backend"]}), options).for_level(self.format_level())
-    }
-
     /// The format level in force, as this member knows it.
     pub fn format_level(&self) -> u32 {
         self.state.read(|view| view.format_level().expect("the state can be read"))
+    }
+
+    /// The entry that raises the format level, while this member's state is formed and too old to serve.
+    pub fn due_raise(&self) -> Option<Command> {
+        self.state.read(|view| due_raise(view).expect("the state can be read"))
+    }
+
+    /// Whether this member has applied the entry that forms the cluster, and any raise that it needs.
+    pub fn serves(&self) -> bool {
+        self.state.is_formed() && self.due_raise().is_none()
     }
 
     /// Cluster time, as this member knows it.
@@ -120,7 +125,7 @@ impl Controller {
     }
 
     async fn propose_here(&self, proposal: Bytes, within: Duration) -> Result<StoreAnswer, ProposeRefusal> {
-        if !self.state.is_formed() || !self.leads() {
+        if !self.serves() || !self.leads() {
             return Err(ProposeRefusal::NotLeader);
         }
         until_acknowledged(self, within).await;
@@ -229,6 +234,11 @@ impl Controller {
         crate::world::later(move |world| world.contradicted(owner, &what));
         Some(why)
     }
+}
+
+/// What all backends run.
+pub fn launch(files: Option<FilesConfig>) -> Launch {
+    Launch::new(serde_json::json!({"command": ["backend"]}), RunOptions { files, ..RunOptions::default() })
 }
 
 /// Index of a log id; 0 for none.

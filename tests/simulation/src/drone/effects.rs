@@ -17,10 +17,6 @@ const DISK_MS_MAX: u64 = 8;
 const BUSY_DISK_MS_MAX: u64 = 2_000;
 /// Longest time that a busy machine takes to start a process, in milliseconds.
 const START_MS_MAX: u64 = 30_000;
-/// How the journals begin that a released drone reads.
-const RELEASED_JOURNAL: &[u8] = b"holdfast-journal 1 ";
-/// A journal that is as new to today's agent as any other is to a released one.
-const NEWER_JOURNAL: &[u8] = b"holdfast-journal 1000 00000000\n{}\n";
 
 impl World {
     pub fn carry_out(&mut self, machine: usize, start: u64, effect: Effect) {
@@ -229,13 +225,7 @@ impl World {
 
     fn look(&mut self, (machine, start): (usize, u64), backend: String) {
         let it = &self.machines[machine];
-        let mut directory = it.directories.get(&backend).cloned().unwrap_or_default();
-        if it.process.as_ref().is_some_and(|drone| drone.is_released)
-            && let Some(journal) = directory.journal.as_mut().filter(|it| !it.starts_with(RELEASED_JOURNAL))
-        {
-            *journal = NEWER_JOURNAL.to_vec();
-            self.counts.unadopted += u64::from(it.is_guarded(&backend));
-        }
+        let directory = it.directories.get(&backend).cloned().unwrap_or_default();
         let content = |bytes: Option<Vec<u8>>| bytes.map_or(Content::None, Content::Bytes);
         let found = Found {
             journal: content(directory.journal),

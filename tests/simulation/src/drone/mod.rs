@@ -31,9 +31,6 @@ pub struct Directory {
 /// A machine with a drone.
 pub struct Machine {
     pub name: String,
-    /// The next drone stands for one of the last release: it is today's agent, but announces no own timelines, learns no
-    /// ceiling, and reads only journals of the first version.
-    pub is_released: bool,
     pub clock: Clock,
     pub boot_id: String,
     /// Wall clock minus `CLOCK_BOOTTIME`, as the next drone reads it, in milliseconds.
@@ -83,11 +80,7 @@ impl World {
         let count = if has_broken_drone { count.max(MACHINES_MIN) } else { count };
         for machine in 0..count {
             let clock = self.random_clock();
-            let is_released = self.options.lasting.is_none()
-                && !self.options.needs_newest_version()
-                && self.dice.chance(200);
             self.machines.push(Machine {
-                is_released,
                 name: format!("dr-{machine}"),
                 clock,
                 boot_id: format!("boot-{machine}-0"),

@@ -21,8 +21,6 @@ const WALL_STEPS_MS: [u64; 3] = [100_000_000_000, 30_000, 8_000];
 /// See the module.
 pub struct DroneProcess {
     pub start: u64,
-    /// See [`Machine::is_released`].
-    pub is_released: bool,
     pub agent: Agent,
     pub clock: DroneClock,
     pub incarnation: String,
@@ -83,7 +81,6 @@ impl World {
         let (agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
         it.process = Some(DroneProcess {
             start,
-            is_released: it.is_released,
             renewal_wait: leaves.then(RenewalWait::default),
             moves_to: None,
             agent,
@@ -218,11 +215,11 @@ impl World {
             }
             let host = drone.moves_to.take().unwrap_or(host);
             drone.attempt = Some((attempt, host));
-            let (incarnation, own_leases) = (drone.incarnation.clone(), !drone.is_released);
+            let incarnation = drone.incarnation.clone();
             let digest = drone.agent.backends_digest();
             world.drone_connects(
                 host,
-                Handshake { machine, start, attempt, name, incarnation, data_id, own_leases, digest },
+                Handshake { machine, start, attempt, name, incarnation, data_id, digest },
             );
         });
     }
@@ -279,9 +276,6 @@ impl World {
             let session = drone.sessions;
             drone.session = Some((number, session));
             drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
-            let max_ttl_ms = handshake.max_ttl_ms.filter(|_| !drone.is_released);
-            let reports = handshake.reports && !drone.is_released;
-            let handshake = ControllerHandshake { max_ttl_ms, reports, ..handshake };
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
             world.drone_learns(machine, start, Input::Connected { session, handshake });

@@ -1,6 +1,5 @@
 //! A drone leaves a controller that does not answer a renewal in time, as in `drone/src/session/mod.rs`: it
-//! opens a session at another one, and uses the old one until then. A released drone closes the old one
-//! first.
+//! opens a session at another one, and uses the old one until then.
 
 use super::discovery::ASK_NS;
 use crate::world::{MS, World};
@@ -17,7 +16,7 @@ impl World {
         let Some(drone) = &mut self.machines[machine].process else { return };
         let Some(wait) = drone.renewal_wait.as_mut().filter(|wait| wait.since().is_none()) else { return };
         wait.requested(now_ms);
-        let room_ms = drone.agent.renewal_room_ms().filter(|_| !drone.is_released);
+        let room_ms = drone.agent.renewal_room_ms();
         let (start, timeout_ns) = (drone.start, wait.timeout_ms(room_ms) * MS);
         // The search for another controller takes its time too.
         self.leave_if_unanswered((machine, start), now_ms, timeout_ns + ASK_NS);
@@ -28,7 +27,9 @@ impl World {
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let is_unanswered =
                 drone.renewal_wait.as_ref().is_some_and(|wait| wait.since() == Some(since_ms));
-            let Some((number, _)) = drone.session.filter(|_| is_unanswered) else { return };
+            if drone.session.is_none() || !is_unanswered {
+                return;
+            }
             let (current, is_moving) = (drone.host, drone.attempt.is_some());
             // There may be no other controller yet, and a move may fail.
             world.leave_if_unanswered((machine, start), since_ms, 2 * ASK_NS);
@@ -37,13 +38,8 @@ impl World {
             world.counts.sessions_left += 1;
             let Some(drone) = world.machines[machine].drone(start) else { return };
             drone.moves_to = Some(other);
-            if drone.is_released {
-                world.break_session(number);
-                world.drone_lost(machine, start, number, false);
-            } else {
-                world.avoid_controller(machine, current);
-                world.connect_drone(machine, start);
-            }
+            world.avoid_controller(machine, current);
+            world.connect_drone(machine, start);
         };
         self.after(in_ns, move |world| world.as_drone((machine, start), check));
     }

@@ -1,5 +1,5 @@
-//! A key keeps, for life, the timeline that it was acquired with. Every deadline that a drone is sent follows that timeline, only
-//! drones that know own timelines get one, and no guard shortens it.
+//! A key keeps, for life, the timeline that it was acquired with. Every deadline that a drone is sent follows that timeline, and no
+//! guard shortens it.
 
 use holdfast_api::http::RunOptions;
 use holdfast_api::{Deadlines, LeaseConfig};
@@ -31,11 +31,8 @@ impl KeyTimeline {
         Err(format!("{backend} has the timeline {} and is granted {deadlines:?}", self.lease))
     }
 
-    /// A drone is sent a spawn. `own_leases` is what it has announced.
-    pub fn spawned(&self, backend: &str, executable: &Value, own_leases: bool) -> Result<(), String> {
-        if self.is_own && !own_leases {
-            return Err(format!("{backend} has its own timeline and is sent to a released drone"));
-        }
+    /// A drone is sent a spawn.
+    pub fn spawned(&self, backend: &str, executable: &Value) -> Result<(), String> {
         match RunOptions::lease_of(executable) {
             named if named == self.is_own.then_some(self.lease) => Ok(()),
             named => Err(format!("the spawn of {backend} names {named:?}, and its key has {self:?}")),

@@ -122,7 +122,7 @@ impl Keys {
         }
     }
 
-    pub fn timeline_of_template(&self, name: &str) -> KeyTimeline {
+    fn timeline_of_template(&self, name: &str) -> KeyTimeline {
         self.timeline_of_ttl(self.template_ttls.get(name).copied().flatten())
     }
 

@@ -27,6 +27,7 @@ mod quarantine;
 mod replicas_agree;
 pub mod runs_under_its_key;
 mod saves_have_copies;
+mod serves_only_when_raised;
 mod starts_are_allowed;
 mod starts_are_placed;
 mod tokens_grow;
@@ -102,6 +103,7 @@ pub struct Invariants {
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
     pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
     pub saves_have_copies: saves_have_copies::SavesHaveCopies,
+    pub serves_only_when_raised: serves_only_when_raised::ServesOnlyWhenRaised,
     quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
@@ -257,6 +259,8 @@ impl Invariants {
         self.check("acknowledged_is_durable", durable);
         let known = self.unknown_is_unknown.committed(committed.proposal);
         self.check("unknown_is_unknown", known);
+        let raised = self.serves_only_when_raised.committed(committed);
+        self.check("serves_only_when_raised", raised);
         let newest = self.newest_session_counts.committed(committed);
         self.check("newest_session_counts", newest);
         let done = self.alarms_are_done.committed(committed, &self.keys);

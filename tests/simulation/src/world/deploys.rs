@@ -6,7 +6,7 @@ use super::files::FILES_KEYS;
 use super::registration::DRONE_CLUSTER;
 use super::templates::{KEPT, key};
 use super::{MS, SECOND, World};
-use crate::controller::{STORE_EPOCH, files_command, files_key, start_if_free};
+use crate::controller::{STORE_EPOCH, files_command, files_key, launch, start_if_free};
 use crate::invariants::{BROKEN_SOURCE, observe};
 use crate::runtime::spawn_in;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind};
@@ -15,7 +15,6 @@ use holdfast_state::files::{DueUndo, FileReads, FilesAction, UndoReads};
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads, VersionState};
-use holdfast_tables::codec::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIONS};
 use holdfast_types::files::FilesConfig;
 use std::time::Duration;
 
@@ -42,8 +41,7 @@ impl World {
     /// Acts on what one replica has, however stale.
     fn deploy(&mut self) -> Option<()> {
         let host = self.dice.index(self.hosts.len());
-        let controller =
-            self.hosts[host].controller().filter(|it| it.format_level() >= FORMAT_LEVEL_VERSIONS)?;
+        let controller = self.hosts[host].controller()?;
         let name = observe(|it| it.starts_are_allowed.rules.kept.get(&key(KEPT).name).cloned())?;
         let versions =
             controller.state.read(|view| view.template_versions(&name)).expect("the state can be read");
@@ -112,11 +110,10 @@ impl World {
             .state
             .read(|view| view.template_versions(FILES_TEMPLATE))
             .expect("the state can be read");
-        let has_key_versions = controller.format_level() >= FORMAT_LEVEL_KEY_VERSIONS;
         let name = FILES_TEMPLATE.to_owned();
         let mut template = Box::new(Template {
             cluster: DRONE_CLUSTER.to_owned(),
-            launch: controller.launch(Some(FilesConfig::default().with_every_seconds(1))),
+            launch: launch(Some(FilesConfig::default().with_every_seconds(1))),
             ..Template::default()
         });
         let Some(current) = current else { return self.order(host, Command::PutTemplate { name, template }) };
@@ -129,11 +126,11 @@ impl World {
             .iter()
             .find(|(number, it)| *number < current.version && it.state == VersionState::Released);
         let command = match (self.dice.below(10), earlier) {
-            (0..3, _) if has_key_versions => Command::PutTemplate { name, template },
-            (3..5, Some((to, _))) if has_key_versions => {
+            (0..3, _) => Command::PutTemplate { name, template },
+            (3..5, Some((to, _))) => {
                 Command::RollBackSparingKeys { name, from: current.version, to: *to, cause: None }
             }
-            (5, _) if has_key_versions => Command::UnpinKey { template: name, key: files_key(TRYING_KEY) },
+            (5, _) => Command::UnpinKey { template: name, key: files_key(TRYING_KEY) },
             _ => Command::TryTemplate { name, template, key, watch_ms },
         };
         self.order(host, command);

@@ -42,7 +42,6 @@ pub enum Fault {
     DroneAndGuardsKilled,
     GuardStalls,
     DroneDiskHangs,
-    DroneVersionChanges,
     DronePauseInStart,
     DroneDataLostUnheard,
 }
@@ -96,7 +95,6 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::DroneAndGuardsKilled, 2),
     (Fault::GuardStalls, 6),
     (Fault::DroneDiskHangs, 3),
-    (Fault::DroneVersionChanges, 5),
     (Fault::DronePauseInStart, 2),
     (Fault::DroneDataLostUnheard, 3),
 ];
@@ -203,13 +201,6 @@ impl World {
                 }
             }
             Fault::Restore => return self.restore(host),
-            Fault::DroneVersionChanges if self.options.needs_newest_version() => return false,
-            Fault::DroneVersionChanges => {
-                let lasts_ns = self.lasts(5_000);
-                self.kill_drone(machine);
-                self.machines[machine].is_released ^= true;
-                self.after(lasts_ns, move |world| world.start_drone(machine));
-            }
             Fault::DroneCrash => {
                 let lasts_ns = self.lasts(60_000);
                 self.kill_drone(machine);

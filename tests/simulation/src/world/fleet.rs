@@ -1,16 +1,13 @@
 //! A run with a drone that is broken but alive, from the beginning or from some moment on. Healing leaves it broken. Another drone
 //! of such a run has a memory limit, and the operator deploys versions (`deploys`).
-//!
-//! The run is at the newest format level and has no released drones, since only then do all connects avoid a broken drone.
 
 use super::{MS, SECOND, World};
 use crate::invariants::observe;
 use clap::ValueEnum;
 use holdfast_api::files_record::SaveFormat;
 use holdfast_api::{DroneCondition, FilesCondition};
-use holdfast_state::backends::{DroneReads, condition_for_level};
+use holdfast_state::backends::DroneReads;
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_PLACEMENT;
 
 /// The machine that breaks.
 const BROKEN: usize = 0;
@@ -105,11 +102,9 @@ impl World {
         for session in self.sessions.values() {
             let Some(controller) = self.controller(session.owner) else { continue };
             let drone_id = session.drone_id;
-            let condition = condition_for_level(self.condition(session.machine), controller.format_level());
+            let condition = self.condition(session.machine);
             let record = controller.state.read(|view| view.drone(drone_id)).expect("the state can be read");
-            if controller.format_level() >= FORMAT_LEVEL_PLACEMENT
-                && record.is_some_and(|record| record.scheduling().condition != condition)
-            {
+            if record.is_some_and(|record| record.scheduling().condition != condition) {
                 let command = Command::DroneCondition { drone_id, session: session.name.clone(), condition };
                 self.propose_and_forget(session.owner.host, command);
             }

@@ -1,18 +1,18 @@
 //! What a cluster is formed with, and the ttls that its clients choose.
 
-use super::{MS, SECOND, World};
+use super::SECOND;
 use crate::dice::Dice;
 use holdfast_api::LeaseConfig;
 use holdfast_api::lease::BACKEND_TTL_MS_MIN;
-use holdfast_state::log::Command;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN};
+use std::ops::RangeInclusive;
 
 /// How far a ceiling is above the formed expiry. A quarantine must end well within the time to heal.
 pub(super) const CEILING_ABOVE_MS: u64 = 25_000;
 /// A ttl that is lowered to any ceiling.
 const TTL_MS_TOO_LONG: u64 = 600_000;
-/// A cluster of an earlier format level stays there for at most this long. Some runs end sooner.
-const RAISE_NS_MAX: u64 = 800 * SECOND;
+/// When a cluster of an old format level is upgraded: after the first faults have begun, and before they end.
+const UPGRADE_NS: RangeInclusive<u64> = 12 * SECOND..=40 * SECOND;
 
 /// See the module.
 #[derive(Debug, Clone, Copy)]
@@ -20,13 +20,25 @@ pub struct Formation {
     pub lease: LeaseConfig,
     pub max_ttl_ms: Option<u64>,
     pub format_level: u32,
+    /// The real time from which a leader raises an old format level. Until then the cluster is idle.
+    pub upgrade_ns: u64,
 }
 
 impl Formation {
     /// That of runs with a lasting fault: the default lease, with room for longer ones.
     pub(super) fn usual() -> Self {
         let lease = LeaseConfig::default();
-        Self { lease, max_ttl_ms: Some(lease.expiry_ms + CEILING_ABOVE_MS), format_level: FORMAT_LEVEL_MAX }
+        let max_ttl_ms = Some(lease.expiry_ms + CEILING_ABOVE_MS);
+        Self { lease, max_ttl_ms, format_level: FORMAT_LEVEL_MAX, upgrade_ns: 0 }
+    }
+
+    /// The formation of a run's first cluster. Every fourth seed takes the next of the format levels that do not serve.
+    pub(super) fn first(dice: &mut Dice, seed: u64) -> Self {
+        if seed % 4 != 3 {
+            return Self::draw(dice, FORMAT_LEVEL_MAX);
+        }
+        let level = FORMAT_LEVEL_FIRST + (seed / 4 % u64::from(FORMAT_LEVEL_MIN - FORMAT_LEVEL_FIRST)) as u32;
+        Self { upgrade_ns: dice.within(UPGRADE_NS), ..Self::draw(dice, level) }
     }
 
     /// A long lease or a short one. Half of them have the least margin that the check of a lease accepts.
@@ -44,7 +56,8 @@ impl Formation {
             (0..=latest_ms).rev().map(|hard_terminate_ms| LeaseConfig { hard_terminate_ms, ..lease });
         let lease = leases.find(|lease| lease.check().is_ok()).expect("all are safe as they are");
         let has_ceiling = format_level > FORMAT_LEVEL_FIRST && dice.chance(700);
-        Self { lease, max_ttl_ms: has_ceiling.then_some(lease.expiry_ms + CEILING_ABOVE_MS), format_level }
+        let max_ttl_ms = has_ceiling.then_some(lease.expiry_ms + CEILING_ABOVE_MS);
+        Self { lease, max_ttl_ms, format_level, upgrade_ns: 0 }
     }
 
     /// What a client asks for: nothing, the shortest ttl of a backend, the formed expiry, more than the ceiling, or any other.
@@ -60,28 +73,5 @@ impl Formation {
             7 => Some(dice.within(BACKEND_TTL_MS_MIN..=self.lease.expiry_ms + CEILING_ABOVE_MS)),
             _ => Some(TTL_MS_TOO_LONG),
         }
-    }
-}
-
-impl World {
-    /// The operator raises the format level at some time, while keys of the lower level are held.
-    pub(super) fn plan_raise(&mut self) {
-        let in_ns = self.dice.below(RAISE_NS_MAX / MS) * MS;
-        self.after(in_ns, Self::raise_level);
-    }
-
-    fn raise_level(&mut self) {
-        if let Some(leader) = self.leading_host()
-            && let Some(controller) = self.hosts[leader].controller().filter(|it| it.state.is_formed())
-        {
-            if controller.format_level() == FORMAT_LEVEL_MAX {
-                self.counts.levels_raised += 1;
-                return;
-            }
-            let ids = controller.state.read(|view| view.member_ids().expect("the state can be read"));
-            let members = ids.members().to_vec();
-            self.propose_and_forget(leader, Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members });
-        }
-        self.after(5 * SECOND, Self::raise_level);
     }
 }

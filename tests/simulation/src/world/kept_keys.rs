@@ -48,12 +48,15 @@ impl World {
     }
 
     fn must_start(&self, key: &str, leader: &Controller) -> bool {
-        let timeline = observe(|it| {
+        let is_wanted = observe(|it| {
             let rules = &it.starts_are_allowed.rules;
-            let is_wanted = !rules.suspended.contains(key) && it.exclusion.running(key).is_none();
-            rules.kept.get(key).filter(|_| is_wanted).map(|template| it.keys.timeline_of_template(template))
+            rules.kept.contains_key(key)
+                && !rules.suspended.contains(key)
+                && it.exclusion.running(key).is_none()
         });
-        let Some(timeline) = timeline else { return false };
+        if !is_wanted {
+            return false;
+        }
         let fits = |machine: usize| {
             let Some(drone) = &self.machines[machine].process else { return false };
             let Some(session) = drone.session.and_then(|(number, _)| self.sessions.get(&number)) else {
@@ -66,7 +69,7 @@ impl World {
                 && record.as_ref().is_some_and(|record| record.scheduling().has_memory_for(TEMPLATE_BYTES, 0))
                 && self.answers(session.owner.host, leader.owner.host)
                 && self.net.round_trip_ns(session.owner.host, leader.owner.host) <= ROUND_TRIP_NS_MAX
-                && record.is_some_and(|record| !record.stopping && (record.own_leases || !timeline.is_own))
+                && record.is_some_and(|record| !record.stopping)
         };
         (0..self.machines.len()).any(fits) && !is_held_back(key, leader).expect("the state can be read")
     }

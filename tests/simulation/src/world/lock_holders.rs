@@ -2,13 +2,12 @@
 //! compete with each other, and for one key with the backends.
 
 use super::clients::{KEYS, key_name};
-use super::lock_rounds::{LockRenewal, RoundResponse, request_round};
+use super::lock_rounds::{LockRenewal, request_round};
 use super::programs::{acquire, ask};
 use super::{World, later};
 use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
 use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
-use futures::future::join_all;
 use holdfast_api::LeaseConfig;
 use holdfast_keys::{LockClient, LockToken};
 use holdfast_state::entry::Outcome;
@@ -27,8 +26,6 @@ const NAMES: u64 = 10;
 const PAUSE_MS_MAX: u64 = 10_000;
 /// Shortest time between two renewals of a round, and between two attempts at a release.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a program renews singly after a round was refused.
-const FALLBACK: Duration = Duration::from_secs(60);
 const RELEASE_ATTEMPTS_MAX: usize = 600;
 
 struct HeldLock {
@@ -128,7 +125,6 @@ async fn release(lock: LockToken) -> bool {
 
 async fn keep_renewing(mut dice: Dice, held: HeldLocks) {
     let mut client = LockClient { namespace: String::new(), id: dice.roll().into() };
-    let mut rounds_from = SimInstant::now();
     loop {
         SimRuntime::sleep(RETRY).await;
         let sent = SimInstant::now();
@@ -140,17 +136,11 @@ async fn keep_renewing(mut dice: Dice, held: HeldLocks) {
         if dice.chance(50) {
             client.id = dice.roll().into();
         }
-        if locks.len() > 1 && sent >= rounds_from {
-            match request_round(client.clone(), locks.clone()).await {
-                Some(RoundResponse::Each(each)) => {
-                    locks.iter().zip(each).for_each(|(lock, renewal)| record(&held, lock, sent, renewal));
-                    continue;
-                }
-                Some(RoundResponse::LevelTooLow) => rounds_from = sent + FALLBACK,
-                None => continue,
-            }
+        if let [lock] = &locks[..] {
+            renew_alone(&held, lock).await;
+        } else if let Some(each) = request_round(client.clone(), locks.clone()).await {
+            locks.iter().zip(each).for_each(|(lock, renewal)| record(&held, lock, sent, renewal));
         }
-        join_all(locks.iter().map(|lock| renew_alone(&held, lock))).await;
     }
 }
 

@@ -9,7 +9,6 @@ use holdfast_api::LeaseConfig;
 use holdfast_keys::{LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, RenewalPlan};
-use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ROUNDS;
 use openraft::async_runtime::AsyncRuntime;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -37,14 +36,8 @@ impl LockRenewal {
     }
 }
 
-pub enum RoundResponse {
-    /// In the order of the request.
-    Each(Vec<LockRenewal>),
-    LevelTooLow,
-}
-
-/// Sends a round to some controller. `None` if no response arrives.
-pub async fn request_round(client: LockClient, locks: Vec<LockToken>) -> Option<RoundResponse> {
+/// Sends a round to some controller. Returns the renewals in the order of the request, or `None` if no response arrives.
+pub async fn request_round(client: LockClient, locks: Vec<LockToken>) -> Option<Vec<LockRenewal>> {
     let (reply, response) = oneshot::channel();
     later(move |world| {
         let host = world.dice.index(world.hosts.len());
@@ -62,12 +55,12 @@ pub async fn request_round(client: LockClient, locks: Vec<LockToken>) -> Option<
     SimRuntime::timeout(TIMEOUT, response).await.ok()?.ok()?
 }
 
-async fn serve(controller: &Controller, client: &LockClient, locks: &[LockToken]) -> Option<RoundResponse> {
+async fn serve(
+    controller: &Controller,
+    client: &LockClient,
+    locks: &[LockToken],
+) -> Option<Vec<LockRenewal>> {
     let formed = controller.state.read(|view| view.cluster()).expect("the state can be read")?.lease;
-    if controller.format_level() < FORMAT_LEVEL_LOCK_ROUNDS {
-        later(|world| world.counts.lock_rounds_below_level += 1);
-        return Some(RoundResponse::LevelTooLow);
-    }
     let keys =
         Vec::from_iter(locks.iter().map(|lock| RenewKey { id: lock.name.clone(), token: Some(lock.token) }));
     let outcomes = renew_together(controller, client, &Vec::from_iter(&keys)).await?;
@@ -85,7 +78,7 @@ async fn serve(controller: &Controller, client: &LockClient, locks: &[LockToken]
             _ => outcome.granted(&formed).map_or(LockRenewal::Lost, LockRenewal::Granted),
         });
     }
-    Some(RoundResponse::Each(each))
+    Some(each)
 }
 
 async fn renew_together(

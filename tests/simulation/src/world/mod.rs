@@ -52,7 +52,6 @@ use crate::options::Options;
 use crate::report::Counts;
 use crate::runtime;
 use holdfast_raft_store::simulated::Incoming;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use net::Net;
 use plan::Plan;
 use proposals::Waiting;
@@ -155,14 +154,8 @@ impl World {
         observe(|it| it.only_exclusion = options.only_exclusion);
         JOBS.with(|it| it.borrow_mut().clear());
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
-        // Every fourth seed takes the next of the levels between the first and the newest.
-        let between = 1 + options.seed / 4 % u64::from(FORMAT_LEVEL_MAX - FORMAT_LEVEL_FIRST - 1);
-        let later_level =
-            if options.seed % 4 == 3 { FORMAT_LEVEL_FIRST + between as u32 } else { FORMAT_LEVEL_MAX };
-        let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { later_level };
-        let format_level = if options.needs_newest_version() { FORMAT_LEVEL_MAX } else { format_level };
         let mut world = Self {
-            formation: Formation::draw(&mut dice, format_level),
+            formation: Formation::first(&mut dice, options.seed),
             backup: None,
             election_timeout_ms: dice.pick(&[1_000, 2_000, 3_000]).unwrap_or(2_000),
             snapshot_every: dice.within(50..=400),
@@ -228,9 +221,6 @@ impl World {
         }
         if let Some(breakage) = world.options.broken_drone {
             world.begin_fleet(breakage);
-        }
-        if world.formation.format_level < FORMAT_LEVEL_MAX {
-            world.plan_raise();
         }
         match world.options.lasting {
             Some(kind) => world.begin_liveness(kind),

@@ -211,7 +211,7 @@ async fn change_members(
     change: ChangeMembers<u64, Member>,
     last_membership_log_id: Option<holdfast_raft_store::simulated::LogId>,
 ) {
-    if !copies_allow(&controller, &change).await {
+    if controller.due_raise().is_some() || !copies_allow(&controller, &change).await {
         return;
     }
     let changed = change_jointly(&*controller, change, last_membership_log_id);

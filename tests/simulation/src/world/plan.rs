@@ -6,6 +6,7 @@
 use super::faults::{Fault, WEIGHTS};
 use super::{MS, SECOND, World};
 use crate::dice::Dice;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 
 /// How long faults come, before everything has to heal.
 const PHASE_NS: (u64, u64) = (60 * SECOND, 180 * SECOND);
@@ -17,6 +18,8 @@ const FIRST_FAULT_NS: u64 = 12 * SECOND;
 const PAUSES_MS_MAX: [u64; 3] = [5_000, 9_000, 15_000];
 /// A fault comes at most so long after the moment that it has waited for.
 const AFTER_MOMENT_NS_MAX: u64 = 10 * MS;
+/// Most faults that wait for a leader to propose the raise of an old format level.
+const FAULTS_IN_RAISE_MAX: u64 = 3;
 
 /// What a fault can wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +28,7 @@ pub enum Moment {
     Snapshot,
     MembershipChange,
     CutMoves,
+    Raise,
     ActionArrives,
     BackendStarts,
     Renewal,
@@ -82,8 +86,26 @@ impl World {
 
     pub(super) fn cause_faults_until(&mut self, until_ns: u64) {
         self.plan = Plan::draw(&mut self.dice, &self.options.faults);
+        if self.heal_count == 0 && self.formation.format_level < FORMAT_LEVEL_MIN {
+            self.plan_faults_in_raise();
+        }
         let first_ns = if self.heal_count == 0 { FIRST_FAULT_NS } else { SECOND };
         self.after(first_ns, move |world| world.next_fault(until_ns));
+    }
+
+    /// A level is raised only once, so random faults would seldom meet the raise.
+    fn plan_faults_in_raise(&mut self) {
+        let of_hosts: Vec<_> = self.plan.kinds.iter().copied().filter(|it| !it.hits_a_machine()).collect();
+        for _ in 0..self.dice.within(1..=FAULTS_IN_RAISE_MAX) {
+            self.plan.waiting.extend(self.dice.pick(&of_hosts).map(|fault| (Moment::Raise, fault)));
+        }
+    }
+
+    /// The leader on that host proposes to raise the format level.
+    pub fn raise_proposed(&mut self, host: usize) {
+        let is_awaited = self.plan.waiting.iter().any(|(moment, _)| *moment == Moment::Raise);
+        self.counts.faults_in_raises += u64::from(is_awaited);
+        self.has_come(Moment::Raise, host);
     }
 
     fn next_fault(&mut self, until_ns: u64) {

@@ -10,7 +10,6 @@ use holdfast_api::{KeyConfig, LeaseConfig};
 use holdfast_keys::{Lock, LockToken, Withdrawal};
 use holdfast_state::entry::{Idempotency, Outcome};
 use holdfast_state::log::{Command, Proposal};
-use holdfast_tables::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_STOPPED_LOCKS};
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -60,12 +59,7 @@ pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> O
         let Some(running) = &world.hosts[host].running else { return };
         let Some(controller) = running.controller.clone() else { return };
         let command = match command {
-            Command::Claim { lock, .. } if controller.format_level() < FORMAT_LEVEL_CLAIMS => {
-                Command::Lock(lock)
-            }
-            Command::Claim { lock, claim, attempt }
-                if claim % 2 == 0 && controller.format_level() >= FORMAT_LEVEL_STOPPED_LOCKS =>
-            {
+            Command::Claim { lock, claim, attempt } if claim % 2 == 0 => {
                 Command::ClaimManaged { lock, claim, attempt }
             }
             command => command,
@@ -105,11 +99,10 @@ pub(super) async fn acquire(
     let key = KeyConfig { name: name.to_owned(), ..KeyConfig::default() };
     let lock = Lock { key, holder: "program".to_owned(), expiry_ms };
     let claim = u128::from(dice.roll());
-    // Released clients send only an `Idempotency-Key`, and a controller that has not seen the level rise makes no claim of it.
+    // A client may send only an `Idempotency-Key`, of which the controller makes a claim.
     let idempotency = dice.chance(500).then(|| Idempotency { key: claim.to_string(), body_digest: [0; 16] });
-    let attempt = |dice: &mut Dice| match idempotency.is_some() && dice.chance(300) {
-        true => ask(Command::Lock(lock.clone()), idempotency.clone()),
-        false => ask(Command::Claim { lock: lock.clone(), claim, attempt: dice.roll() }, idempotency.clone()),
+    let attempt = |dice: &mut Dice| {
+        ask(Command::Claim { lock: lock.clone(), claim, attempt: dice.roll() }, idempotency.clone())
     };
     let mut from = SimInstant::now();
     let mut outcome = attempt(dice).await;

@@ -8,11 +8,10 @@ use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::drone::{BackendsDigest, ControllerHandshake, VersionInfo};
 use holdfast_api::{DroneCondition, Offer};
 use holdfast_controller::simulated::is_owned_elsewhere;
-use holdfast_state::backends::{DroneReads, condition_for_level};
+use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
-use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use openraft::async_runtime::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +34,6 @@ pub struct Handshake {
     pub name: String,
     pub incarnation: String,
     pub data_id: String,
-    pub own_leases: bool,
     pub digest: Option<BackendsDigest>,
 }
 
@@ -65,8 +63,8 @@ async fn register(
         controller: controller.owner.member,
         take_over: false,
         offer: Offer::default(),
-        own_leases: handshake.own_leases,
-        digest: handshake.digest.filter(|_| handshake.own_leases),
+        own_leases: true,
+        digest: handshake.digest,
         condition,
         ..RegisterDrone::default()
     };
@@ -117,7 +115,7 @@ impl World {
         let from = self.hosts.len() + machine;
         let Some(trip_ns) = self.net.trip(&mut self.dice, from, host) else { return };
         self.after(trip_ns, move |world| {
-            if world.hosts[host].controller().is_none() {
+            if world.hosts[host].controller().is_none_or(|it| it.due_raise().is_some()) {
                 return world.drone_retries(machine, start, attempt, false);
             }
             world.defers(host, move |world| world.register(host, handshake));
@@ -129,20 +127,13 @@ impl World {
         let Some(running) = &self.hosts[host].running else { return };
         let process = running.process;
         let owner = controller.owner;
-        let awaits_level = handshake.own_leases && controller.format_level() < FORMAT_LEVEL_OWN_LEASES;
-        let handshake = Handshake { own_leases: handshake.own_leases && !awaits_level, ..handshake };
-        let condition = condition_for_level(self.condition(handshake.machine), controller.format_level());
+        let condition = self.condition(handshake.machine);
         let live = self.live_sessions(host);
         let number = self.number();
         spawn_in(process, async move {
             let name = format!("se-{number}");
             let registered = register(&controller, &handshake, &name, live, condition).await;
-            super::later(move |world| {
-                world.registered(owner, number, name, &handshake, registered);
-                if let Some(session) = world.sessions.get_mut(&number) {
-                    session.awaits_level = awaits_level;
-                }
-            });
+            super::later(move |world| world.registered(owner, number, name, &handshake, registered));
         });
     }
 
@@ -182,8 +173,7 @@ impl World {
             closes: false,
             undelivered: false,
             small_saves: false,
-            // Some sessions are like those of released controllers.
-            reports: !number.is_multiple_of(4),
+            reports: true,
             certificates: false,
             addresses: false,
         };

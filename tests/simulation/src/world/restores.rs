@@ -77,7 +77,7 @@ impl World {
         let ClusterRecord { lease, max_ttl_ms, .. } = backup.cluster;
         self.formation = match self.dice.chance(700) {
             true => Formation::draw(&mut self.dice, backup.format_level),
-            false => Formation { lease, max_ttl_ms, format_level: backup.format_level },
+            false => Formation { lease, max_ttl_ms, format_level: backup.format_level, upgrade_ns: 0 },
         };
         let (formation, quarantine_ms) = (self.formation, backup.quarantine_ms(asked_ms));
         self.note(|| {
@@ -130,7 +130,7 @@ impl World {
     }
 
     fn restored_rows(&self, backup: &Backup, index: u64, quarantine_ms: u64) -> MemState {
-        let Formation { lease, max_ttl_ms, format_level } = self.formation;
+        let Formation { lease, max_ttl_ms, format_level, .. } = self.formation;
         let restored = RestoredRecord {
             from_cluster_id: backup.cluster.cluster_id.clone(),
             from_index: 0,

@@ -13,7 +13,6 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{ActionReads, DroneReads};
 use holdfast_state::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
 use holdfast_state::entry::{Outcome, Wakeup};
-use holdfast_tables::codec::FORMAT_LEVEL_OWN_LEASES;
 use std::collections::{BTreeSet, VecDeque};
 
 /// How often a session looks at itself and at actions that are not acknowledged.
@@ -36,8 +35,6 @@ pub struct Session {
     /// Number of the drone's process.
     pub drone_start: u64,
     pub drone_id: i32,
-    /// The drone takes own timelines, which the format level did not allow to record.
-    pub awaits_level: bool,
     actions: Tracker,
     listing: Option<Listing>,
     pages: VecDeque<BackendsPage>,
@@ -67,7 +64,6 @@ impl Session {
             machine,
             drone_start,
             drone_id,
-            awaits_level: false,
             actions: Tracker::default(),
             listing: None,
             pages: VecDeque::new(),
@@ -161,8 +157,7 @@ impl World {
         let host = session.owner.host;
         let machine = session.machine;
         let start = session.drone_start;
-        let drone = self.machines[machine].process.as_ref().filter(|drone| drone.start == start);
-        check_timelines(&message, drone.is_none_or(|drone| !drone.is_released));
+        check_timelines(&message);
         let to = self.hosts.len() + machine;
         let Some(trip_ns) = self.net.trip(&mut self.dice, host, to) else {
             return self.break_session(number);
@@ -424,12 +419,7 @@ impl World {
         let now_ns = self.now_ns();
         let failing_since = self.hosts[owner.host].running.as_ref().and_then(|running| running.failing_since);
         let fails = failing_since.is_some_and(|since_ns| now_ns - since_ns > FAILING_MAX_NS);
-        let registers_again = session.awaits_level && controller.format_level() >= FORMAT_LEVEL_OWN_LEASES;
-        if fails
-            || registers_again
-            || controller.endpoint.membership.dismissed()
-            || now_ns - heard_ns > SILENCE_MAX_NS
-        {
+        if fails || controller.endpoint.membership.dismissed() || now_ns - heard_ns > SILENCE_MAX_NS {
             return self.end_session(number, false);
         }
         self.send_due(number, false);
@@ -439,12 +429,12 @@ impl World {
 }
 
 /// Tells the invariants of the deadlines in a message.
-fn check_timelines(message: &MessageToDrone, own_leases: bool) {
+fn check_timelines(message: &MessageToDrone) {
     observe(|it| match message {
         MessageToDrone::Action(order) => {
             let Action::Spawn { executable, key, .. } = &order.action else { return };
             let backend = &order.backend_id;
-            it.uses_timeline(backend, |timeline| timeline.spawned(backend, executable, own_leases));
+            it.uses_timeline(backend, |timeline| timeline.spawned(backend, executable));
             it.uses_timeline(backend, |timeline| timeline.granted(backend, key.deadlines));
         }
         MessageToDrone::RenewKeysResponse(response) => {

@@ -13,7 +13,6 @@ use holdfast_state::backends::Launch;
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::Template;
-use holdfast_tables::codec::FORMAT_LEVEL_TEMPLATES;
 use holdfast_types::{AccessGrant, AccessRole};
 use serde_json::json;
 use std::time::Duration;
@@ -42,8 +41,7 @@ pub(super) fn key(number: usize) -> KeyConfig {
 impl World {
     pub(super) fn use_templates(&mut self) {
         let host = self.dice.index(self.hosts.len());
-        let controller =
-            self.hosts[host].controller().filter(|it| it.format_level() >= FORMAT_LEVEL_TEMPLATES);
+        let controller = self.hosts[host].controller().filter(|it| it.serves());
         if let Some(now_ms) = controller.map(|it| it.state.cluster_time_ms()) {
             let number = if self.dice.chance(500) { KEPT } else { VISITED };
             let template = TEMPLATES[usize::from(self.dice.chance(300))];
