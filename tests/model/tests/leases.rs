@@ -67,8 +67,8 @@ fn no_key_has_two_backends_with_a_ttl_below_the_formed_expiry() {
 }
 
 #[test]
-fn no_key_has_two_backends_with_a_longer_ttl_if_its_drone_is_downgraded() {
-    holds("leases: longer ttl, downgrade");
+fn no_key_has_two_backends_with_a_longer_ttl_over_a_restart() {
+    holds("leases: longer ttl, restart");
 }
 
 #[test]
@@ -79,11 +79,6 @@ fn no_key_has_two_backends_with_a_longer_ttl_over_two_restores() {
 #[test]
 fn a_renewal_with_the_sessions_lease_gives_two_backends() {
     finds("leases: renewal with the formed lease", Violation::TwoRunning);
-}
-
-#[test]
-fn a_downgrade_that_is_ignored_sends_an_own_timeline_to_a_released_drone() {
-    finds("leases: downgrade ignored", Violation::WrongTimeline);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use holdfast_state::cluster::FormCluster;
 use holdfast_state::drones::{FromDrone, HeartbeatItem, Listed, RegisterDrone, ReportStates, StateReport};
 use holdfast_state::log::{Command, RenewalPlan};
 use holdfast_state::starts::Acquire;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
+use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, View};
 use holdfast_types::{
     BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
@@ -53,7 +53,6 @@ fn from_drone(command: FromDrone) -> Command {
     Command::Batch(vec![command])
 }
 
-/// Without a ceiling, a cluster of format level 1.
 pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
     Command::FormCluster(FormCluster {
         cluster_id: "cluster".to_owned(),
@@ -61,7 +60,7 @@ pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
         lease,
         terminated_keep_ms: u64::from(u32::MAX),
         key_events_kept: 1,
-        format_level: if max_ttl_ms.is_some() { FORMAT_LEVEL_MAX } else { FORMAT_LEVEL_FIRST },
+        format_level: FORMAT_LEVEL_MAX,
         admin_digest: None,
         max_ttl_ms,
     })
@@ -72,7 +71,6 @@ pub(crate) fn register(
     disk: Session,
     incarnation: Session,
     session: Session,
-    own_leases: bool,
     digest: Option<BackendsDigest>,
 ) -> Command {
     Command::RegisterDrone(RegisterDrone {
@@ -87,8 +85,8 @@ pub(crate) fn register(
         // An earlier session may always have been found dead.
         take_over: true,
         offer: Offer::default(),
-        own_leases,
-        digest: digest.filter(|_| own_leases),
+        own_leases: true,
+        digest,
         ..RegisterDrone::default()
     })
 }

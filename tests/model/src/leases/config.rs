@@ -29,8 +29,6 @@ pub enum Variant {
     AnswersUncommitted,
     /// The deadlines of a renewal follow the lease that the session has cached, while the expiry follows the key.
     RenewsWithFormedLease,
-    /// A drone that was downgraded is still taken for one that knows own timelines.
-    IgnoresDowngrade,
     /// A restore waits for the expiry that the cluster was formed with, and not for its ceiling.
     QuarantineOfFormedExpiry,
     /// A restore forgets the wait that was left when the backup was made.
@@ -49,8 +47,7 @@ pub struct Limits {
     pub tick_ms: u32,
     /// The timeline that the cluster is formed with.
     pub lease: LeaseConfig,
-    /// The ttl that each acquisition chooses. The ceiling is the longest one. Without any, the cluster has format level 1 and
-    /// released drones.
+    /// The ttl that each acquisition chooses. The ceiling is the longest one.
     pub ttls_ms: [Option<u64>; BACKENDS],
     /// The rate of each drone's clock, in thousandths of real time.
     pub drone_rates_permille: [u32; 2],
@@ -72,8 +69,6 @@ pub struct Limits {
     pub in_flight: usize,
     /// Whether a drone may refuse a spawn that is in time.
     pub refusals: bool,
-    /// Whether a restart may start a released drone, which knows no own timelines.
-    pub downgrades: bool,
     /// How many times the cluster is restored from a backup after the first acquisition. The new cluster's ceiling is its
     /// expiry, so later acquisitions must choose no longer ttl.
     pub restores: u8,
@@ -137,8 +132,6 @@ pub enum LeaseStep {
     Exit { host: HostNumber, backend: BackendNumber, way: Way },
     /// The drone process dies and is started again. Its backends continue under their guards.
     Restart(HostNumber),
-    /// The same, as a released drone. It cannot read the journals of backends with their own timelines.
-    Downgrade(HostNumber),
     /// A drone of the same name is started on another machine. The first one does not notice.
     StartElsewhere(HostNumber),
     /// The drone process opens another session.

@@ -59,12 +59,11 @@
 //! Orders to end a backend are never delivered here, since they only shorten that time. A drone process may be replaced on
 //! its machine, or a drone of the same name may be started on another one, while the first continues.
 //!
-//! # Own timelines, downgrades and restores
+//! # Own timelines and restores
 //!
-//! Each acquisition has the timeline that [`Limits::ttls_ms`] gives it. A drone that is downgraded abandons the backends with
-//! their own timelines, whose journals it cannot read. A restore abandons all backends, as if no drone reached the new cluster
-//! in time, and that cluster has two new drones. Its backup is of the last moment: an earlier one of the same cluster has the
-//! same ceiling, and more of its wait left. The backup of an *earlier* cluster is safe only with `--quarantine`.
+//! Each acquisition has the timeline that [`Limits::ttls_ms`] gives it. A restore abandons all backends, as if no drone reached the
+//! new cluster in time, and that cluster has two new drones. Its backup is of the last moment: an earlier one of the same cluster has
+//! the same ceiling, and more of its wait left. The backup of an *earlier* cluster is safe only with `--quarantine`.
 //!
 //! # What is left out because it changes nothing
 //!
@@ -83,7 +82,7 @@
 //! - Guards that die. A backend without a guard is ended by the next look of its drone, which is outside of this model.
 //! - Raising the format level: see [`crate::levels`].
 //! - Other keys on the same drone, and renewals that are planned on an earlier state: see [`rounds`]. Here the key is the only
-//!   member of its round, in the runs with own timelines.
+//!   member of its round.
 //! - Locks: the simulation has them.
 
 mod commands;
@@ -122,7 +121,7 @@ pub enum Violation {
     Resurrected,
     /// What was answered is gone after a leader change.
     AcknowledgedLost,
-    /// A spawn or a renewal has another timeline than the key, or an own timeline is sent to a released drone.
+    /// A spawn or a renewal has another timeline than the key.
     WrongTimeline,
     /// A session was resumed although its list would have shown that a backend is absent whose spawn is not due.
     ListSkipped,
@@ -148,7 +147,7 @@ impl Violation {
             Violation::EarlyExpiry => "3: no key expires early",
             Violation::Resurrected => "4: only its holder renews a key",
             Violation::AcknowledgedLost => "5: what was answered is kept",
-            Violation::WrongTimeline => "a key keeps its timeline, on a drone that knows it",
+            Violation::WrongTimeline => "a key keeps its timeline",
             Violation::ListSkipped => "a drone that resumes has or gets all its backends",
         }
     }
@@ -315,9 +314,6 @@ impl Leases {
     fn steps_of(&self, state: &State, number: HostNumber, host: &Host, steps: &mut Vec<LeaseStep>) {
         if state.restarts < self.limits.restarts {
             steps.push(LeaseStep::Restart(number));
-            if self.limits.downgrades && host.own_leases {
-                steps.push(LeaseStep::Downgrade(number));
-            }
             if self.limits.other_machines {
                 steps.push(LeaseStep::StartElsewhere(number));
             }
@@ -366,8 +362,7 @@ impl Model for Leases {
     type Action = LeaseStep;
 
     fn init_states(&self) -> Vec<State> {
-        let host = |drone| Host::first(drone, self.limits.has_own_timelines());
-        let first_attempt = Message::ToLog(host(0).registration(None));
+        let first_attempt = Message::ToLog(Host::first(0).registration(None));
         vec![State {
             store: self.machine.form(),
             cut: None,
@@ -380,7 +375,7 @@ impl Model for Leases {
             has_resumed: false,
             sessions: DRONES as u8,
             acquired: 0,
-            hosts: [Some(host(0)), Some(host(1)), None, None],
+            hosts: [Some(Host::first(0)), Some(Host::first(1)), None, None],
             network: Vec::from_iter(self.is(Variant::RegistersTwice).then_some(first_attempt)),
             lease_lasted_ms: 0,
             truncated_ahead_ms: 0,
@@ -432,8 +427,6 @@ impl Model for Leases {
             properties.push(Property::sometimes(RUNS_AFTER_RESTORE, |model: &Leases, state: &State| {
                 state.restores == model.limits.restores && state.hosts().any(|(_, host)| host.running() != 0)
             }));
-        }
-        if self.limits.restores > 0 || self.limits.downgrades {
             properties.push(Property::sometimes(ABANDONED, |_, state: &State| {
                 let mut backends = state.hosts().flat_map(|(_, host)| host.backends);
                 backends.any(|backend| matches!(backend, Backend::Abandoned { .. }))

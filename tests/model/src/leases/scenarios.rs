@@ -44,7 +44,6 @@ impl Limits {
             reconnects: 0,
             in_flight: 1,
             refusals: false,
-            downgrades: false,
             restores: 0,
         }
     }
@@ -76,7 +75,7 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
     let calm = Limits { in_flight: 0, ..late.clone() };
     let machine = Limits { restarts: 1, other_machines: true, ..calm.clone() };
     let (shorter, longer) = (Limits::own_timeline(4), Limits::own_timeline(2));
-    let downgrade = Limits { restarts: 1, downgrades: true, in_flight: 0, ..longer.clone() };
+    let restart = Limits { restarts: 1, in_flight: 0, ..longer.clone() };
     let restores = Limits { restores: 2, ..longer.clone() };
     let resume = Limits { reconnects: 1, refusals: true, ..longer.clone() };
     let mut all = vec![
@@ -86,7 +85,7 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
         holds("leases: resume", resume.clone()),
         holds("leases: another machine", machine.clone()),
         holds("leases: shorter ttl", shorter.clone()),
-        holds("leases: longer ttl, downgrade", downgrade.clone()),
+        holds("leases: longer ttl, restart", restart.clone()),
         holds("leases: longer ttl, 2 restores", restores.clone()),
     ];
     if long {
@@ -117,12 +116,12 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
                 Limits { leader_changes: 1, in_flight: 0, ..shorter.clone() },
             ),
             holds(
-                "leases: shorter ttl, downgrade, late message",
-                Limits { restarts: 1, downgrades: true, refusals: true, ..shorter },
+                "leases: shorter ttl, restart, late message",
+                Limits { restarts: 1, refusals: true, ..shorter },
             ),
             holds(
-                "leases: longer ttl, downgrade, late message",
-                Limits { in_flight: 1, refusals: true, ..downgrade },
+                "leases: longer ttl, restart, late message",
+                Limits { in_flight: 1, refusals: true, ..restart },
             ),
             holds(
                 "leases: longer ttl second",
@@ -147,7 +146,6 @@ pub fn variants() -> Vec<Scenario<Leases>> {
     let restart = Limits { restarts: 1, ..calm.clone() };
     let machine = Limits { other_machines: true, ..restart.clone() };
     let (shorter, longer) = (Limits::own_timeline(4), Limits::own_timeline(2));
-    let downgrade = Limits { restarts: 1, downgrades: true, ..shorter.clone() };
     let restores = |restores| Limits { restores, ..longer.clone() };
     vec![
         breaks("leases: renewal with the formed lease", shorter, RenewsWithFormedLease, TwoRunning),
@@ -157,7 +155,6 @@ pub fn variants() -> Vec<Scenario<Leases>> {
             ResumesWithAnyDigest,
             ListSkipped,
         ),
-        breaks("leases: downgrade ignored", downgrade, IgnoresDowngrade, WrongTimeline),
         breaks("leases: quarantine of the formed expiry", restores(1), QuarantineOfFormedExpiry, TwoRunning),
         breaks("leases: wait in the backup forgotten", restores(2), ForgetsWaitInBackup, TwoRunning),
         breaks("leases: expiry by wall clock", change.clone(), ExpiresByWallClock, TwoRunning),

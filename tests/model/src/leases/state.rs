@@ -32,7 +32,7 @@ pub(crate) enum Backend {
     Unknown,
     /// It may run, and its guard holds the deadlines of a lease that began so long ago on the machine's clock.
     Runs { lease_age_ms: i32 },
-    /// The same, and no drone renews, lists or reports it: its drone was downgraded, or its cluster is gone.
+    /// The same, and no drone renews, lists or reports it: its cluster is gone.
     Abandoned { lease_age_ms: i32 },
     /// The drone process has refused to start it. Nothing is on the disk.
     Refused,
@@ -51,8 +51,6 @@ pub(crate) struct Host {
     pub session: Session,
     /// The controllers have answered its handshake.
     pub is_registered: bool,
-    /// The process takes keys with their own timelines.
-    pub own_leases: bool,
     pub backends: [Backend; BACKENDS],
 }
 
@@ -79,22 +77,14 @@ impl Backend {
 
 impl Host {
     /// The first process of a drone, with its first session.
-    pub(crate) fn first(drone: Drone, own_leases: bool) -> Host {
+    pub(crate) fn first(drone: Drone) -> Host {
         let backends = Default::default();
-        Host {
-            drone,
-            disk: drone,
-            incarnation: drone,
-            session: drone,
-            is_registered: true,
-            own_leases,
-            backends,
-        }
+        Host { drone, disk: drone, incarnation: drone, session: drone, is_registered: true, backends }
     }
 
     pub(crate) fn registration(&self, digested: Option<u8>) -> Request {
-        let Host { drone, disk, incarnation, session, own_leases, .. } = *self;
-        Request::Register { drone, disk, incarnation, session, own_leases, digested }
+        let Host { drone, disk, incarnation, session, .. } = *self;
+        Request::Register { drone, disk, incarnation, session, digested }
     }
 
     /// The set of the backends in its digest: those that it would list, but for ends that the state knows of.
@@ -138,7 +128,6 @@ pub(crate) enum Request {
         disk: Session,
         incarnation: Session,
         session: Session,
-        own_leases: bool,
         /// See [`Host::digested`].
         digested: Option<u8>,
     },

@@ -31,7 +31,6 @@ impl Leases {
                 self.report(&mut next, host, backend, way)?;
             }
             LeaseStep::Restart(host) => self.restart(&mut next, host)?,
-            LeaseStep::Downgrade(host) => self.downgrade(&mut next, host)?,
             LeaseStep::StartElsewhere(host) => self.start_elsewhere(&mut next, host)?,
             LeaseStep::Reconnect(host) => {
                 let session = next.sessions;
@@ -42,7 +41,7 @@ impl Leases {
             }
             LeaseStep::Register { host, way } => {
                 let host = *next.host_mut(host)?;
-                let may_resume = host.own_leases && self.limits.reconnects > 0;
+                let may_resume = self.limits.reconnects > 0;
                 let request = host.registration(may_resume.then(|| host.digested(&next.store)));
                 self.send(&mut next, request, way)?;
             }
@@ -74,12 +73,7 @@ impl Leases {
     fn settle(&self, next: &mut State) {
         let alone = next.running() <= 1;
         self.check(next, alone, Violation::TwoRunning);
-        let is_right = next.store.spawns.iter().all(|due| {
-            let session = next.store.drones[usize::from(due.drone)].session;
-            let is_released = next.hosts().any(|(_, host)| host.session == session && !host.own_leases);
-            due.lease == self.limits.lease_of(due.backend)
-                && !(is_released && self.limits.ttl_ms(due.backend).is_some())
-        });
+        let is_right = next.store.spawns.iter().all(|due| due.lease == self.limits.lease_of(due.backend));
         self.check(next, is_right, Violation::WrongTimeline);
         let hosts = next.hosts;
         let backend = |session, backend: BackendNumber| {
@@ -299,7 +293,7 @@ impl Leases {
                 host.is_registered = true;
                 let host = *host;
                 let registered = next.store.drones[usize::from(drone)];
-                if host.own_leases && registered.session == session && registered.is_listed {
+                if registered.session == session && registered.is_listed {
                     let (absent, _) = self.compare(&next.store, &host);
                     let due = next.store.spawns.iter().filter(|due| due.drone == drone);
                     let lost = due.fold(absent, |absent, due| absent & !(1 << due.backend));
@@ -411,20 +405,9 @@ impl Leases {
         Some(())
     }
 
-    fn downgrade(&self, next: &mut State, number: HostNumber) -> Option<()> {
-        let host = next.host_mut(number)?;
-        host.own_leases = false;
-        for (backend, ttl_ms) in host.backends.iter_mut().zip(self.limits.ttls_ms) {
-            if ttl_ms.is_some() {
-                backend.abandon();
-            }
-        }
-        self.restart(next, number)
-    }
-
     fn start_elsewhere(&self, next: &mut State, host: HostNumber) -> Option<()> {
         let session = next.sessions;
-        let Host { drone, own_leases, .. } = *next.host_mut(host)?;
+        let drone = next.host_mut(host)?.drone;
         let place = next.hosts.iter_mut().find(|host| host.is_none())?;
         *place = Some(Host {
             drone,
@@ -432,7 +415,6 @@ impl Leases {
             incarnation: session,
             session,
             is_registered: false,
-            own_leases,
             backends: Default::default(),
         });
         next.sessions += 1;
@@ -522,7 +504,7 @@ impl Leases {
             host.backends.iter_mut().for_each(Backend::abandon);
         }
         for (drone, host) in (0..DRONES as Drone).zip(next.hosts.iter_mut().flatten()) {
-            *host = Host { backends: host.backends, ..Host::first(drone, self.limits.has_own_timelines()) };
+            *host = Host { backends: host.backends, ..Host::first(drone) };
         }
         next.network.clear();
         (next.cut, next.is_vacant) = (None, false);

@@ -172,11 +172,10 @@ impl Machine {
     }
 
     fn formed(&self, mut rows: MemState) -> MemState {
-        let own_leases = self.limits.has_own_timelines();
-        let max_ttl_ms = own_leases.then(|| self.limits.longest().expiry_ms);
+        let max_ttl_ms = self.limits.has_own_timelines().then(|| self.limits.longest().expiry_ms);
         execute(&mut rows, 1, NOW_MS, commands::form(self.limits.lease, max_ttl_ms));
         for drone in 0..DRONES as Drone {
-            let register = commands::register(drone, drone, drone, drone, own_leases, None);
+            let register = commands::register(drone, drone, drone, drone, None);
             execute(&mut rows, 2 + u64::from(drone), NOW_MS, register);
             let list = commands::listed(&View(&rows), drone, drone, 0, 0);
             execute(&mut rows, 9, NOW_MS, list);
@@ -289,13 +288,12 @@ impl Machine {
                 let session = if self.is(Variant::ReportsOfAnySession) { present } else { session };
                 commands::report(drone, session, backend, is_over, token(&view, backend))
             }
-            Request::Register { drone, disk, incarnation, session, own_leases, digested } => {
-                let own_leases = own_leases || self.is(Variant::IgnoresDowngrade);
+            Request::Register { drone, disk, incarnation, session, digested } => {
                 let mut digest = digested.map(|set| commands::members(set).collect());
                 if self.is(Variant::ResumesWithAnyDigest) {
                     digest = sound(view.drone(drone_id(drone))).and_then(|record| record.backends_digest);
                 }
-                commands::register(drone, disk, incarnation, session, own_leases, digest)
+                commands::register(drone, disk, incarnation, session, digest)
             }
             Request::Listed { drone, session, absent, received } => {
                 commands::listed(&view, drone, session, absent, received)

@@ -78,7 +78,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// A cluster of the highest format level, in which all keys are held.
+    /// A cluster in which all keys are held.
     pub fn form(limits: &Limits, formed: LeaseConfig) -> (Store, Vec<Key>) {
         let renewer = if limits.are_locks { CLIENT } else { Renewer::Drone(drone_id(DRONE)) };
         let mut store = Store { rows: Arc::default(), index: 0, now_ms: NOW_MS, renewer };
@@ -86,7 +86,7 @@ impl Store {
         let ceiling_ms = own_ttls_ms.clone().flatten().fold(formed.expiry_ms, u64::max);
         store.apply(commands::form(formed, Some(ceiling_ms)));
         if !limits.are_locks {
-            store.apply(commands::register(DRONE, 0, 0, 0, true, None));
+            store.apply(commands::register(DRONE, 0, 0, 0, None));
             store.apply(commands::listed(&store.view(), DRONE, 0, 0, 0));
             store.apply(commands::heartbeat(DRONE, 0, CLOCK_MS));
         }
@@ -106,7 +106,7 @@ impl Store {
             held.push(key);
         }
         if !limits.are_locks {
-            store.apply(commands::register(DRONE, 0, 0, SESSION, true, None));
+            store.apply(commands::register(DRONE, 0, 0, SESSION, None));
         }
         assert_eq!(
             store.held(&held).iter().flatten().count(),

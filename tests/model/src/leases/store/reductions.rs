@@ -41,7 +41,7 @@ fn without_token(outcome: Outcome) -> Outcome {
     }
 }
 
-fn request(machine: &Machine, random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request {
+fn request(random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request {
     let drone = random.below(2) as Drone;
     let backend = random.below(3) as BackendNumber;
     // Often the newest, or one of the two before.
@@ -56,15 +56,9 @@ fn request(machine: &Machine, random: &mut Random, acquired: &mut u8, sessions: 
         6 => {
             *sessions += 1;
             let (disk, incarnation) = (random.below(2) as u8, random.below(3) as u8);
-            let own_leases = machine.limits.has_own_timelines() && random.below(3) > 0;
-            Request::Register {
-                drone,
-                disk,
-                incarnation,
-                session: *sessions - 1,
-                own_leases,
-                digested: Some(0),
-            }
+            // A session without a digest never resumes.
+            let digested = (random.below(3) > 0).then_some(0);
+            Request::Register { drone, disk, incarnation, session: *sessions - 1, digested }
         }
         _ => {
             let (absent, received) = (random.below(8) as u8, random.below(8) as u8);
@@ -89,7 +83,7 @@ pub fn compare_with_plain_runs(limits: Limits) {
                 1 => Change::Heartbeat(random.below(2) as Drone),
                 2 => Change::Clocks(std::array::from_fn(|_| random.below(20_000) as i32)),
                 _ => {
-                    let request = request(&machine, &mut random, &mut acquired, &mut sessions);
+                    let request = request(&mut random, &mut acquired, &mut sessions);
                     Change::Entry { request, ahead_ms: random.below(2) as u32 * 9_000 }
                 }
             };
@@ -135,7 +129,7 @@ pub fn compare_without_heartbeats() {
         let mut store = machine.form();
         let (mut acquired, mut sessions) = (0, DRONES as u8);
         for _ in 0..10 {
-            let request = request(&machine, &mut random, &mut acquired, &mut sessions);
+            let request = request(&mut random, &mut acquired, &mut sessions);
             store = machine.after(&store, Change::Entry { request, ahead_ms: 0 }).0;
         }
         let mut short = machine.after(&store, Change::NoMoreAcquisitions).0;
@@ -147,7 +141,7 @@ pub fn compare_without_heartbeats() {
                 1 => Change::Heartbeat(random.below(2) as Drone),
                 2 => Change::Clocks(std::array::from_fn(|_| random.below(20_000) as i32)),
                 _ => {
-                    let request = request(&machine, &mut random, &mut acquired, &mut sessions);
+                    let request = request(&mut random, &mut acquired, &mut sessions);
                     Change::Entry { request, ahead_ms: 0 }
                 }
             };
