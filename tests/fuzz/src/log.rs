@@ -10,7 +10,7 @@ use holdfast_state::backends::{ActionReads, BackendReads};
 use holdfast_state::drones::FromDrone;
 use holdfast_state::log::{Command, Proposal, apply};
 use holdfast_tables::clock::Stamp;
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, Format, decode, encode_at};
 use holdfast_tables::{MemState, Position, StateError, Txn, View};
 
 /// Rows of each listing that is read after a history.
@@ -93,14 +93,19 @@ fn of_first_drone(bytes: &[u8]) -> Vec<u8> {
             }
         }
     }
-    encode_at(&proposal, FORMAT_LEVEL_FIRST)
+    encode_at(&proposal, FORMAT_LEVEL_MAX)
 }
 
-/// A key is acquired, and then each pinned proposal follows.
+/// A key is acquired at format level 1, and then each pinned proposal follows: at that level, as in an old log, and after a raise.
 pub fn histories() -> Seeds {
     let step = |bytes: &Vec<u8>| [vec![1], of_first_drone(bytes)].concat();
     let acquired = ["form_cluster", "register_drone", "heartbeats", "acquire"];
     let acquired = acquired.map(|name| step(&pinned(&format!("proposal {name}"))[0])).concat();
     let steps: Seeds = pinned("proposal").iter().map(step).collect();
-    steps.iter().chain([&steps.concat()]).map(|rest| [&acquired[..], rest].concat()).collect()
+    let raise = Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() };
+    let raise = encode_at(&Proposal { command: raise, idempotency: None }, FORMAT_LEVEL_MAX);
+    let raised = [acquired.clone(), step(&raise)].concat();
+    let all = steps.concat();
+    let rests = steps.iter().chain([&all]);
+    rests.flat_map(|rest| [&acquired, &raised].map(|first| [&first[..], rest].concat())).collect()
 }

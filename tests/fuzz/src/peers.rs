@@ -7,7 +7,7 @@ use holdfast_api::LeaseConfig;
 use holdfast_raft_store::fuzzed::*;
 use holdfast_raft_store::simulated::{Disk, Me, Naming, Starts};
 use holdfast_raft_store::{Answer, DiskIdentity};
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode_small, encode, read_body};
 use std::path::Path;
 
 pub const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
@@ -27,7 +27,7 @@ pub fn naming() -> Naming {
         lease: LeaseConfig::default(),
         terminated_keep_ms: 3_600_000,
         key_events_kept: 16,
-        format_level: FORMAT_LEVEL_FIRST,
+        format_level: FORMAT_LEVEL_MAX,
         admin_digest: Some("ab12".into()),
         identities: Vec::new(),
     };
@@ -52,7 +52,7 @@ pub fn greeting(input: &[u8]) -> bool {
                 removed: false,
                 seen: Some(Start { number: 1, random: 5 }),
             };
-            let _ = judge(&me, &greeting.versions, hello, &sender, FORMAT_LEVEL_FIRST);
+            let _ = judge(&me, &greeting.versions, hello, &sender, FORMAT_LEVEL_MAX);
             true
         }
         Opening::Bind(bind) => bind.naming.is_plausible(),
