@@ -3,15 +3,12 @@
 //!
 //! `surface.json` has neither hidden flags nor the names of schemas, so those are free to change.
 
-use super::fixture;
+use super::{LAST_RELEASE, fixture};
 use crate::cli::said;
 use holdfast_tests::harness::{Cluster, binary, command};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-
-/// The commit of the last release.
-const RELEASE: &str = "9b460cc2";
 
 /// Adds the names of all fields and values of enums in a part of the OpenAPI document.
 fn add_fields(part: &Value, found: &mut BTreeSet<String>) {
@@ -71,11 +68,11 @@ async fn nothing_of_the_last_release_has_disappeared() {
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
     }
-    let surface = std::fs::read(fixture(RELEASE, "surface.json")).unwrap();
+    let surface = std::fs::read(fixture(LAST_RELEASE, "surface.json")).unwrap();
     let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
     assert!(missing.len() > 100);
     missing.retain(|item| !exists(item));
-    assert!(missing.is_empty(), "{RELEASE} had {missing:#?}");
+    assert!(missing.is_empty(), "{LAST_RELEASE} had {missing:#?}");
 }
 
 #[test]
@@ -91,8 +88,8 @@ fn the_python_and_javascript_clients_export_all_that_they_did() {
         assert!(output.status.success(), "{output:?}");
         let exported = String::from_utf8(output.stdout).unwrap();
         let exported: BTreeSet<_> = exported.lines().collect();
-        let released = std::fs::read_to_string(fixture(RELEASE, list)).unwrap();
+        let released = std::fs::read_to_string(fixture(LAST_RELEASE, list)).unwrap();
         let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
-        assert!(missing.is_empty(), "{RELEASE} had {missing:#?}");
+        assert!(missing.is_empty(), "{LAST_RELEASE} had {missing:#?}");
     }
 }
