@@ -12,6 +12,7 @@ use crate::wire::SizeClass::Bulk;
 use holdfast_files::{Folder, ObjectName};
 use holdfast_keys::KeyReads;
 use holdfast_state::files::{CopyReads, FileReads, RequiredSave};
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use parking_lot::Mutex;
@@ -150,8 +151,9 @@ impl Collector {
     async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
         let completer = &*self.completer;
         let raft = &completer.raft;
-        let owns_store = raft.epoch()?.is_some();
-        if !owns_store || completer.find_whole(key, anchor).await?.is_none() {
+        // Until an old level is raised, the other members may not announce their readers.
+        let may_collect = raft.epoch()?.is_some() && raft.view().format_level()? >= FORMAT_LEVEL_MIN;
+        if !may_collect || completer.find_whole(key, anchor).await?.is_none() {
             return Ok(());
         }
         let collecting = completer.begin_collection(key, Some(anchor), BARRIER_TIMEOUT).await?;

@@ -14,6 +14,7 @@ use futures::{FutureExt, StreamExt};
 use holdfast_files::cluster::COPIES_TIMEOUT;
 use holdfast_files::{FilesError, Folder, ObjectName, Objects};
 use holdfast_state::files::CopyReads;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_types::files::{CLUSTER_STORE, ReplicaId, SaveId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -51,12 +52,15 @@ impl Quorum {
         Self { peers, local, windows: [Small, Bulk].map(Window::new), confirmed: Mutex::default() }
     }
 
-    /// Fails while this member does not know the cluster. It would take its own replica for the only one.
+    /// Fails while this member's state is empty or of an old level. Such a state may name no voters, and the member
+    /// would take its own replica for the only one.
     pub fn check_formed(&self) -> Result<()> {
-        if self.peers.raft.view().cluster()?.is_some() {
+        if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_MIN {
             return Ok(());
         }
-        Err(ReplicaError::Failed(format!("{CLUSTER_STORE} cannot be used until the cluster is formed here")))
+        Err(ReplicaError::Failed(format!(
+            "{CLUSTER_STORE} cannot be used until this controller has caught up"
+        )))
     }
 
     pub async fn request(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
