@@ -7,9 +7,6 @@ use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::error::Category;
 
-/// Of UTF-8 and of UTF-16.
-const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
-
 fn invalid(problem: impl Into<String>) -> Failure {
     Failure::new(ApiErrorKind::InvalidRequest, problem)
 }
@@ -60,7 +57,7 @@ fn check_outline(body: &[u8]) -> Result<(), Failure> {
         [] => Err(invalid("body is empty, but JSON is expected")),
         // Serde would take the items of an array for the fields of a struct.
         [b'[', ..] => Err(invalid("body: an object is expected, not an array")),
-        _ if BYTE_ORDER_MARKS.iter().any(|mark| body.starts_with(mark)) => {
+        _ if encoding_rs::Encoding::for_bom(body).is_some() => {
             Err(invalid("body is not JSON: it begins with a byte-order mark; send UTF-8 without one"))
         }
         _ if body.len() > BODY_CONTAINERS_MAX && containers() > BODY_CONTAINERS_MAX => {
