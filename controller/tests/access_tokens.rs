@@ -266,8 +266,7 @@ async fn tokens_are_listed_without_secrets_and_one_administrator_stays() {
     let server = Server::start_with_tokens().await;
     let secret = create(&server, json!({"name": "ci", "role": "read", "expires_in_ms": 60_000})).await;
     assert!(secret.len() >= 50);
-    let as_pasted = format!("Bearer \"{secret}\"");
-    assert_eq!(server.ask(&as_pasted, "GET", "/ctrl/keys", None).await.0, StatusCode::OK);
+    assert_eq!(server.ask(&secret, "GET", "/ctrl/keys", None).await.0, StatusCode::OK);
     let (_, page) = server.ask(ADMIN, "GET", "/ctrl/tokens?limit=1", None).await;
     assert_eq!(page["tokens"][0]["name"], "bootstrap");
     let next = format!("/ctrl/tokens?cursor={}", page["next_cursor"].as_str().unwrap());

@@ -29,15 +29,14 @@ impl JoinToken {
         Some(Self { addresses, fingerprint, secret: rand::random() })
     }
 
-    /// Accepts a pasted token: quoted, after the command, or split into lines. Errors never show any of it.
+    /// Accepts a pasted token: alone, after the command, or split into lines. Errors never show any of it.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let wrong = |problem: &str| FieldError::new("the join token", problem);
         let (_, rest) = text.split_once(PREFIX).ok_or_else(|| {
             wrong("must begin with \"hfjoin1.\"; `holdfast join-tokens create` prints one on a controller's machine")
         })?;
         let rest: String = rest.split_whitespace().collect();
-        let rest = rest.trim_end_matches(['"', '\'', '`', '”', '’']);
-        Self::from_parts(rest).ok_or_else(|| wrong("is incomplete or damaged; copy it again"))
+        Self::from_parts(&rest).ok_or_else(|| wrong("is incomplete or damaged; copy it again"))
     }
 
     fn from_parts(text: &str) -> Option<Self> {
@@ -87,7 +86,7 @@ mod tests {
         let text = token.reveal();
         let (head, tail) = text.split_at(70);
         for pasted in
-            [text.clone(), format!("  holdfast join '{text}'\r\n"), format!("\u{feff}{head}\n  {tail}")]
+            [text.clone(), format!("  holdfast join {text}\r\n"), format!("\u{feff}{head}\n  {tail}")]
         {
             assert!(JoinToken::parse(&pasted).unwrap() == token, "{pasted}");
         }
