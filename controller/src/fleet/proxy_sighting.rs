@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_proxy_has_the_address_of_its_connection_or_those_of_the_controllers_machine() {
+    fn planes_proxy_has_the_address_of_its_connection_or_those_of_the_controllers_machine() {
         assert_eq!(located("10.0.0.2", "", ""), "{10.0.0.2} None {10.0.0.2:90}");
         for from in ["127.0.0.1", "::1", "10.1.0.1"] {
             assert_eq!(located(from, "", ""), "{10.0.0.1, 10.1.0.1} None {10.0.0.1:90, 10.1.0.1:90}");

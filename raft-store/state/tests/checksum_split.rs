@@ -1,6 +1,8 @@
 //! The record of replicas whose checksums differ without a majority, and the operator's decision.
 
-use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
+use crate::common::{
+    LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp, with_level,
+};
 use holdfast_keys::RenewOutcome;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
@@ -40,6 +42,21 @@ fn while_replicas_differ_nothing_is_acquired_and_all_else_works() {
     assert!(matches!(connect(&mut replica, "held", "b1"), Outcome::Found(_)));
     let renewed = run(&mut replica, renew(1, "b0", Some(held.token)));
     assert_eq!(renewed, Outcome::Renewed(vec![RenewOutcome::Renewed]));
+    assert_eq!(run(&mut replica, accept(16, 7)), Outcome::Updated(true));
+    assert!(matches!(connect(&mut replica, "free", "b1"), Outcome::Acquired(_)));
+}
+
+/// An old level refuses every proposal, also the operator's decision, so a split must not block the raise.
+#[test]
+fn a_split_at_an_old_level_outlasts_the_raise_and_can_then_be_decided() {
+    let mut replica = Replica::default();
+    replica.apply(1, stamp(1_000_000), &plain(with_level(form(LEASE, 1000), 5)));
+    assert_eq!(run(&mut replica, split(16, &[(1, 7), (2, 8)])), Outcome::Updated(true));
+    let raise = Command::RaiseFormatLevel { level: 6, members: vec![1, 2, 3] };
+    assert_eq!(run(&mut replica, raise), Outcome::Updated(true));
+    run(&mut replica, register("d1", "i1", "s1", false));
+    run(&mut replica, Command::Heartbeats(vec![heartbeat(1, "s1", 5)]));
+    assert_eq!(connect(&mut replica, "free", "b1"), Outcome::Refused(Refusal::ChecksumsDiffer { index: 16 }));
     assert_eq!(run(&mut replica, accept(16, 7)), Outcome::Updated(true));
     assert!(matches!(connect(&mut replica, "free", "b1"), Outcome::Acquired(_)));
 }
