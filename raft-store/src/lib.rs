@@ -93,6 +93,7 @@ pub use identity::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use in_flight::InFlightNow;
 pub use membership::init::{InitError, InitRequest, Initialised};
 pub use membership::waiting::{Waiting, WeakWaiting};
+pub use migration::why_not_serving;
 pub use open::Opened;
 pub use pace::Pace;
 pub use raft::lanes::Lane;

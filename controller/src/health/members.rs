@@ -2,6 +2,8 @@
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health, TWO_VOTERS};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
+use holdfast_raft_store::why_not_serving;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A follower that lacks this many log entries has a problem.
@@ -20,7 +22,11 @@ pub struct Members {
 
 impl Members {
     pub fn judge(&self) -> Health {
-        let mut problems = if self.is_serving { Vec::new() } else { self.without_leader() };
+        let mut problems = match self.old_level() {
+            Some(problem) => vec![problem],
+            None if self.is_serving => Vec::new(),
+            None => self.without_leader(),
+        };
         problems.extend(self.views().find_map(|view| disagreement(&view.checksum_agreement)));
         problems.extend(self.own.superseded_by.as_deref().map(superseded));
         problems.extend(self.other_clusters());
@@ -88,6 +94,13 @@ impl Members {
             Finding::of(Kind::OtherCluster, message).with_advice(advice)
         };
         clusters.into_iter().map(finding).collect()
+    }
+
+    /// Explains why this controller serves nothing although the cluster has a leader.
+    fn old_level(&self) -> Option<Finding> {
+        let level = self.views().map(|view| view.format_level).max()?;
+        let is_old = self.own.leader.is_some() && self.own.cluster_id.is_some() && level < FORMAT_LEVEL_MIN;
+        is_old.then(|| Finding::of(Kind::MemberProblem, why_not_serving(level)))
     }
 
     /// Why no controller leads, and what to do.
@@ -263,6 +276,14 @@ mod tests {
         let health = members(&["leader", "follower", "learner"], &[&[1, 2, 3]]).judge();
         assert_eq!(health, Health::new(Vec::new(), vec![Finding::of(Kind::TwoVoters, TWO_VOTERS)]));
         assert_eq!(said(&Members { is_settled: false, ..members(&LED, &[&[1, 2]]) }), "");
+    }
+
+    #[test]
+    fn an_old_level_is_not_taken_for_a_missing_leader() {
+        let mut members = Members { is_serving: false, ..members(&LED, &[&[1, 2, 3]]) };
+        members.own.cluster_id = Some("c".into());
+        members.own.format_level = 5;
+        assert_eq!(said(&members), why_not_serving(5));
     }
 
     #[test]

@@ -62,10 +62,12 @@ pub fn judge(
 
 /// Says that a program can't be a member at that format level.
 pub fn lacks_level(who: &str, versions: &Versions, format_level: u32) -> String {
-    let other = if versions.format_level_max < format_level { "a newer" } else { "an earlier" };
-    format!(
-        "{who} runs {versions}, and the cluster needs format level {format_level}: start {other} version there"
-    )
+    let remedy = if versions.format_level_max < format_level {
+        "start a newer version there"
+    } else {
+        "raise the cluster's level, or start an earlier version there"
+    };
+    format!("{who} runs {versions}, and the cluster needs format level {format_level}: {remedy}")
 }
 
 #[cfg(test)]
