@@ -61,7 +61,7 @@ pub struct Config {
     /// Maximum number of backends that this drone runs at a time
     #[arg(long, value_name = "NUMBER", value_parser = number("max-backends", MAX_BACKENDS))]
     pub max_backends: Option<u32>,
-    /// Maximum sum of the memory limits of this drone's backends, in bytes or with KiB, MiB or GiB
+    /// Maximum sum of the memory limits of this drone's backends, in bytes or as in 500MB or 2GiB
     #[arg(long, value_name = "SIZE", value_parser = size_bytes("max-memory", u64::MAX))]
     pub max_memory: Option<u64>,
     /// Directory for this drone's journal and its backends' files and output; must not be shared
@@ -153,7 +153,7 @@ pub struct Config {
     /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
     #[arg(long, value_name = "BOOL")]
     pub engine_kills: bool,
-    /// Total backend output to keep, in bytes or with KiB, MiB or GiB; the archive of the last week takes up
+    /// Total backend output to keep, in bytes or as in 500MB or 2GiB; the archive of the last week takes up
     /// to a quarter as much again
     #[arg(
         long,

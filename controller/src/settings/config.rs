@@ -174,7 +174,7 @@ pub struct Flags {
         value_parser = number("snapshot-every", SNAPSHOT_EVERY)
     )]
     snapshot_every: u64,
-    /// Disk space to keep free in the data directory, in bytes or with KiB, MiB or GiB; below it, this controller does not lead
+    /// Disk space to keep free in the data directory, in bytes or as in 500MB or 2GiB; below it, this controller does not lead
     #[arg(
         long = "disk-reserve",
         value_name = "SIZE",

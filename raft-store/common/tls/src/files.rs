@@ -60,7 +60,8 @@ fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
             format!("it holds {found}, but no {wanted}")
         }
         (pem::Error::NoItemsFound, _) => format!(
-            "it has no line -----BEGIN {wanted}-----; if it is DER, PKCS #12 or base64, convert it to PEM"
+            "it has no line -----BEGIN {wanted}-----; if it is DER, PKCS #12 or base64, convert it to PEM, and \
+             save it as UTF-8"
         ),
         (pem::Error::MissingSectionEnd { .. }, _) => "it is cut off: an -----END line is missing".to_owned(),
         (pem::Error::IllegalSectionStart { .. }, _) => {

@@ -117,7 +117,7 @@ struct How {
     /// Serve the backend on this subdomain of the cluster
     #[arg(long, value_parser = checked("subdomain", check_subdomain))]
     subdomain: Option<String>,
-    /// Memory limit, in bytes or with KiB, MiB or GiB
+    /// Memory limit, in bytes or as in 500MB or 2GiB
     #[arg(long, value_name = "SIZE", value_parser = size_bytes("memory", u64::MAX))]
     memory: Option<u64>,
     /// CPU limit, in percent of one CPU
@@ -141,7 +141,7 @@ struct How {
     /// For an image: the container's network
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
     network: Option<String>,
-    /// For an image: disk limit, in bytes or with KiB, MiB or GiB
+    /// For an image: disk limit, in bytes or as in 500MB or 2GiB
     #[arg(long, value_name = "SIZE", value_parser = size_bytes("disk", u64::MAX), conflicts_with = "command")]
     disk: Option<u64>,
     /// For an image: limit of CPU time in total

@@ -63,8 +63,7 @@ pub struct ClusterInfo {
     /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
-    /// The state from which this cluster was restored; absent if it was not, and from controllers before
-    /// version 0.7.
+    /// The state from which this cluster was restored; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
     /// The id of the cluster that was restored in place of this one, while this one grants and renews no key.
