@@ -110,7 +110,7 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     sign_in(&mut page, "hf-…").await;
     page.wait_text("only printable ASCII").await;
     sign_in(&mut page, &format!("Bearer {}", cluster.token.as_ref().unwrap())).await;
-    page.wait_text("enter only the access token").await;
+    page.wait_text("only the access token, without quotes").await;
     sign_in(&mut page, &format!(" {} ", cluster.token.as_ref().unwrap())).await;
 
     page.choose("Keys").await;

@@ -49,7 +49,7 @@ const OF_0_7: Shipped = Shipped {
     acme_saves: ["1-22-1799431477881", "1-22-1799431478942"],
     gone_save: "1-29-1799431479040",
     certified_at_ms: 1_799_431_478_000,
-    round_expires_at_ms: 0,
+    round_expires_at_ms: 1_799_432_085_325,
 };
 
 fn store_url(dir: &Path) -> String {

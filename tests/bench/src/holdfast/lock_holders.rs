@@ -169,7 +169,11 @@ mod tests {
         let mut holder = LockHolder { locks: locks.into(), ..LockHolder::default() };
         let lease =
             SharedLease { renew_in_ms: 10_000, soft_in_ms: 40_000, hard_in_ms: 50_000, tokens: vec![1, 2] };
-        holder.record(&RenewedLocks { renewed: vec![lease], prevented: vec![], lost: vec![4] }, sent, at(2));
+        holder.record(
+            &RenewedLocks { renewed: vec![lease], prevented: vec![], lost: vec![4], stopped: vec![] },
+            sent,
+            at(2),
+        );
         holder.drop_lapsed(at(39));
         assert_eq!(holder.locks, [(1, (String::new(), at(40)))].into());
     }
