@@ -193,7 +193,7 @@ async fn assert_continues(release: &Shipped) {
     assert_eq!(column(&reported["backups"], "keep_ms"), json!([3650 * 86_400_000_u64]), "{reported}");
 
     assert_eq!(note_and_version(&site, "acme").await, "acme 2");
-    site.holdfast(&["templates", "rollback", "shop"], 0).await;
+    site.holdfast(&["templates", "rollback", "shop", "--yes"], 0).await;
     let backup = store_url(&site.cluster.dir().join("stored/files-backup"));
     site.holdfast(&["files", "restore", "gone", "--from", &backup], 0).await;
     assert_eq!(note_and_version(&site, "gone").await, "gone 1");
