@@ -76,6 +76,10 @@ async function blockInSteps({ signal }) {
   }
 }
 
+function blockForEver() {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);
+}
+
 function printHolder(holder) {
   console.log(holder ? `${holder.token} ${holder.holder ?? holder.backend}` : "none");
 }
@@ -84,10 +88,15 @@ const verbs = {
   hold: () => holdFor(({ signal }) => sleep(HOUR_MS, undefined, { signal }), { waitMs: seconds * 1_000 }),
   work,
   busy: () => holdFor(blockInSteps, { ttlMs: seconds * 1_000 }),
+  stubborn: () => holdFor(blockForEver, { ttlMs: seconds * 1_000 }),
   holder: async () => printHolder(await new Client(undefined, { deadlineMs }).holder(key)),
   stop: async () => printHolder(await new Client(undefined, { deadlineMs }).stopKey(key)),
   async holders() {
-    for await (const holder of new Client(undefined, { deadlineMs }).watchHolder(key)) printHolder(holder);
+    const watch = new Client(undefined, { deadlineMs }).watchHolder(key);
+    for await (const holder of watch) {
+      if (watch.isKnown) printHolder(holder);
+      else console.log("unknown");
+    }
   },
   async watch() {
     for await (const { kind } of new Client().watchKeys({ prefix: key })) console.log(kind);

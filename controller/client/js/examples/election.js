@@ -16,6 +16,7 @@ process.on("SIGTERM", () => terminated.abort());
 async function lead(lease) {
   console.log(`${address} leads with token ${lease.token}`);
   // The leader's work goes here. It ends with the lease's signal: at a loss, or on SIGTERM.
+  // If it is still running at the hard deadline, the client ends the process.
   await once(lease.signal, "abort");
   console.log(`${address} leads no more`);
   // The work has stopped, so even after a loss the successor need not wait.
@@ -32,8 +33,10 @@ async function campaign() {
 }
 
 async function follow() {
-  for await (const leader of client.watchHolder("leader", { signal })) {
-    console.log(leader ? `the leader is ${leader.holder}` : "there is no leader");
+  const watch = client.watchHolder("leader", { signal });
+  for await (const leader of watch) {
+    if (leader) console.log(`the leader is ${leader.holder}`);
+    else console.log(watch.isKnown ? "there is no leader" : "the leader is unknown");
   }
 }
 

@@ -6,7 +6,7 @@ import { LeaseLost, Refused } from "./errors.js";
 import { readLease } from "./lease.js";
 import { Lock } from "./lock.js";
 import { startTimeout } from "./timers.js";
-import { pause } from "./transport.js";
+import { GRANT_ID_PREFIX, pause } from "./transport.js";
 import { bootMs } from "./wait.js";
 import { KeyWaiter, ROUND_MS_MIN, isTransient } from "./waiting.js";
 
@@ -70,7 +70,7 @@ export class Acquisition {
 
   /** @param {string} claim @returns {Promise<Grant>} */
   async #ask(claim) {
-    const headers = { "x-holdfast-claim": claim, "x-holdfast-managed": "true" };
+    const headers = { "x-holdfast-claim": claim, "x-holdfast-managed": "true", "x-request-id": GRANT_ID_PREFIX + claim };
     const call = { method: "POST", path: ["ctrl", "key", "acquire"], body: this.#request, headers };
     // A request that waits for a held key would block those behind it in the queue.
     const isQueued = this.#wait.wholeMs === 0;
@@ -90,7 +90,8 @@ export class Acquisition {
       const mayBeReplay = renewals === 0 && this.#wait.anyUnknown;
       if (!mayBeReplay && bootMs() < deadlines.renewAtMs) break;
       const askedAtMs = bootMs();
-      ({ deadlines } = readLease(askedAtMs, await this.#transport.run(renewal, this.#deadlineMs, this.#signal)));
+      const text = await this.#transport.run(renewal, this.#deadlineMs, this.#signal);
+      ({ deadlines } = readLease(askedAtMs, text, token));
     }
     this.#signal?.throwIfAborted();
     const lock = new Lock({ ...this.#key, cluster }, token, deadlines);

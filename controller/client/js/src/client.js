@@ -17,6 +17,7 @@ import { Renewals } from "./renewals.js";
 import { Streams } from "./streams.js";
 import { Transport, parse } from "./transport.js";
 import { SLICE_MS, WAIT_MS_MAX, Wait, bootMs } from "./wait.js";
+import { Watchdog } from "./watchdog.js";
 
 /** How long a request is repeated by default. */
 const DEADLINE_MS_DEFAULT = 30_000;
@@ -162,12 +163,13 @@ export class Client extends Management {
     yield* this.#streams.keyEvents(filters, await cursor, signal);
   }
 
-  async hold(name, work, { namespace = "", tag = "", holder, ttlMs, waitMs = 0, signal } = {}) {
+  async hold(name, work, { namespace = "", tag = "", holder, ttlMs, waitMs = 0, endProcess, signal } = {}) {
+    const watchdog = endProcess === false ? undefined : await Watchdog.shared();
     const request = { name, namespace, tag, holder: holder ?? `${hostname()} ${process.pid}`, ttl_ms: ttlMs };
     const options = { waitMs, deadlineMs: this.#deadlineMs, signal };
     const lock = await new Acquisition(this.#transport, this.#releases, request, options).run();
     // Nothing may fail between the start of the renewals and the block that ends them.
-    const lease = new Lease(lock, this.#releases, signal);
+    const lease = new Lease(lock, this.#releases, signal, watchdog);
     this.#renewals.add(lock, ttlMs);
     return runUnder(lease, work);
   }

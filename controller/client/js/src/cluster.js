@@ -1,7 +1,7 @@
-/** Which cluster a client belongs to, and when it moves to another. No IO or clock here. */
+/** Which cluster a client belongs to, when it moves to a restore, and when it is gone. No IO or clock here. */
 
-/** How long only another cluster must have responded before a client moves to it. */
-export const MOVE_AFTER_MS = 2_000;
+/** How long only another cluster must have responded before calls fail. */
+export const REPLACED_AFTER_MS = 2_000;
 
 /** @typedef {{ status: number, id?: string, restoredFrom: string[] }} Origin What a response says of it. */
 
@@ -49,21 +49,30 @@ export class Cluster {
   }
 
   /**
-   * Records a response that it did not accept, and returns whether the client is to move to that cluster.
+   * Records a response that it did not accept, and returns whether that came from a restore of this cluster.
    *
-   * @param {string} url @param {Origin} origin
+   * @param {string} url @param {Origin} origin @param {number} nowMs
+   */
+  recordForeign(url, { id, restoredFrom }, nowMs) {
+    if (!id || !this.id || id === this.id) return false;
+    this.#others.set(url, id);
+    this.#firstForeignAtMs = Math.min(this.#firstForeignAtMs, nowMs);
+    return restoredFrom.includes(this.id);
+  }
+
+  /**
+   * Returns the id of an unrelated cluster, if only that one responds. The client never moves there, because
+   * that cluster would grant keys whose holders still work.
+   *
    * @param {{ given: string[], known: string[] }} urls Those that were configured, and all.
    * @param {number} nowMs
    */
-  recordForeign(url, { id, restoredFrom }, { given, known }, nowMs) {
-    if (!id || !this.id || id === this.id) return false;
-    if (restoredFrom.includes(this.id)) return true;
-    this.#others.set(url, id);
-    this.#firstForeignAtMs = Math.min(this.#firstForeignAtMs, nowMs);
-    return (
-      nowMs - this.#firstForeignAtMs >= MOVE_AFTER_MS &&
-      given.every((other) => this.#others.get(other) === id) &&
-      known.every((other) => this.#others.has(other) || this.#failed.has(other))
-    );
+  replacement({ given, known }, nowMs) {
+    const id = this.#others.get(given[0]);
+    const isReplaced =
+      nowMs - this.#firstForeignAtMs >= REPLACED_AFTER_MS &&
+      given.every((url) => this.#others.get(url) === id) &&
+      known.every((url) => this.#others.has(url) || this.#failed.has(url));
+    return isReplaced ? id : undefined;
   }
 }

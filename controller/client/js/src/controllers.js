@@ -74,10 +74,9 @@ export class Controllers {
     this.#shared.token = token;
   }
 
-  /** Records that `url` has not responded for `cluster`, and moves to its cluster if it is time. */
+  /** Records that `url` has not responded for `cluster`, and moves to its cluster if that is a restore. */
   foreign(url, cluster, origin, nowMs) {
-    const urls = { given: this.#given, known: this.order(nowMs) };
-    if (cluster !== this.cluster || !cluster.recordForeign(url, origin, urls, nowMs)) return;
+    if (cluster !== this.cluster || !cluster.recordForeign(url, origin, nowMs)) return;
     this.cluster = new Cluster(cluster.moves + 1, origin.id);
     this.#leader = undefined;
     // A restore may be known by this URL alone.
@@ -86,6 +85,10 @@ export class Controllers {
     this.#membersNotBeforeMs = 0;
     this.#responded.clear();
     this.#avoidedUntilMs.clear();
+  }
+
+  replacement(nowMs) {
+    return this.cluster.replacement({ given: this.#given, known: this.order(nowMs) }, nowMs);
   }
 
   /** All controllers in the order in which to ask them: the leader first, those that could not be reached last. */

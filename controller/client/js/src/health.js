@@ -3,13 +3,14 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { CONNECT_MS_MAX } from "./links.js";
 import { startTimeout } from "./timers.js";
 
-/** How long a request or stream may be silent before its controller is probed, and how long that may take to name a leader. */
+/** How long a request or stream may be silent before its controller is probed, and how long that may take before the others are. */
 const PROBE_MS = 500;
 /** Pause between later probes. */
 const PROBE_EVERY_MS = 1_000;
-/** Pause within a probe while the controller names no leader. */
+/** Pause within a probe while the controller names no leader. It doubles up to `PROBE_MS`. */
 const POLL_MS = 100;
 
 /** @typedef {import("./controllers.js").Controllers} Controllers */
@@ -72,14 +73,15 @@ export class Health {
    * @param {Probing} probing
    */
   async #probe(url, { leavers, ended: { signal } }) {
-    for (;;) {
+    for (let limitMs = 2 * PROBE_MS; ; ) {
       // Even the only known controller is probed, since its response tells of new members.
-      const isSuspect = !(await this.#firstHealthy([url], signal));
-      const others = this.#controllers.order(performance.now()).filter((other) => other !== url);
-      const better = isSuspect && (await this.#firstHealthy(others, signal));
+      const healthy = await this.#firstHealthy(url, limitMs, signal);
       signal.throwIfAborted();
-      if (better) {
-        this.#controllers.replace(url, better, performance.now());
+      if (healthy === undefined) {
+        // The link may be too slow for this limit.
+        limitMs = Math.min(2 * limitMs, CONNECT_MS_MAX);
+      } else if (healthy !== url) {
+        this.#controllers.replace(url, healthy, performance.now());
         this.#probings.delete(url);
         for (const leave of leavers) leave();
         return;
@@ -89,25 +91,51 @@ export class Health {
   }
 
   /**
-   * @param {string[]} urls
+   * Probes `url`, and after `PROBE_MS` the other controllers too.
+   *
+   * @param {string} url
+   * @param {number} limitMs
    * @param {AbortSignal} signal
    * @returns {Promise<string | undefined>} The first that names a leader in time.
    */
-  async #firstHealthy(urls, signal) {
+  async #firstHealthy(url, limitMs, signal) {
     signal.throwIfAborted();
     const round = new AbortController();
     setMaxListeners(0, round.signal);
     const end = () => round.abort();
-    const cancel = startTimeout(PROBE_MS, end);
     signal.addEventListener("abort", end);
-    const polls = urls.map(async (url) => {
-      while (!(await this.#namesLeader(url, round.signal))) await sleep(POLL_MS, undefined, { signal: round.signal });
-      return url;
+    /** @param {number} ms @returns {Promise<undefined>} */
+    const after = (ms) =>
+      new Promise((resolve) => round.signal.addEventListener("abort", startTimeout(ms, () => resolve(undefined))));
+    /** @param {string} other */
+    const challenge = async (other) => {
+      const tookMs = await this.#poll(other, round.signal);
+      // On a slow link all probes are slow, and chance must not decide against a healthy controller.
+      await sleep(tookMs, undefined, { signal: round.signal });
+      return other;
+    };
+    const challenges = after(PROBE_MS).then(() => {
+      const others = this.#controllers.order(performance.now()).filter((other) => other !== url);
+      return Promise.race([...others.map(challenge), after(limitMs - PROBE_MS)]);
     });
-    const healthy = await Promise.any(polls).catch(() => undefined);
-    end();
-    cancel();
-    signal.removeEventListener("abort", end);
-    return healthy;
+    try {
+      return await Promise.race([this.#poll(url, round.signal).then(() => url), challenges]);
+    } finally {
+      end();
+      signal.removeEventListener("abort", end);
+    }
+  }
+
+  /**
+   * @param {string} url
+   * @param {AbortSignal} signal
+   * @returns {Promise<number>} The duration of the first probe in which the controller names a leader.
+   */
+  async #poll(url, signal) {
+    for (let pauseMs = POLL_MS; ; pauseMs = Math.min(2 * pauseMs, PROBE_MS)) {
+      const beganMs = performance.now();
+      if (await this.#namesLeader(url, signal)) return performance.now() - beganMs;
+      await sleep(pauseMs, undefined, { signal });
+    }
   }
 }

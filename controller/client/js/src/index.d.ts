@@ -66,6 +66,14 @@ export interface KeyWatch extends AsyncGenerator<KeyEvent, void> {
   readonly started: Promise<void>;
 }
 
+export interface HolderWatch extends AsyncGenerator<Holder | null, void> {
+  /**
+   * False before the first value, and after a `null` that means that the watch has had no contact with the
+   * cluster for a ttl. True after every other value.
+   */
+  readonly isKnown: boolean;
+}
+
 export interface HoldOptions extends Cancellable {
   /** Ends the wait, or aborts the lease's signal. The key stays held until the work has ended. */
   signal?: AbortSignal;
@@ -77,14 +85,21 @@ export interface HoldOptions extends Cancellable {
   ttlMs?: number;
   /** How long to wait while another holds the key (0), also through outages; `Infinity` is allowed. */
   waitMs?: number;
+  /**
+   * With `false`, work that is still running at the hard deadline does not end the process, and so may run beside
+   * the next holder. That is safe only if its storage checks fencing tokens.
+   */
+  endProcess?: boolean;
 }
 
 /**
  * A client of a Holdfast cluster. It asks the leader, which it finds by any controller, and continues with another one when that
  * fails or freezes. A request that does not succeed throws `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
  *
- * It stays with the cluster that responds first. It moves only to a restore of that cluster, or when all its
- * `urls` have responded for one other for 2 s. An unknown option is a `TypeError`, and nothing is sent.
+ * It stays with the cluster that responds first, and moves only to a restore of that cluster. Once only an
+ * unrelated cluster has responded for 2 s, calls throw `Refused` with the code `OtherCluster`.
+ *
+ * An unknown option is a `TypeError`, and nothing is sent.
  */
 export class Client {
   /** `urls` are those of any controllers; by default those of the variable `HOLDFAST_CONTROLLER`, separated by commas. */
@@ -126,6 +141,10 @@ export class Client {
    * If `signal` is aborted or the outcome is unknown before `work` begins, a key that may have been acquired is freed before the
    * promise rejects. That is tried for 2 s at most; if it fails, the key may stay held until it expires.
    *
+   * If the key is lost, the lease's signal is aborted. **If `work` is still running at the hard deadline, the
+   * process is killed**, even if its event loop is blocked. After a sleep, a stop or a forced release, `work`
+   * first gets the usual time between the soft and the hard deadline.
+   *
    * The key is renewed in the background. That needs the event loop: work that blocks it for long loses the key.
    * A lost key is released in the background once `work` has ended and `leftMs` has run out.
    */
@@ -137,8 +156,11 @@ export class Client {
   /**
    * Yields who holds a key now, and again at each change. It outlasts any outage, and after a gap in the
    * history it goes on with the present holder. It throws only for a refusal that lasts, such as a 403.
+   *
+   * After the last holder's ttl without contact, it yields `null` with `isKnown` false. It yields the present
+   * state once it has contact again, even if the holder is the same.
    */
-  watchHolder(name: string, options?: InNamespace): AsyncGenerator<Holder | null, void>;
+  watchHolder(name: string, options?: InNamespace): HolderWatch;
 
   /**
    * Asks the present holder of a key to end, and returns it once it no longer holds the key; `null` if the
@@ -322,7 +344,8 @@ export interface Lease {
   readonly lost: Promise<LeaseLost>;
   /**
    * Frees the key now, even if it is lost and `leftMs` has not run out. Call it only when all work has
-   * stopped. It throws nothing: a failed release gets a warning, and is retried in the background.
+   * stopped, since the process is then not ended for this key. It throws nothing: a failed release gets a
+   * warning, and is retried in the background.
    */
   release(): Promise<void>;
 }
@@ -746,7 +769,7 @@ export class BadAnswer extends HoldfastError {}
 export class BackendEnded extends HoldfastError {}
 
 /**
- * The events after that position are no longer kept, or the client has moved to another cluster. List the
+ * The events after that position are no longer kept, or the client has moved to a restore. List the
  * keys, and watch from the index of the list.
  */
 export class HistoryGone extends HoldfastError {

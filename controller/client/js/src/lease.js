@@ -2,14 +2,18 @@
 
 import { setMaxListeners } from "node:events";
 
+import { BadAnswer } from "./errors.js";
 import { deadlinesOf } from "./lock.js";
 import { parse } from "./transport.js";
 import { bootMs } from "./wait.js";
 
 /** Reads an answer to a request that was sent at `askedAtMs` or later. */
-export function readLease(askedAtMs, text) {
+export function readLease(askedAtMs, text, renewedToken) {
   const fields = { token: "number", renew_in_ms: "number", soft_in_ms: "number", hard_in_ms: "number" };
   const answer = parse(text, fields, "a controller");
+  if (renewedToken !== undefined && answer.token !== renewedToken) {
+    throw new BadAnswer(`the response is for another request: it renews the token ${answer.token}, not ${renewedToken}`);
+  }
   return { token: answer.token, deadlines: deadlinesOf(askedAtMs, answer) };
 }
 
@@ -20,9 +24,11 @@ export class Lease {
   #isClosed = false;
   #released;
   #unlink;
+  #disarm;
 
   /** The lease's signal is not the lock's, since the caller's `signal` ends the work and not the renewals. */
-  constructor(lock, releases, signal) {
+  constructor(lock, releases, signal, watchdog) {
+    this.#disarm = watchdog?.arm(lock);
     this.#lock = lock;
     this.#releases = releases;
     const ended = new AbortController();
@@ -74,6 +80,7 @@ export class Lease {
     // Work may still be in flight, as when one part of a `Promise.all` has failed.
     this.#lock.lose("released");
     this.#unlink();
+    this.#disarm?.();
   }
 }
 

@@ -41,6 +41,13 @@ export class Lock {
   isRevoked = false;
   /** Whether its release has begun. */
   isGivenBack = false;
+  /**
+   * Told when the work gets its notice, and when it must have ended. It is called before the listeners of
+   * `signal`, which may never return.
+   *
+   * @type {((softAtMs: number, hardAtMs: number) => void) | undefined}
+   */
+  onDeadlines;
 
   /**
    * @param {{ name: string, namespace: string, cluster?: Cluster }} key
@@ -71,6 +78,7 @@ export class Lock {
     this.dueAtMs = deadlines.renewAtMs;
     this.softAtMs = Math.max(this.softAtMs, deadlines.softAtMs);
     this.hardAtMs = Math.max(this.hardAtMs, deadlines.hardAtMs);
+    this.onDeadlines?.(this.softAtMs, this.hardAtMs);
   }
 
   /** @param {number} retryAtMs When to find out whether its renewal has been allowed again. */
@@ -80,7 +88,14 @@ export class Lock {
     this.dueAtMs = retryAtMs;
   }
 
-  revoke() {
+  /**
+   * Another may hold the key already, but the work had no notice, so it still gets its grace.
+   *
+   * @param {number} nowMs
+   */
+  revoke(nowMs) {
+    const isFirstNotice = this.lossReason === undefined && nowMs < this.softAtMs;
+    if (isFirstNotice) this.onDeadlines?.(nowMs, nowMs + (this.hardAtMs - this.softAtMs));
     this.isRevoked = true;
     this.hardAtMs = 0;
     this.lose("not_holder");
@@ -95,6 +110,7 @@ export class Lock {
     if (!this.check(nowMs)) return;
     this.hardAtMs = Math.min(this.hardAtMs, nowMs + (this.hardAtMs - this.softAtMs));
     this.softAtMs = nowMs;
+    this.onDeadlines?.(this.softAtMs, this.hardAtMs);
     this.lose("stopped");
   }
 

@@ -20,7 +20,7 @@ export const METHODS = {
     terminate: [1, "hard"],
     keys: [0, "namespace prefix"],
     watchKeys: [0, "namespace prefix start"],
-    hold: [2, "namespace tag holder ttlMs waitMs"],
+    hold: [2, "namespace tag holder ttlMs waitMs endProcess"],
     holder: [1, "namespace"],
     watchHolder: [1, "namespace"],
     stopKey: [1, "namespace waitMs"],

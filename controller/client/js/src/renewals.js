@@ -222,11 +222,11 @@ function describe(error, url) {
 async function renewOne(lock, send) {
   const sentAtMs = bootMs();
   try {
-    const { deadlines } = readLease(sentAtMs, await send(lock.call("renew")));
+    const { deadlines } = readLease(sentAtMs, await send(lock.call("renew")), lock.token);
     lock.extend(deadlines, bootMs());
   } catch (error) {
     const { code, status } = /** @type {{ code?: string, status?: number }} */ (error);
-    if (code === "NotHolder") lock.revoke();
+    if (code === "NotHolder") lock.revoke(bootMs());
     else if (code === "RenewalPrevented" && status === 410) lock.stop(bootMs());
     else if (code === "RenewalPrevented") lock.prevent(bootMs() + renewalOverdueMs(lock.softAtMs - bootMs()));
     else throw error;

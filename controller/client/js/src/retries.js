@@ -64,6 +64,10 @@ export class Retries {
     this.#changesState = changesState;
   }
 
+  get maybeApplied() {
+    return this.#maybeApplied;
+  }
+
   /** Records an attempt that may have taken effect. */
   recordUnknown() {
     this.#maybeApplied ||= this.#changesState;

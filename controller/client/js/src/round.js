@@ -87,7 +87,7 @@ export class Round {
     }
     for (const token of prevented) byToken.get(token)?.prevent(nextRoundAtMs);
     for (const token of stopped) byToken.get(token)?.stop(nowMs);
-    for (const token of lost) byToken.get(token)?.revoke();
+    for (const token of lost) byToken.get(token)?.revoke(nowMs);
     this.notBeforeMs = sentAtMs + (retryAtMs - nowMs) / 2;
   }
 }

@@ -8,8 +8,9 @@ import { parse, pause } from "./transport.js";
 /** @typedef {AbortSignal | undefined} Signal */
 /**
  * Where a stream continues. It is advanced in place. A position means something only in its own `cluster`.
+ * `onContact` is called for each event, also for one without data.
  *
- * @typedef {{ position?: number | string, cluster?: import("./cluster.js").Cluster }} Cursor
+ * @typedef {{ position?: number | string, cluster?: import("./cluster.js").Cluster, onContact?: () => void }} Cursor
  */
 
 export class Streams {
@@ -46,7 +47,7 @@ export class Streams {
    */
   async *keyEvents(filters, cursor, signal) {
     const hasMoved = () => cursor.cluster !== undefined && cursor.cluster !== this.#transport.cluster;
-    const moved = () => new Refused(410, "Gone", "the client has moved to another cluster");
+    const moved = () => new Refused(410, "Gone", "the client has moved to a restore of its cluster");
     const open = async () => {
       if (hasMoved()) throw moved();
       const query = { ...filters, from: cursor.position };
@@ -95,6 +96,7 @@ export class Streams {
           if (chunk === undefined) break;
           for (const event of /** @type {any[]} */ (parser.push(chunk))) {
             quietRounds = 0;
+            cursor.onContact?.();
             cursor.position = event.id ?? cursor.position;
             if (event.data !== undefined) yield event;
           }

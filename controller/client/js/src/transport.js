@@ -7,15 +7,14 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { KEEPALIVE_MS, agents, closeIdle, recordUse } from "./connections.js";
 import { BadAnswer, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
 import { Health } from "./health.js";
+import { Links } from "./links.js";
 import { lookAhead, lookup } from "./names.js";
 import { Outcome, Retries, Verdict, isFinalStatus } from "./retries.js";
 import { Slots } from "./slots.js";
 import { recentBlockMs, startTimeout, watchSilence } from "./timers.js";
 import { WAIT_MS_MAX, bootMs } from "./wait.js";
 
-/** Time-out of a connect, TLS included. */
-const CONNECT_TIMEOUT_MS = 2_000;
-/** How long Node tries one address of a name before the next, beyond what a blocked event loop costs. */
+/** How long Node tries one address of a name before the next, beyond what a blocked event loop or a slow link costs. */
 const ADDRESS_TIMEOUT_MS = 250;
 /** How long one attempt may be silent. A controller answers within 5 s, if only that it knows no leader. */
 const ATTEMPT_MS = 6_000;
@@ -31,6 +30,8 @@ const UNREACHED_MS = 2_000;
 const QUEUED_IN_FLIGHT_MAX = 32;
 /** With these statuses a gateway says that it has lost the controller. */
 const GATEWAY_STATUSES = [429, 502, 503, 504];
+/** Begins the id of a request for a key, which controllers echo. A gateway may replace the id by its own. */
+export const GRANT_ID_PREFIX = "holdfast-claim-";
 const ERROR_FIELDS = { id: "string", message: "string" };
 const HEALTH = { method: "GET", path: ["pub", "health"] };
 const MEMBERS = { method: "GET", path: ["ctrl", "cluster"], query: { consistency: "local" } };
@@ -98,6 +99,7 @@ export class Transport {
   #ca;
   #tokenFile;
   #slots = new Slots(QUEUED_IN_FLIGHT_MAX);
+  #links = new Links();
   #queueFailedAtMs = -Infinity;
   #barriers = new Set();
   #membersCheckedAtMs = 0;
@@ -182,6 +184,7 @@ export class Transport {
       const { message } = answer.error;
       if (next === Verdict.DONE) throw answer.error;
       causes.set(url, `${url}: ${message}`);
+      this.#throwIfReplaced(causes, retries);
       if (next === Verdict.UNREACHABLE) throw unreachable();
       if (next === Verdict.OUTCOME_UNKNOWN || (call.isRepeatable === false && answer.outcome === Outcome.UNKNOWN)) {
         throw new OutcomeUnknown(`the request may or may not have taken effect: ${url}: ${message}`);
@@ -194,6 +197,18 @@ export class Transport {
       await pause(next.delayMs, signal);
       url = next.url;
     }
+  }
+
+  /** Ends a call that has tried every controller, if only an unrelated cluster responds. */
+  #throwIfReplaced(tried, retries) {
+    const nowMs = performance.now();
+    const other = this.#controllers.replacement(nowMs);
+    if (!other || !this.#controllers.order(nowMs).every((url) => tried.has(url))) return;
+    const message =
+      `only another cluster (${other}) responds at the URLs of this client's cluster (${this.cluster.id}); ` +
+      "restart the program to use it, once all holders of the old cluster's keys have stopped";
+    if (retries.maybeApplied) throw new OutcomeUnknown(`the request may or may not have taken effect: ${message}`);
+    throw new Refused(421, "OtherCluster", message);
   }
 
   /** Sends a repeatable request to `url` only. An error does not say whether the request has taken effect. */
@@ -281,6 +296,7 @@ export class Transport {
 
   async #read(call, url, cluster, response) {
     if (response instanceof Failure) return response;
+    if (this.#lacksName(url, response)) return readUnnamed(response, url);
     if (cluster === this.cluster) {
       this.#controllers.answered(url, response.headers["x-holdfast-leader"]);
       if (!call.isMemberList) this.#learnMembers(url, response);
@@ -306,12 +322,20 @@ export class Transport {
     }
   }
 
+  /** Whether a response names no cluster, at a URL that has served the client's. */
+  #lacksName(url, { headers }) {
+    return !headers["x-holdfast-cluster"] && this.#links.to(url).hasServed;
+  }
+
   /** Returns a `Failure` if the response is not from `cluster`. */
-  #checkOrigin(call, url, cluster, { statusCode: status, headers }) {
+  #checkOrigin(call, url, cluster, response) {
+    if (this.#lacksName(url, response)) return undefined;
+    const { statusCode: status, headers } = response;
     const id = headers["x-holdfast-cluster"];
     const restoredFrom = (headers["x-holdfast-restored-from"] ?? "").split(",").map((text) => text.trim());
     const origin = { status, id, restoredFrom };
     if (cluster.accepts(origin)) {
+      if (id) this.#links.to(url).hasServed = true;
       // Whether the others are the cluster's shows only in their body.
       if (id || !GATEWAY_STATUSES.includes(status)) cluster.recordOwn();
       return undefined;
@@ -381,7 +405,8 @@ export class Transport {
     // A stale connection would leave the outcome of a request unknown, unless it can be sent again.
     const agent = call.isRepeatable === false ? false : agents[target.protocol];
     const options = { method: call.method, headers, ca: this.#ca, agent, lookup, autoSelectFamily: true };
-    options.autoSelectFamilyAttemptTimeout = ADDRESS_TIMEOUT_MS + 2 * recentBlockMs();
+    const link = this.#links.to(url);
+    options.autoSelectFamilyAttemptTimeout = ADDRESS_TIMEOUT_MS + 2 * recentBlockMs() + Math.ceil(link.slackMs / 4);
     const request = (isEncrypted ? https : http).request(target, options);
     // As an option, the signal would in some versions of Node also be tied to the kept connection.
     const abort = () => request.destroy(new Error("the request was aborted"));
@@ -389,12 +414,18 @@ export class Transport {
     request.once("close", () => signal?.removeEventListener("abort", abort));
     const head = new Promise((resolve) => {
       let failed = Outcome.NOT_CONNECTED;
-      const giveUp = () => request.destroy(new Error("connecting took too long"));
-      const stopConnecting = startTimeout(CONNECT_TIMEOUT_MS, giveUp, { ref: !call.isBackground });
+      const beganMs = performance.now();
+      const { connectMs } = link;
+      const giveUp = () => {
+        link.recordTimeout(connectMs);
+        request.destroy(new Error("connecting took too long"));
+      };
+      const stopConnecting = startTimeout(connectMs, giveUp, { ref: !call.isBackground });
       const connected = (socket) => {
         stopConnecting();
         failed = Outcome.UNKNOWN;
-        socket.setTimeout(attemptMs);
+        if (!request.reusedSocket) link.recordConnect(performance.now() - beganMs);
+        socket.setTimeout(attemptMs + link.slackMs);
         const unwatch = watchSilence(socket, () => request.destroy(new Error("the controller is silent")));
         request.once("close", unwatch);
       };
@@ -417,12 +448,19 @@ export class Transport {
           request.destroy();
           return;
         }
+        const echoed = response.headers["x-request-id"];
+        if (echoed?.startsWith(GRANT_ID_PREFIX) && echoed !== headers["x-request-id"]) {
+          fail("the response is for another request", false);
+          request.destroy();
+          return;
+        }
         const foreign = this.#checkOrigin(call, url, cluster, response);
         resolve(foreign ?? response);
         if (foreign) request.destroy();
         else if (call.isStream) response.socket.setTimeout(SILENCE_MS);
       });
-      request.on("error", ({ message, code }) => {
+      request.on("error", ({ message, code, errors }) => {
+        if (errors?.some((error) => error.code === "ETIMEDOUT")) link.recordTimeout(connectMs);
         fail(message || code, request.reusedSocket && ["ECONNRESET", "EPIPE"].includes(code));
       });
       if (signal?.aborted) abort();
@@ -466,6 +504,23 @@ function isCutShort({ statusCode, headers }, text) {
   } catch {
     return true;
   }
+}
+
+/**
+ * What a response without the cluster's id means at a URL that has served the cluster. Unless it is the error of
+ * a controller whose replica is not running, it is a gateway's, which may have passed the request on.
+ */
+async function readUnnamed(response, url) {
+  const { statusCode: status } = response;
+  if (status >= 400) {
+    const bytes = await readBytes(response).catch(() => "");
+    const failure = refusal(response, bytes.toString(), url);
+    if (failure.error instanceof Refused && failure.error.code) return failure;
+  } else {
+    response.destroy();
+  }
+  const error = new Unreachable(`something other than a controller has responded, with the status ${status}`);
+  return new Failure(Outcome.UNKNOWN, Object.assign(error, { status }));
 }
 
 /** What an answer other than a success means. */

@@ -1,9 +1,9 @@
-/** When a client moves to another cluster, without IO. */
+/** When a client moves to a restore, and when it gives its cluster up, without IO. */
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { MOVE_AFTER_MS } from "../src/cluster.js";
+import { REPLACED_AFTER_MS } from "../src/cluster.js";
 import { Controllers } from "../src/controllers.js";
 
 const [A, B, MEMBER] = ["http://a", "http://b", "http://member"];
@@ -38,26 +38,28 @@ test("a client moves to a restore at once, and then ignores responses to earlier
   assert.equal(foreign(A, from("second", "own"), 0), "restore");
 });
 
-test("a client moves once all its URLs have responded for one cluster, and no member responds", () => {
+test("a cluster is replaced once all URLs have responded for one other, and the client never moves there", () => {
   for (const [disturb, nowMs, expected] of [
-    [() => {}, MOVE_AFTER_MS, "other"],
-    [() => {}, MOVE_AFTER_MS - 1, "own"],
-    [({ own }) => own.recordOwn(), MOVE_AFTER_MS, "own"],
-    [({ foreign }) => foreign(B, from("third"), 0), MOVE_AFTER_MS, "own"],
-    [({ controllers }) => controllers.setMembers(A, 8, ["http://untried"]), MOVE_AFTER_MS, "own"],
+    [() => {}, REPLACED_AFTER_MS, "other"],
+    [() => {}, REPLACED_AFTER_MS - 1, undefined],
+    [({ own }) => own.recordOwn(), REPLACED_AFTER_MS, undefined],
+    [({ foreign }) => foreign(B, from("third"), 0), REPLACED_AFTER_MS, undefined],
+    [({ controllers }) => controllers.setMembers(A, 8, ["http://untried"]), REPLACED_AFTER_MS, undefined],
   ]) {
     const client = setUp();
     for (const url of [A, B]) client.foreign(url, from("other"), 0);
     client.own.recordFailure(MEMBER);
     disturb(client);
-    assert.equal(client.foreign(A, from("other"), nowMs), expected, String(disturb));
+    assert.equal(client.foreign(A, from("other"), nowMs), "own");
+    assert.equal(client.controllers.replacement(nowMs), expected, String(disturb));
   }
 });
 
-test("a given URL that only fails keeps the client where it is", () => {
-  const { own, foreign } = setUp();
+test("a given URL that only fails may still be the cluster's", () => {
+  const { controllers, own, foreign } = setUp();
   for (const url of [B, MEMBER]) own.recordFailure(url);
-  assert.deepEqual([0, 60_000].map((nowMs) => foreign(A, from("other"), nowMs)), ["own", "own"]);
+  foreign(A, from("other"), 0);
+  assert.equal(controllers.replacement(60_000), undefined);
 });
 
 test("a new token reaches the members, but no URL that has its own", () => {

@@ -57,6 +57,20 @@ test("a long wait whose connection breaks continues without a warning", async (t
   assert.equal(warn.mock.callCount(), 0);
 });
 
+test("a grant for another request is not taken, and a gateway may replace a request's id", async (t) => {
+  t.mock.method(process, "emitWarning", silence);
+  for (const [id, isTaken] of [["holdfast-claim-other", false], ["of-a-gateway", true]]) {
+    const fake = await fakeController(t, (_, response) => {
+      if (fake.requests.length > 1) return refused(409, "KeyHeld");
+      response.setHeader("x-request-id", id);
+      return LEASE;
+    });
+    assert.equal(await new Client(fake.url).hold("k", tokenOf).catch(({ code }) => code), isTaken ? 9 : "KeyHeld");
+    const { headers } = fake.requests[0];
+    assert.equal(headers["x-request-id"], `holdfast-claim-${headers["x-holdfast-claim"]}`);
+  }
+});
+
 test("a connect says how long it has waited, and a refusal that comes at once is final", async (t) => {
   const fake = await fakeController(t, () => refused(409, "KeyHeld"));
   await assert.rejects(new Client(fake.url).connect("k"), { code: "KeyHeld" });

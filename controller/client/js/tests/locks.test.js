@@ -1,4 +1,5 @@
 /** Rounds of renewals, and giving lost locks back. The clock of leases moves only when a test says so. */
+// The watchdog reads the real clock, so these tests turn it off.
 
 import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
@@ -50,7 +51,7 @@ async function setUp(t) {
           ends.push(end);
           held({ lease, end });
         });
-      const result = client.hold(String(token), work, options);
+      const result = client.hold(String(token), work, { ...options, endProcess: false });
       result.catch(failed);
     });
   const sent = (verb) => fake.requests.filter(({ path }) => path.endsWith(verb)).map(({ body }) => body);
@@ -242,7 +243,8 @@ test("a program exits while it is giving a lock back", async (t) => {
     import { stopClock } from ${JSON.stringify(new URL("support.js", import.meta.url))};
     const clock = stopClock({ after() {} });
     const client = new Client("${fake.url}");
-    await client.hold("1", () => (clock.seconds = 500)).catch((error) => console.log(error.name));
+    await client.hold("1", () => (clock.seconds = 500), { endProcess: false })
+      .catch((error) => console.log(error.name));
     await client.keys();`);
   assert.equal(output, "LeaseLost");
 });
@@ -280,7 +282,7 @@ test("hold throws the cause of an AbortError, and any other error as it is", asy
   const outcome = (act) => {
     const abort = new AbortController();
     const work = (lease) => sleep(60_000, act(abort, lease), { signal: lease.signal });
-    return new Client(fake.url).hold("1", work, { signal: abort.signal }).catch((error) => error);
+    return new Client(fake.url).hold("1", work, { signal: abort.signal, endProcess: false }).catch((error) => error);
   };
   const lapse = () => (clock.seconds += 400);
   assert.equal(await outcome((abort) => abort.abort("enough")), "enough");
@@ -318,7 +320,7 @@ test("a stop leaves the work its grace period, and the first cause of a loss is 
   assert.deepEqual([locks[0].hardAtMs, locks[1].check(9_000)], [109_000, true]);
   for (const lock of locks) {
     lock.check(400_000);
-    lock.revoke();
+    lock.revoke(400_000);
   }
   assert.deepEqual(locks.map(({ signal }) => signal.reason.reason), ["stopped", "deadline"]);
   assert.match(locks[1].signal.reason.message, /prevented/);
