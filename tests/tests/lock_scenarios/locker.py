@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import contextvars
+import ctypes
 import multiprocessing
 import os
 import queue
@@ -149,7 +151,8 @@ async def work_async(key: str, ttl_s: str) -> None:
             async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s)) as lease:
                 reports = Reports(lease)
                 reports.add_callbacks()
-                waiters = [asyncio.create_task(wait(reports.expect())) for _ in range(2)]
+                # A loss would cancel tasks that inherit the block's context.
+                waiters = [asyncio.create_task(wait(reports.expect()), context=contextvars.Context()) for _ in range(2)]
                 print(lease.token)
                 for _ in range(3):
                     try:
@@ -184,8 +187,30 @@ async def busy_async(key: str, ttl_s: str, step_ms: str) -> None:
                 await asyncio.sleep(0)
 
 
-def show(found: holdfast.Holder | None) -> None:
-    print(f"{found.token} {found.holder or found.backend}" if found else "none")
+def keep_gil() -> None:
+    """Blocks every thread of the interpreter forever, so that only the C library's timers can end the process."""
+    while True:
+        ctypes.PyDLL(None).pause()
+
+
+def stubborn(key: str, ttl_s: str) -> None:
+    with holdfast.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s)) as lease:
+        print(lease.token, flush=True)
+        # Renewals need the GIL, so this keeps the key until the scenario takes it.
+        lease.lost.wait()
+        keep_gil()
+
+
+async def stubborn_async(key: str, ttl_s: str) -> None:
+    async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, ttl_s=float(ttl_s)) as lease:
+        print(lease.token, flush=True)
+        while lease.held:
+            time.sleep(0.01)
+        keep_gil()
+
+
+def show(found: holdfast.Holder | None, is_known: bool = True) -> None:
+    print(f"{found.token} {found.holder or found.backend}" if found else "none" if is_known else "unknown")
 
 
 def holder(key: str) -> None:
@@ -199,13 +224,15 @@ async def holder_async(key: str) -> None:
 
 
 def holders(key: str) -> None:
-    for found in holdfast.Client(deadline_s=DEADLINE_S).watch_holder(key):
-        show(found)
+    watch = holdfast.Client(deadline_s=DEADLINE_S).watch_holder(key)
+    for found in watch:
+        show(found, watch.is_known)
 
 
 async def holders_async(key: str) -> None:
-    async for found in holdfast.aio.Client(deadline_s=DEADLINE_S).watch_holder(key):
-        show(found)
+    watch = holdfast.aio.Client(deadline_s=DEADLINE_S).watch_holder(key)
+    async for found in watch:
+        show(found, watch.is_known)
 
 
 def stop(key: str) -> None:

@@ -33,8 +33,12 @@ async def main(address: str) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with Client() as client, asyncio.TaskGroup() as tasks:
         tasks.create_task(campaign(client, address))
-        async for leader in client.watch_holder("leader"):
-            print(f"the leader is {leader.holder}" if leader else "there is no leader", flush=True)
+        leaders = client.watch_holder("leader")
+        async for leader in leaders:
+            if leaders.is_known:
+                print(f"the leader is {leader.holder}" if leader else "there is no leader", flush=True)
+            else:
+                print("the leader is unknown", flush=True)
 
 
 if len(sys.argv) != 2:

@@ -126,12 +126,13 @@ class LeaseTest(unittest.TestCase):
 
         # The lock would be given back a minute later, when another test may have this port.
         with FakeController(answer) as fake, mock.patch("holdfast._releases.Releases.add"):
-            with self.assertRaises(holdfast.LeaseLost):
+            with self.assertRaises(holdfast.LeaseLost) as raised:
                 with holdfast.Client(fake.url).hold("k") as lease:
                     self.assertTrue(lease.lost.wait(30))
                     self.assertGreater(lease.left_s, 0)
                     self.assertIs(lease.why_lost, holdfast.Lost.DEADLINE)
             over.set()
+        self.assertIsNone(raised.exception.__cause__)
 
     def test_an_answer_that_took_longer_than_the_lease_is_checked_by_a_renewal(self) -> None:
         def answer(request: Request) -> Reply:

@@ -1,15 +1,20 @@
-"""When a client moves to another cluster, and which access token it sends."""
+"""What a client does when another cluster or a gateway responds, and which access token it sends."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
 import pickle
+import socket
 import tempfile
+import time
 import unittest
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
-from fake import FakeController, refused
+from fake import FakeController, Reply, Request, refused
 
 import holdfast
 from holdfast._clusters import Cluster
@@ -17,6 +22,15 @@ from holdfast._controllers import Controllers
 from holdfast._token_file import choose_token, reread_token
 
 A, B, MEMBER = "http://a", "http://b", "http://member"
+DEADLINES = b'"renew_in_ms": 60000, "soft_in_ms": 90000, "hard_in_ms": 99000'
+LEASE = {"token": 9, "renew_in_ms": 60_000, "soft_in_ms": 90_000, "hard_in_ms": 99_000, "updated": True}
+KEY = {"name": "k", "namespace": "", "tag": "", "token": 9, "expires_in_ms": 1, "ttl_ms": 1_000}
+KEY |= {"allow_renew": True, "acquired_at": 0, "expires_at": 1}
+
+
+def page(status: int, body: bytes, header: str = "server: gateway") -> bytes:
+    head = f"HTTP/1.1 {status} Page\r\n{header}\r\nconnection: close\r\ncontent-length: {len(body)}\r\n\r\n"
+    return head.encode() + body
 
 
 class MoveTest(unittest.TestCase):
@@ -26,10 +40,11 @@ class MoveTest(unittest.TestCase):
         self.home.accepts(200, "home")
         self.controllers.set_members(A, 1, [MEMBER], 0)
 
-    def foreign(self, now_s: float, *urls: str, named: str = "other") -> str | None:
+    def foreign(self, now_s: float, *urls: str) -> bool:
         for url in urls:
-            self.controllers.foreign_response(url, self.home, named, (), now_s)
-        return self.controllers.cluster.id
+            self.controllers.foreign_response(url, self.home, "other", (), now_s)
+        self.assertNotEqual(self.controllers.cluster.id, "other")
+        return self.controllers.is_replaced(now_s)
 
     def test_the_first_id_counts_and_a_missing_one_is_accepted(self) -> None:
         cluster = Cluster()
@@ -41,25 +56,106 @@ class MoveTest(unittest.TestCase):
         self.assertEqual((self.controllers.cluster.id, self.home.id), ("restored", "home"))
         self.assertEqual(self.controllers.order(0), [A, B])
 
-    def test_a_move_takes_two_seconds_since_the_last_own_response(self) -> None:
+    def test_a_cluster_counts_as_replaced_two_seconds_after_its_last_response(self) -> None:
         self.foreign(0, A, B, MEMBER)
         self.controllers.own_response(self.home)
-        clusters = [self.foreign(at_s, A, B, MEMBER) for at_s in (5, 6.9, 7)]
-        self.assertEqual(clusters, ["home", "home", "other"])
+        self.assertEqual([self.foreign(at_s, A, B, MEMBER) for at_s in (5, 6.9, 7)], [False, False, True])
 
     def test_every_member_must_have_been_tried(self) -> None:
-        self.assertEqual([self.foreign(at_s, A, B) for at_s in (0, 9)], ["home", "home"])
+        self.assertEqual([self.foreign(at_s, A, B) for at_s in (0, 9)], [False, False])
         self.controllers.no_response(MEMBER, self.home)
-        self.assertEqual(self.foreign(9, A), "other")
-
-    def test_all_configured_urls_must_respond_for_the_same_cluster(self) -> None:
-        self.controllers.no_response(B, self.home)
-        self.assertEqual([self.foreign(at_s, A, MEMBER) for at_s in (0, 9)], ["home", "home"])
-        self.assertEqual([self.foreign(9, B, named="third"), self.foreign(9, B)], ["home", "other"])
+        self.assertTrue(self.foreign(9, A))
 
     def test_responses_to_requests_for_an_earlier_cluster_are_no_evidence(self) -> None:
         self.controllers.foreign_response(A, self.home, "restored", ["home"], 0)
-        self.assertEqual([self.foreign(at_s, A, B) for at_s in (0, 9)], ["restored", "restored"])
+        self.assertEqual([self.foreign(at_s, A, B) for at_s in (0, 9)], [False, False])
+
+
+class OutageTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.enterContext(mock.patch.object(logging.getLogger("holdfast"), "disabled", True))
+        self.replies: list[Reply] = []
+        self.fake = self.enterContext(FakeController(self.answer))
+        self.fake.headers["x-holdfast-cluster"] = "home"
+        self.client = self.enterContext(holdfast.Client(self.fake.url))
+        self.is_silent = False
+
+    def answer(self, request: Request) -> Reply:
+        if self.replies:
+            return self.replies.pop(0)
+        if self.is_silent:
+            return b""
+        if self.fake.headers["x-holdfast-cluster"] != request.headers.get("x-holdfast-cluster", "home"):
+            return refused(421, "InvalidRequest")
+        if request.path.endswith("watch"):
+            time.sleep(0.05)
+            return page(200, b"id: 8\n\n", "x-holdfast-cluster: home")
+        return 200, {**LEASE, "keys": [KEY], "index": 7}
+
+    def test_a_wait_and_a_holder_watch_fail_at_a_fresh_cluster_and_name_both(self) -> None:
+        self.enterContext(mock.patch("holdfast._clusters.REPLACED_AFTER_S", 0.1))
+        watch = self.client.watch_holder("k")
+        next(watch)
+        self.fake.headers["x-holdfast-cluster"] = "fresh"
+        for call in (lambda: self.client.hold("k", wait_s=None), lambda: next(watch), self.client.keys):
+            self.assertRaisesRegex(holdfast.Refused, "fresh.*home", call)
+
+    def test_any_page_of_a_gateway_is_an_outage_once_its_url_has_served_the_cluster(self) -> None:
+        pages = [page(status, b"no route") for status in (404, 500, 200, 302)]
+        pages.append(page(404, b'{"code": 404, "message": "no route"}'))
+        self.replies = pages[:1]
+        self.assertRaisesRegex(holdfast.BadAnswer, "404", self.client.hold, "k", wait_s=None)
+        self.client.keys()
+        self.replies = list(pages)
+        self.client.hold("k", wait_s=None).close()
+        self.replies += pages
+        self.assertEqual((next(self.client.watch_holder("k")).token, self.replies), (9, []))
+
+    def test_the_grant_of_another_request_is_not_taken_but_a_gateway_may_replace_the_id(self) -> None:
+        grants = [(b'{"token": 5, %s}' % DEADLINES, "holdfast-claim-0"), (b'{"token": 9, %s}' % DEADLINES, "envoy")]
+        self.replies = [page(200, body, f"x-request-id: {echoed}") for body, echoed in grants]
+        with self.client.hold("k") as lease:
+            self.assertEqual(lease.token, 9)
+
+    @mock.patch("holdfast._holder_watch.SILENCE_S_MIN", 0)
+    def test_a_holder_watch_does_not_know_after_a_ttl_without_contact(self) -> None:
+        async def observe() -> None:
+            watch = holdfast.aio.Client(self.fake.url).watch_holder("k")
+            self.assertEqual(((await anext(watch)).token, watch.is_known), (9, True))
+            # Neither a slow reader nor a quiet key is silence.
+            await asyncio.sleep(1.2)
+            change = asyncio.ensure_future(anext(watch))
+            self.assertFalse((await asyncio.wait([change], timeout=1.5))[0])
+            self.is_silent = True
+            self.assertEqual((await asyncio.wait_for(change, 20), watch.is_known), (None, False))
+            self.is_silent = False
+            self.assertEqual(((await anext(watch)).token, watch.is_known), (9, True))
+            await watch.aclose()
+
+        asyncio.run(observe())
+
+    def test_the_timeout_of_a_connect_doubles_until_it_suits_the_link(self) -> None:
+        timeouts_s = []
+
+        def connect(address: str, port: int, timeout_s: float, use: Any) -> socket.socket:
+            timeouts_s.append(timeout_s)
+            if timeout_s < 3:
+                raise TimeoutError
+            return socket.create_connection((address, port))
+
+        with mock.patch("holdfast._names.open_connection", connect), mock.patch("holdfast._transport.PROBE_S", 60):
+            self.assertEqual(self.client.keys().index, 7)
+        self.assertEqual(timeouts_s, [1, 2, 4])
+
+    @mock.patch.multiple("holdfast._transport", PROBE_S=0.1, PROBE_EVERY_S=0.05)
+    def test_a_frozen_controller_is_left_for_one_behind_a_slow_link(self) -> None:
+        def slow(request: Request) -> Reply:
+            time.sleep(0.3)
+            return page(200, b'{"keys": [], "index": 7}', "x-holdfast-leader: ?")
+
+        with socket.create_server(("127.0.0.1", 0)) as frozen, FakeController(slow, sees_probes=True) as far:
+            client = holdfast.Client([f"127.0.0.1:{frozen.getsockname()[1]}", far.url], deadline_s=5)
+            self.assertEqual(client.keys().index, 7)
 
 
 class TokenFileTest(unittest.TestCase):

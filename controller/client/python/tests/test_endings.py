@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import linecache
 import logging
 import pickle
@@ -86,9 +87,13 @@ class Delegating:
 class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
     async def lose(self, body) -> None:
         self.is_taken = False
-        async with holdfast.aio.Client(self.fake.url).hold("k"):
-            self.is_taken = True
-            await body()
+        try:
+            async with holdfast.aio.Client(self.fake.url).hold("k"):
+                self.is_taken = True
+                await body()
+        except holdfast.LeaseLost as error:
+            self.assertNotIsInstance(error.__cause__, AssertionError | ExceptionGroup)
+            raise
 
     async def test_a_body_is_cancelled_whatever_swallows_that(self) -> None:
         async def in_group() -> None:
@@ -118,30 +123,55 @@ class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
             with self.subTest(body), self.assertRaises(holdfast.LeaseLost):
                 await self.lose(body)
 
-    async def test_tasks_that_outlive_the_block_are_cancelled_until_they_end(self) -> None:
+    async def test_the_tasks_created_in_the_block_have_ended_when_it_raises_and_no_others(self) -> None:
+        spared, inside = [asyncio.create_task(asyncio.sleep(60))], []
+
         async def starts_more() -> None:
             with contextlib.suppress(asyncio.CancelledError):
                 await stubborn()
-            await consume()
-
-        tasks = [asyncio.create_task(work) for work in (asyncio.sleep(60), stubborn(), starts_more())]
-        with self.assertRaises(holdfast.LeaseLost):
-            await self.lose(lambda: asyncio.gather(*tasks))
-        await asyncio.wait(tasks, timeout=10)
-        self.assertEqual([task.cancelled() for task in tasks], [True] * 3)
-        self.assertEqual(asyncio.current_task().cancelling(), 0)
-
-    async def test_of_the_tasks_in_a_wait_only_those_of_the_bodys_group_are_cancelled(self) -> None:
-        tasks = [asyncio.create_task(asyncio.Event().wait())]
+            inside.append(asyncio.create_task(consume()))
 
         async def body() -> None:
-            async with asyncio.TaskGroup() as group:
-                tasks.append(group.create_task(stubborn()))
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            inside.extend(asyncio.create_task(work) for work in (stubborn(), starts_more()))
+            spared.append(asyncio.create_task(asyncio.sleep(60), context=contextvars.Context()))
+            await asyncio.wait(inside + spared)
 
         with self.assertRaises(holdfast.LeaseLost):
             await self.lose(body)
-        self.assertEqual([task.cancelled() for task in tasks], [False, True])
+        self.assertEqual([task.done() for task in inside + spared], [True] * 3 + [False] * 2)
+        self.assertTrue(inside[-1].cancelled())
+
+    async def test_a_normal_exit_neither_cancels_tasks_nor_waits_and_keeps_the_loops_task_factory(self) -> None:
+        factory = mock.Mock(side_effect=lambda loop, work, **options: asyncio.Task(work, loop=loop, **options))
+        asyncio.get_running_loop().set_task_factory(factory)
+        async with holdfast.aio.Client(self.fake.url).hold("k"):
+            task = asyncio.create_task(asyncio.sleep(60))
+        with self.assertRaises(holdfast.LeaseLost):
+            await self.lose(stubborn)
+        self.assertEqual((task.done(), factory.call_count), (False, 1))
+
+    async def test_a_loss_raises_after_a_task_group_has_failed_and_in_place_of_another_error(self) -> None:
+        async def fail() -> None:
+            raise OSError
+
+        async def body() -> None:
+            # Before Python 3.13, this leaves `Task.cancelling` too high.
+            with contextlib.suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            await asyncio.sleep(60)
+
+        async def failing_cleanup() -> None:
+            try:
+                await asyncio.sleep(60)
+            finally:
+                await fail()
+
+        for work, cause in ((body, asyncio.CancelledError), (failing_cleanup, OSError)):
+            with self.assertRaises(holdfast.LeaseLost) as raised:
+                await self.lose(work)
+            self.assertIsInstance(raised.exception.__cause__, cause)
+            await asyncio.sleep(0.05)
 
     async def test_a_timeout_around_the_block_still_works_afterwards(self) -> None:
         with self.assertRaises(TimeoutError):
@@ -151,18 +181,26 @@ class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
                 timeout.reschedule(0)
                 await asyncio.sleep(60)
 
-    async def test_a_cancellation_from_outside_is_not_swallowed(self) -> None:
+    async def test_a_cancellation_from_outside_follows_the_loss(self) -> None:
         async def body() -> None:
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(60)
             task.cancel()
-            await asyncio.sleep(60)
+            try:
+                await asyncio.sleep(60)
+            finally:
+                await asyncio.sleep(60)
 
-        task = asyncio.create_task(self.lose(body))
+        async def campaign() -> None:
+            with self.assertRaises(holdfast.LeaseLost):
+                await self.lose(body)
+            steps.append("lost")
+            await asyncio.sleep(10)
+
+        steps = []
+        task = asyncio.create_task(campaign())
         await asyncio.wait([task])
-        self.assertEqual((task.cancelled(), task.cancelling()), (True, 1))
+        self.assertEqual((steps, task.cancelled(), task.cancelling()), (["lost"], True, 1))
 
-    async def test_shielded_cleanup_finishes_and_a_body_that_resists_does_not_spin(self) -> None:
+    async def test_cleanup_in_a_context_of_its_own_finishes_and_a_body_that_resists_does_not_spin(self) -> None:
         cancellations = 0
 
         async def body() -> None:
@@ -170,7 +208,7 @@ class CancellationTest(WithController, unittest.IsolatedAsyncioTestCase):
             try:
                 await asyncio.sleep(60)
             finally:
-                cleanup = asyncio.create_task(asyncio.sleep(0.2, "done"))
+                cleanup = asyncio.create_task(asyncio.sleep(0.2, "done"), context=contextvars.Context())
                 while not cleanup.done():
                     cancellations += 1
                     with contextlib.suppress(asyncio.CancelledError):
@@ -252,6 +290,14 @@ class WayOutTest(WithController, unittest.TestCase):
                 break
         self.assertGreater(line, 20)
         self.assert_not_renewed()
+
+    def test_a_loss_replaces_the_error_of_a_block_and_no_block_begins_after_it(self) -> None:
+        with self.assertRaises(holdfast.LeaseLost) as raised, holdfast.Client(self.fake.url).hold("k") as lease:
+            self.is_taken = True
+            lease.lost.wait(30)
+            raise OSError
+        self.assertIsInstance(raised.exception.__cause__, OSError)
+        self.assertRaises(holdfast.LeaseLost, lease.__enter__)
 
     def test_a_closed_loop_ends_the_renewals(self) -> None:
         loop = asyncio.new_event_loop()

@@ -256,6 +256,24 @@ class ProcessTest(unittest.TestCase):
                 self.assertEqual((process.exitcode, lease.held), (0, True))
                 self.assertEqual([request.body["name"] for request in fake.requests], ["k", "other", "other"])
 
+    def test_a_child_that_was_forked_without_hooks_shares_neither_leases_nor_connections(self) -> None:
+        # In a quiet process: such a child hangs if another thread was waiting for the GIL.
+        program = """if True:
+            import ctypes, os, signal, sys, time, holdfast
+            client = holdfast.Client(sys.argv[1])
+            lease = client.hold("k")
+            for is_right in (lambda: not lease.held, lambda: lease.lost.is_set(), lambda: client.hold("other").held):
+                time.sleep(0.1)
+                if (pid := ctypes.PyDLL(None).fork()) == 0:
+                    signal.alarm(30)
+                    os._exit(not is_right())
+                assert os.waitpid(pid, 0)[1] == 0
+        """
+        with FakeController(healthy) as fake:
+            subprocess.run([sys.executable, "-c", program, fake.url], check=True)
+        parent, child = fake.requests
+        self.assertIsNot(child.connection, parent.connection)
+
     def test_a_child_does_not_end_the_stream_of_its_parent(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as server:
             events = holdfast.Client(f"127.0.0.1:{server.getsockname()[1]}", deadline_s=0).watch_keys(start=0)

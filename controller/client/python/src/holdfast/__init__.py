@@ -6,6 +6,7 @@
 from . import aio
 from ._deadlines import Lost
 from ._exec import ExecOutput, Execution
+from ._holder_watch import HolderWatch
 from ._lease import Lease
 from .client import Client
 from .errors import (
@@ -68,6 +69,7 @@ __all__ = [
     "HeldKey",
     "HistoryGone",
     "Holder",
+    "HolderWatch",
     "HoldfastError",
     "KeptKey",
     "Key",

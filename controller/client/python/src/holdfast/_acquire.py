@@ -11,7 +11,7 @@ from ._deadlines import Deadlines, Wait, boot_s
 from ._keeper import Keeper
 from ._lease import Lease
 from ._releases import release_call
-from ._transport import Attempts, Call, Cancellation, Transport
+from ._transport import GRANT_ID_PREFIX, REQUEST_ID_HEADER, Attempts, Call, Cancellation, Transport
 from ._waiting import ROUND_S_MIN, is_transient, run_waiting
 from .errors import HoldfastError, LeaseLost, Refused, Unreachable
 
@@ -34,7 +34,7 @@ def acquire(
     while True:
         claim, attempts, token = uuid.uuid4().hex, Attempts(), None
         cluster = None
-        headers = {"x-holdfast-claim": claim, "x-holdfast-managed": "true"}
+        headers = {"x-holdfast-claim": claim, "x-holdfast-managed": "true", REQUEST_ID_HEADER: GRANT_ID_PREFIX + claim}
         call = Call("POST", ("ctrl", "key", "acquire"), body=body, headers=headers)
         try:
             answer = run_waiting(transport, call, cancel, deadline_s, wait, attempts)
@@ -59,7 +59,8 @@ def acquire(
             if not is_lost and not had_no_effect:
                 _withdraw(transport, keeper, key, claim, token, cluster)
             may_pass = is_lost or is_stopped or isinstance(error, LeaseLost) or is_transient(error)
-            if wait.left_s() == 0 or not may_pass:
+            is_cluster_gone = isinstance(error, Refused) and error.status == 421 and token is None
+            if wait.left_s() == 0 or not may_pass or is_cluster_gone:
                 raise
         cancel.sleep(min(ROUND_S_MIN, wait.left_s()))
 

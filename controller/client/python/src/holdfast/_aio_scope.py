@@ -1,116 +1,147 @@
-"""Cancels the body of an `async with` until it has ended, since a single cancellation can be swallowed."""
+"""Cancels the body of an `async with`, and the tasks created in it, until they have ended.
+
+A single cancellation can be swallowed. A task belongs to the scopes that its context names, which it
+inherits from its creator.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import gc
-import inspect
+import contextvars
 import sys
-from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
-from types import FrameType
 from typing import Any
 
-#: In how many consecutive iterations of the event loop the task is cancelled. That reaches a busy task at
-#: each phase of a `wait_for`, which takes three.
+#: In how many consecutive iterations of the event loop the tasks are cancelled. That reaches a busy task at
+#: each phase of a `wait_for`, which takes three, and a new task before its first step.
 BURST_ITERATIONS = 5
-#: Pause between two bursts, in seconds, so that the loop does not spin while the task resists.
+#: Pause between two bursts, in seconds, so that the loop does not spin while a task resists.
 PAUSE_S = 0.02
+#: The message of our cancellations.
+_MESSAGE = "holdfast: the key is lost"
+
+_SCOPES: contextvars.ContextVar[tuple[CancelScope, ...]] = contextvars.ContextVar("holdfast scopes", default=())
+#: The cancelled scopes of each loop that still have work. They share one pass over the loop's tasks.
+_cancelled: dict[asyncio.AbstractEventLoop, set[CancelScope]] = {}
+
+if sys.version_info >= (3, 12):
+
+    def _track_tasks(loop: asyncio.AbstractEventLoop) -> None:
+        """Does nothing: a task shows its context."""
+
+    def _scopes_of(task: asyncio.Task[Any]) -> tuple[CancelScope, ...]:
+        return task.get_context().get(_SCOPES, ())
+
+else:
+    import weakref
+
+    _created_in: weakref.WeakKeyDictionary[Any, tuple[CancelScope, ...]] = weakref.WeakKeyDictionary()
+
+    class _TaskFactory:
+        """Records the scopes of each new task, since Python 3.11 does not show a task's context."""
+
+        def __init__(self, inner: Any) -> None:
+            self._inner = inner or (lambda loop, coro, **options: asyncio.Task(coro, loop=loop, **options))
+
+        def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, /, **options: Any) -> Any:
+            task = self._inner(loop, coro, **options)
+            context = options.get("context")
+            if scopes := _SCOPES.get() if context is None else context.get(_SCOPES):
+                _created_in[task] = scopes
+            return task
+
+    def _track_tasks(loop: asyncio.AbstractEventLoop) -> None:
+        if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+            loop.set_task_factory(_TaskFactory(factory))
+
+    def _scopes_of(task: asyncio.Task[Any]) -> tuple[CancelScope, ...]:
+        return _created_in.get(task, ())
 
 
 class CancelScope:
-    """The part of the current task from now until `close`. Use it only on the task's event loop."""
+    """The current task from now until `close`, and the tasks that it creates. Use it only on their event loop."""
 
     def __init__(self) -> None:
         task = asyncio.current_task()
         if task is None:
             raise RuntimeError("hold must be used inside a task")
-        self._task = task
+        self._loop = task.get_loop()
+        #: The task of the body, until `close`.
+        self._task: asyncio.Task[Any] | None = task
         self._cancelling_before = task.cancelling()
         self._cancellations = 0
-        self._is_open = True
-        self._rounds = 0
-        #: What the task has waited for. It may outlive the scope: a `gather` ends with its first child.
-        self._descendants: list[asyncio.Future[Any]] = []
+        #: Set once it is cancelled, and its body and its tasks have ended.
+        self._ended = asyncio.Event()
+        _track_tasks(self._loop)
+        _SCOPES.set((*_SCOPES.get(), self))
 
     def cancel(self) -> None:
-        """Cancels the task until `close`, and those it waits for until they are done.
+        """Cancels the body until `close`, and the tasks until they are done."""
+        if self._loop not in _cancelled:
+            self._loop.call_soon(_cancel_all, self._loop, 1, context=contextvars.Context())
+        _cancelled.setdefault(self._loop, set()).add(self)
 
-        Call it once, from a callback of the loop. The task is suspended then, so it receives each
-        cancellation before it can leave the scope.
+    def close(self) -> None:
+        """Ends the body, and takes back its cancellations: timeouts and task groups around it count them."""
+        task, self._task = self._task, None
+        if task is not None:
+            # Not `reset`, which fails if another task leaves the block.
+            _SCOPES.set(tuple(scope for scope in _SCOPES.get() if scope is not self))
+            for _ in range(min(self._cancellations, task.cancelling() - self._cancelling_before)):
+                task.uncancel()
+
+    async def end(self, raised: BaseException | None, within_s: float) -> None:
+        """Closes the scope, cancels its tasks and waits for them. `raised` is what has ended the body.
+
+        It raises no cancellation. One from outside is repeated at the task's next `await`.
         """
-        roots: list[asyncio.Future[Any]] = [self._task] if self._is_open and not self._task.done() else []
-        pending = _with_descendants(roots + self._descendants)
-        if not pending:
-            return
-        for future in pending:
-            future.cancel()
-        self._descendants = [future for future in pending if future is not self._task]
-        self._cancellations += len(roots)
-        self._rounds += 1
-        if self._rounds % BURST_ITERATIONS:
-            self._task.get_loop().call_soon(self.cancel)
-        else:
-            self._task.get_loop().call_later(PAUSE_S, self.cancel)
+        self.close()
+        self._ended.clear()
+        self.cancel()
+        is_cancelled_from_outside = _has_foreign_cancellation(raised)
+        timer = self._loop.call_later(within_s, self._ended.set)
+        while not self._ended.is_set():
+            try:
+                await self._ended.wait()
+            except asyncio.CancelledError as error:
+                is_cancelled_from_outside |= _has_foreign_cancellation(error)
+        timer.cancel()
+        if is_cancelled_from_outside and (task := asyncio.current_task()):
+            self._loop.call_soon(self._cancel_again, task)
 
-    def close(self) -> bool:
-        """Takes back its cancellations. Returns whether it has cancelled the task, and no one else has."""
-        if not self._is_open:
-            return False
-        self._is_open = False
-        # Timeouts and task groups around the scope rely on this count. The body may have lowered it too.
-        for _ in range(min(self._cancellations, self._task.cancelling() - self._cancelling_before)):
-            self._task.uncancel()
-        return self._cancellations > 0 and self._task.cancelling() <= self._cancelling_before
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        # A timeout around the block has taken its cancellation back by now. The count alone proves nothing,
+        # because a task group can leave it too high.
+        if task.cancelling() > self._cancelling_before and not task.done():
+            task.uncancel()
+            task.cancel()
 
 
-def _with_descendants(roots: list[asyncio.Future[Any]]) -> list[asyncio.Future[Any]]:
-    """Returns the unfinished among `roots` and all that they wait for and would cancel themselves.
-
-    `shield` and `asyncio.wait` end the search: their tasks may belong to the rest of the program.
-    """
-    found = list(roots)
-    seen = set(roots)
-    for parent in found:
-        for child in _children(parent):
-            if asyncio.isfuture(child) and child not in seen:
-                seen.add(child)
-                found.append(child)
-    return [future for future in found if not future.done()]
+def _has_foreign_cancellation(error: BaseException | None) -> bool:
+    """Whether `error` is a cancellation by someone else, or has interrupted the handling of one."""
+    while isinstance(error, asyncio.CancelledError):
+        if error.args != (_MESSAGE,):
+            return True
+        error = error.__context__
+    return False
 
 
-def _children(parent: asyncio.Future[Any]) -> Iterator[object]:
-    """asyncio has no public way to ask this. If it renames an attribute, we only find fewer children."""
-    yield from getattr(parent, "_children", ())  # Those of a `gather`.
-    if not isinstance(parent, asyncio.Task):
-        return
-    yield getattr(parent, "_fut_waiter", None)
-    for frame in _frames(parent.get_coro()):
-        function = frame.f_globals.get("__name__"), frame.f_code.co_name
-        if function == ("asyncio.tasks", "wait_for"):
-            # In Python 3.11 it drops a cancellation if its argument is done by the time the task wakes. One
-            # that never has to wait, such as `get` of a full queue, always is, however often we cancel.
-            yield frame.f_locals.get("fut")
-        elif function == ("asyncio.taskgroups", "__aexit__"):
-            # A task group cancels its tasks only once.
-            yield from getattr(frame.f_locals.get("self"), "_tasks", ())
-
-
-def _frames(awaited: Any) -> Iterator[FrameType]:
-    """Yields the frames of a suspended coroutine, and of all that it awaits."""
-    # Bounded, since a hand-written wrapper may refer to the coroutine that awaits it.
-    for _ in range(sys.getrecursionlimit()):
-        if awaited is None:
-            return
-        frame = None
-        if inspect.iscoroutine(awaited):
-            frame, awaited = awaited.cr_frame, awaited.cr_await
-        elif inspect.isasyncgen(awaited):
-            frame, awaited = awaited.ag_frame, awaited.ag_await
-        elif inspect.isgenerator(awaited):
-            frame, awaited = awaited.gi_frame, awaited.gi_yieldfrom
-        else:
-            # The wrappers that `anext` and `__await__` return have no attribute for what they wrap.
-            kinds = Coroutine, Generator, AsyncGenerator
-            awaited = next((inner for inner in gc.get_referents(awaited) if isinstance(inner, kinds)), None)
-        if frame is not None:
-            yield frame
+def _cancel_all(loop: asyncio.AbstractEventLoop, iteration: int) -> None:
+    """Runs as a callback, so each task is suspended and gets its cancellation before it can leave its scope."""
+    scopes = _cancelled[loop]
+    busy = {scope for scope in scopes if scope._task is not None and not scope._task.done()}
+    for scope in busy:
+        if scope._task is not None:
+            scope._cancellations += scope._task.cancel(_MESSAGE)
+    for task in asyncio.all_tasks(loop):
+        if owners := {scope for scope in _scopes_of(task) if scope in scopes and scope._task is not task}:
+            task.cancel(_MESSAGE)
+            busy |= owners
+    for scope in scopes - busy:
+        scope._ended.set()
+    scopes &= busy
+    if not scopes:
+        del _cancelled[loop]
+    elif iteration % BURST_ITERATIONS:
+        loop.call_soon(_cancel_all, loop, iteration + 1)
+    else:
+        loop.call_later(PAUSE_S, _cancel_all, loop, iteration + 1)

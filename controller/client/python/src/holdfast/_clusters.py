@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-#: How long only another cluster must have responded before the client moves to it, in seconds.
-MOVE_AFTER_S = 2.0
+#: How long only another cluster must have responded before calls fail, in seconds.
+REPLACED_AFTER_S = 2.0
 
 
 @dataclass(eq=False)
 class Cluster:
-    """A cluster, compared by identity. Leases and watches keep theirs when the client moves."""
+    """A cluster, compared by identity. Leases and watches keep theirs when the client moves to a restore."""
 
     #: None until a response has named it. A gateway may remove the header.
     id: str | None = None
@@ -35,26 +35,22 @@ class Absence:
 
     def __init__(self) -> None:
         self._failed: set[str] = set()
-        self._foreign: dict[str, str] = {}
         self._first_foreign_s: float | None = None
 
     def failed(self, url: str) -> None:
         """Records that no controller has responded at `url`."""
         self._failed.add(url)
 
-    def foreign(self, url: str, named: str, now_s: float) -> None:
-        """Records that the cluster `named` has responded at `url`."""
-        self._foreign[url] = named
+    def foreign(self, url: str, now_s: float) -> None:
+        """Records that another cluster has responded at `url`."""
+        self._failed.add(url)
         if self._first_foreign_s is None:
             self._first_foreign_s = now_s
 
-    def is_replaced_by(
-        self, named: str, given: Collection[str], known: Collection[str], now_s: float
-    ) -> bool:
-        """Whether `named` has all the `given` URLs, and the client's cluster none of the `known` ones."""
+    def is_replaced(self, known: Collection[str], now_s: float) -> bool:
+        """Whether another cluster has been responding, and the client's own has none of the `known` URLs."""
         return (
             self._first_foreign_s is not None
-            and now_s - self._first_foreign_s >= MOVE_AFTER_S
-            and all(self._foreign.get(url) == named for url in given)
-            and all(url in self._failed or url in self._foreign for url in known)
+            and now_s - self._first_foreign_s >= REPLACED_AFTER_S
+            and self._failed.issuperset(known)
         )

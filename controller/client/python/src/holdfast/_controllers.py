@@ -17,6 +17,9 @@ MEMBERS_AGAIN_S = 0.5
 MEMBERS_RETRY_S = 5.0
 #: How long a controller that could not be reached is asked last, in seconds.
 AVOID_S = 5.0
+#: Shortest and longest timeout of a TCP connect, in seconds. A TLS handshake may take twice as long.
+CONNECT_S_MIN = 1.0
+CONNECT_S_MAX = 16.0
 #: A trimmed access token: printable ASCII without spaces, which does not begin with a quote.
 TOKEN = re.compile("""(?!["'`])[!-~]+""")
 
@@ -63,6 +66,9 @@ class Controllers:
                 self._tokens[url] = own_token
         if not 1 <= len(self._given) <= URLS_MAX:
             raise ValueError(f"1 to {URLS_MAX} controllers must be given, got {len(self._given)}")
+        #: The URLs at which a response has named the client's cluster.
+        self._served: set[str] = set()
+        self._connect_s: dict[str, float] = {}
         self._move_to(Cluster())
 
     def _move_to(self, cluster: Cluster) -> None:
@@ -83,6 +89,30 @@ class Controllers:
         """The access token for a controller."""
         return (self._tokens[url] or self.shared_token) if url in self._tokens else None
 
+    def served(self, url: str) -> None:
+        """Records that a response from `url` has named the client's cluster."""
+        if url not in self._served:
+            self._served = self._served.intersection(self._known()) | {url}
+
+    def has_served(self, url: str) -> bool:
+        """Whether `url` is known to pass the cluster's id, so that a response without it is not the cluster's."""
+        return url in self._served
+
+    def connect_s(self, url: str) -> float:
+        """The timeout of the next TCP connect to `url`."""
+        return self._connect_s.get(url, CONNECT_S_MIN)
+
+    def connected(self, url: str, took_s: float | None) -> None:
+        """Records how long connecting took, or None after a timeout, which doubles the next one.
+
+        After the longest timeout they begin again, since a long one is slow to notice that a host is back.
+        """
+        before_s = self.connect_s(url)
+        if took_s is None:
+            took_s = before_s if before_s < CONNECT_S_MAX else 0.0
+        self._connect_s = {known: self.connect_s(known) for known in self._known()}
+        self._connect_s[url] = min(max(2 * took_s, CONNECT_S_MIN), CONNECT_S_MAX)
+
     def own_response(self, asked: Cluster) -> None:
         """Records that the cluster which a request has named has responded."""
         if asked is self.cluster:
@@ -96,15 +126,18 @@ class Controllers:
     def foreign_response(
         self, url: str, asked: Cluster, named: str, restored_from: Collection[str], now_s: float
     ) -> None:
-        """Records that the cluster `named` has responded in place of `asked`, and may move to it."""
+        """Records that the cluster `named` has responded in place of `asked`, and moves to it if it is a restore."""
         if asked is not self.cluster:
             return
-        self._absence.foreign(url, named, now_s)
-        is_restore = asked.id in restored_from
-        if is_restore or self._absence.is_replaced_by(named, self._given, self._known(), now_s):
+        self._absence.foreign(url, now_s)
+        if asked.id in restored_from:
             self._move_to(Cluster(named))
         else:
             self.failed(url, now_s)
+
+    def is_replaced(self, now_s: float) -> bool:
+        """Whether only other clusters respond."""
+        return self._absence.is_replaced(self._known(), now_s)
 
     def order(self, now_s: float) -> list[str]:
         """All controllers in the order in which to ask them: the leader first, those that could not be reached last."""

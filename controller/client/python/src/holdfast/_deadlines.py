@@ -77,6 +77,8 @@ class Holding:
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
+        #: How long the work has from the notice of a loss until its process is ended.
+        self.grace_s = deadlines.hard_at_s - deadlines.soft_at_s
         self.is_released = False
         #: Set first of all, and without a mutex, when the work ends: what follows may fail or be interrupted.
         self.is_ended = False
@@ -100,6 +102,7 @@ class Holding:
         """Records a renewal. One that arrives too late changes nothing: the program may know already that the key is lost."""
         if self.lost(now_s) is None and deadlines.soft_at_s > self.deadlines.soft_at_s:
             self.deadlines = deadlines
+            self.grace_s = deadlines.hard_at_s - deadlines.soft_at_s
             self.failure = None
 
     def not_renewed(self, failure: str, now_s: float) -> None:
@@ -117,8 +120,11 @@ class Holding:
         """Brings the soft deadline forward to now, and the hard one by as much."""
         if self.lost(now_s) is None and not self.is_released:
             self._lost = why
-            grace_s = self.deadlines.hard_at_s - self.deadlines.soft_at_s
-            self.deadlines = replace(self.deadlines, soft_at_s=now_s, hard_at_s=now_s + grace_s)
+            self.deadlines = replace(self.deadlines, soft_at_s=now_s, hard_at_s=now_s + self.grace_s)
+
+    def notice_at_s(self) -> float:
+        """When the work is told to end: at the soft deadline, or when the controllers refused the key before."""
+        return min(self.deadlines.soft_at_s, self.deadlines.hard_at_s)
 
     def describe(self, why: Lost) -> str:
         """Returns the cause of its loss for people."""

@@ -20,6 +20,12 @@ def holder_in_page(name: str, page: Mapping[str, Any]) -> Holder | None:
     return next((holder_of_key(key) for key in page["keys"] if key["name"] == name), None)
 
 
+def ttl_in_page(holder: Holder | None, page: Mapping[str, Any]) -> float | None:
+    """Returns the ttl of `holder` in seconds, if the page lists it."""
+    keys = (key for key in page["keys"] if holder and key["token"] == holder.token and key.get("ttl_ms"))
+    return next((float(key["ttl_ms"]) / 1000 for key in keys), None)
+
+
 def holder_after(event: KeyEvent, before: Holder | None) -> Holder | None:
     """Returns the holder of the event's key after the event."""
     if event.kind == "acquired":

@@ -15,12 +15,13 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ._deadlines import SLEEP_S_MAX, Deadlines, Lost, boot_s
-from ._process import reset_after_fork, start_optional, start_or_run
+from ._process import check_fork, reset_after_fork, start_optional, start_or_run
 from ._releases import Releases
 from ._retries import renewal_overdue_s, renewal_pause_s
 from ._rounds import FALLBACK_S, HeldLock, Renewal, Renewed, Rounds
 from ._transport import Call, Cancellation, Transport
 from ._waiting import is_rejected
+from ._watchdog import WATCHDOG
 from .errors import Cancelled, HoldfastError, Refused, Unreachable
 
 #: Most attempts in flight. Each has a thread and a connection.
@@ -66,8 +67,7 @@ class Keeper:
 
     def _reset(self) -> None:
         self.releases = Releases(self._transport)
-        #: Guards the fields below, and the `Holding` of each lock.
-        self.changed = threading.Condition()
+        self._changed = threading.Condition()
         self._rounds = Rounds()
         self._due: list[Renewal] = []
         self._attempts: list[_RenewalAttempt] = []
@@ -75,6 +75,12 @@ class Keeper:
         self._scan_not_before_s = 0.0
         self._paused_until_s = 0.0
         self._thread: threading.Thread | None = None
+
+    @property
+    def changed(self) -> threading.Condition:
+        """Guards the keeper's fields, and the `Holding` of each lock."""
+        check_fork()
+        return self._changed
 
     def add(self, lock: HeldLock) -> None:
         """Renews a lock until it is lost or removed."""
@@ -101,6 +107,7 @@ class Keeper:
             self._is_closed = True
             for lock in self._rounds:
                 lock.holding.stop(Lost.CLOSED, boot_s())
+            WATCHDOG.refresh()
             self._scan_by(0.0)
 
     def _scan_by(self, at_s: float) -> None:
@@ -221,6 +228,7 @@ class Keeper:
                 lock.holding.not_renewed(failure, now_s)
         if isinstance(result, Renewed):
             result.apply(attempt.locks, now_s)
+            WATCHDOG.refresh()
         elif len(attempt.locks) > 1 and _may_succeed_singly(result):
             renewal.round.singly_until_s = now_s + FALLBACK_S
         else:

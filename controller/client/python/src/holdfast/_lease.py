@@ -12,11 +12,12 @@ from typing import Any, Self
 from ._clusters import Cluster
 from ._deadlines import Deadlines, Holding, Lost, boot_s
 from ._keeper import Keeper, call_back
-from ._process import reset_after_fork, start_optional
+from ._process import check_fork, reset_after_fork, start_optional
 from ._releases import PendingRelease, release_call
 from ._rounds import HeldLock
 from ._transport import Cancellation, Transport
 from ._waiting import is_rejected
+from ._watchdog import WATCHDOG, Block
 from .errors import HoldfastError, LeaseLost, LossReason
 
 #: Longest time that the end of a `with` block waits until the key is released, in seconds.
@@ -42,6 +43,7 @@ class Lease:
     So hand `token` to whatever the work writes to, and let that refuse tokens smaller than the largest it has seen.
 
     A `with` block releases the key at its end. If the key was lost by then, the block raises `LeaseLost`.
+    If the block is still open at the hard deadline, the process is ended: see `Client.hold`.
     A lost key is given back in the background, once the block has ended and `left_s` is over.
 
     The key belongs to the process that acquired it. In a forked child the lease is not `held`, and releases nothing.
@@ -58,8 +60,8 @@ class Lease:
     ) -> None:
         #: Fencing token: larger than that of every earlier holder.
         self.token = token
-        #: Set once the key is lost or released. Event and `held` agree, but only `held` looks at the clock.
-        self.lost = threading.Event()
+        self._lost = threading.Event()
+        self._ends_process = True
         self._transport = transport
         self._keeper = keeper or Keeper(transport)
         self._holding = Holding(deadlines)
@@ -72,6 +74,7 @@ class Lease:
         namespace = key.get("namespace", "")
         lock = HeldLock(key["name"], namespace, token, self._holding, self._signal_loss, self._cluster)
         self._body = lock.body()
+        self._block = Block(lock.name, self._holding)
         #: None once the program has given the key up.
         self._lock: HeldLock | None = lock
         reset_after_fork(self)
@@ -80,6 +83,12 @@ class Lease:
         except BaseException:
             self._holding.is_ended = True
             raise
+
+    @property
+    def lost(self) -> threading.Event:
+        """Set once the key is lost or released. Event and `held` agree, but only `held` looks at the clock."""
+        check_fork()
+        return self._lost
 
     @property
     def held(self) -> bool:
@@ -141,13 +150,23 @@ class Lease:
         return answer.read(lambda done: bool(done["updated"]))
 
     def __enter__(self) -> Self:
+        if self.why_lost is not None:
+            self.close()
+            raise self.loss()
+        self._begin_block()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         self._holding.is_ended = True
         self.close()
-        if self.why_lost is not None and kind is None:
-            raise self.loss()
+        # An exit or Ctrl-C passes.
+        is_replaced = kind is None or (isinstance(error, Exception) and not isinstance(error, LeaseLost))
+        if self.why_lost is not None and is_replaced:
+            raise self.loss() from error
+
+    def _begin_block(self) -> None:
+        if self._ends_process and not self._holding.is_released:
+            WATCHDOG.add(self._block)
 
     def close(self, within_s: float = RELEASE_S_MAX) -> None:
         """Frees the key as the end of a `with` block does. After `within_s` it goes on in the background."""
@@ -193,6 +212,7 @@ class Lease:
         """Ends the renewals. Returns False if the key was given up before, or is inherited."""
         self._holding.is_ended = True
         with self._keeper.changed:
+            WATCHDOG.remove(self._block)
             if (lock := self._lock) is None:
                 return False
             self._holding.released(boot_s())
@@ -234,8 +254,8 @@ class Lease:
         self._lock = None
         self._listeners = []
         # In place: the program may have a reference to the event.
-        threading.Event.__init__(self.lost)
-        self.lost.set()
+        threading.Event.__init__(self._lost)
+        self._lost.set()
 
     def _signal_loss(self) -> list[Callable[[], object]]:
         self._set_lost()

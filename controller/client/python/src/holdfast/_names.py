@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ._process import reset_after_fork
-from ._sockets import open_connection
+from ._sockets import Use, open_connection
 
 #: How long after its start a lookup is waited for if the name has addresses, in seconds. With a healthy name server, a connection
 #: therefore never goes to an old address.
@@ -99,14 +99,16 @@ class Names:
                 name.ended.set()
         return name
 
-    def connect(self, host: str, port: int, timeout_s: float, lookup_s: float, check: Callable[[], None]) -> socket.socket:
-        """Tries the addresses in turn, each for `timeout_s`. See `resolve` for `lookup_s` and `check`."""
+    def connect(
+        self, host: str, port: int, timeout_s: float, lookup_s: float, check: Callable[[], None], use: Use
+    ) -> socket.socket:
+        """Tries the addresses in turn, each for `timeout_s`. See `resolve` and `open_connection` for the rest."""
         *first, last = self.resolve(host, lookup_s, check)
         for address in first:
             with suppress(OSError):
-                return open_connection(address, port, timeout_s)
+                return open_connection(address, port, timeout_s, use)
             check()
-        return open_connection(last, port, timeout_s)
+        return open_connection(last, port, timeout_s, use)
 
 
 def _is_address(host: str) -> bool:

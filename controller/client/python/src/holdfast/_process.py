@@ -15,20 +15,36 @@ class ForkAware(Protocol):
     """An object with locks, threads or connections."""
 
     def _after_fork(self) -> None:
-        """Drops what belongs to the parent. It runs in the child, before any other thread exists there."""
+        """Drops what belongs to the parent. It runs in the child, before any thread uses the object there."""
 
 
 _objects: weakref.WeakSet[ForkAware] = weakref.WeakSet()
+#: The process to which `_objects` belong.
+_owner_pid = os.getpid()
+#: By process id, since a lock that was inherited may be held forever.
+_reset_locks: dict[int, threading.Lock] = {}
 
 
 def reset_after_fork(instance: ForkAware) -> None:
     """Has `instance` reset in every child that is forked while it exists."""
+    check_fork()
     _objects.add(instance)
 
 
+def check_fork() -> None:
+    """Resets all objects if this is a new child. Call it before using one: uWSGI forks without Python's hooks."""
+    if (pid := os.getpid()) != _owner_pid:
+        with _reset_locks.setdefault(pid, threading.Lock()):
+            if pid != _owner_pid:
+                _reset_all()
+
+
 def _reset_all() -> None:
+    global _owner_pid
     for instance in list(_objects):
         instance._after_fork()
+    _owner_pid = os.getpid()
+    _reset_locks.clear()
 
 
 os.register_at_fork(after_in_child=_reset_all)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+Use = Callable[[socket.socket], None]
 
 
 def is_readable(connection: socket.socket, within_s: float) -> bool:
@@ -38,12 +39,13 @@ def receive(connection: socket.socket, operation: Callable[[], T]) -> T:
                 raise
 
 
-def open_connection(address: str, port: int, timeout_s: float) -> socket.socket:
-    """Connects to an IP address."""
+def open_connection(address: str, port: int, timeout_s: float, use: Use = lambda _: None) -> socket.socket:
+    """Connects to an IP address. `use` gets the socket first, so that another thread can end the wait."""
     # Only the resolver understands the zone of a link-local address.
     target = socket.getaddrinfo(address, port)[0][4] if "%" in address else (address, port)
     connection = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     try:
+        use(connection)
         connection.settimeout(timeout_s)
         connection.connect(target)
     except BaseException as error:

@@ -15,22 +15,20 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 from ._clusters import Cluster
-from ._controllers import Controllers
+from ._controllers import CONNECT_S_MIN, Controllers
 from ._deadlines import Wait, boot_s
 from ._names import NAMES
 from ._pool import Pool
-from ._process import disown, reset_after_fork, start_optional, start_or_run
+from ._process import check_fork, disown, reset_after_fork, start_optional, start_or_run
 from ._retries import Again, Outcome, Retries, Verdict
 from ._sockets import BusyProofResponse, is_readable, receive, shut_down
 from ._token_file import reread_token
 from .errors import BadAnswer, Cancelled, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
-#: Time-out of a TCP connect, in seconds. A step of the TLS handshake may take twice as long.
-CONNECT_TIMEOUT_S = 1.0
 #: How long a stream may be silent, in seconds. The service sends something every 15 s.
 SILENCE_S = 30.0
 #: Longest time that a controller lets one attempt wait for a key, in seconds.
@@ -40,6 +38,8 @@ ANSWER_S = 12.0
 #: How long a request or stream may be silent before its controller is probed, how long that may take to name a leader, and how
 #: long it counts as healthy then, in seconds.
 PROBE_S = 0.5
+#: The timeouts of probes double while none gets a response, up to this factor.
+PROBE_SCALE_MAX = 8
 #: Pause between later probes, in seconds.
 PROBE_EVERY_S = 1.0
 #: Pause within a probe while the controller names no leader, in seconds.
@@ -50,6 +50,9 @@ LEADER_HEADER = "x-holdfast-leader"
 MEMBERS_HEADER = "x-holdfast-members"
 CLUSTER_HEADER = "x-holdfast-cluster"
 RESTORED_FROM_HEADER = "x-holdfast-restored-from"
+REQUEST_ID_HEADER = "x-request-id"
+#: Begins the id of a request for a key, which controllers echo. A gateway may replace the id by one of its own.
+GRANT_ID_PREFIX = "holdfast-claim-"
 #: The statuses with which a gateway says that it has no controller for a request.
 GATEWAY_STATUSES = (429, 502, 503, 504)
 #: Timeout of a request for the list of members, in seconds.
@@ -60,7 +63,7 @@ ANSWER_BYTES_MAX = 16 * 1024 * 1024
 EXCERPT_BYTES_MAX = 200
 #: A connection is probed after 2 s of silence and closed after 3 lost probes, so that the loss of a machine is noticed.
 KEEPALIVE = (("TCP_KEEPIDLE", 2), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", 3))
-#: Those probes pause while sent bytes are unacknowledged, which may last for 5 s.
+#: Those probes pause while sent bytes are unacknowledged, which may last for 5 s. A slow link gets a multiple of each.
 USER_TIMEOUT = ("TCP_USER_TIMEOUT", 5_000)
 
 T = TypeVar("T")
@@ -90,6 +93,7 @@ class Cancellation:
 
     def cancel(self, why: str = "the request was cancelled") -> None:
         """Ends what is in flight, and refuses what follows."""
+        check_fork()
         with self._lock:
             self._why = self._why or why
             self._cancelled.set()
@@ -215,6 +219,7 @@ class Answer:
             while chunk := self._response.read1(64 * 1024):
                 self._line.heard_at_s = time.monotonic()
                 yield chunk
+                check_fork()
             if self._response.length:
                 raise http.client.IncompleteRead(b"", self._response.length)
         except (OSError, http.client.HTTPException) as error:
@@ -291,10 +296,12 @@ class Transport:
 
     def close(self) -> None:
         """Closes the idle connections. Later requests, such as releases, keep none."""
+        check_fork()
         self._pool.close()
 
     def run_ahead(self, call: Call, cancel: Cancellation, deadline_s: float) -> futures.Future[Answer]:
         """As `run`, but in the background. Later calls of `run` wait for it, so that none overtakes it."""
+        check_fork()
         future: futures.Future[Answer] = futures.Future()
 
         def work() -> None:
@@ -325,6 +332,7 @@ class Transport:
 
     def run(self, call: Call, cancel: Cancellation, deadline_s: float, attempts: Attempts | None = None) -> Answer:
         """Sends a request until its outcome is definite, but begins no attempt later than `deadline_s` from now."""
+        check_fork()
         give_up_at_s = time.monotonic() + deadline_s
         with self._lock:
             ahead = list(self._ahead)
@@ -504,18 +512,14 @@ class Transport:
         try:
             if is_supervised and not kept:
                 supervise()
-            # A renewal asks other controllers meanwhile, so it can wait for an overloaded one.
-            handshake_s = 2 * CONNECT_TIMEOUT_S if is_supervised else call.attempt_s
-            connection = kept or self._connect(
-                url, CONNECT_TIMEOUT_S, call.attempt_s, handshake_s, line, cancel
-            )
+            connection = kept or self._connect_patiently(url, call, is_supervised, line, cancel)
             raw: socket.socket = connection.sock
             is_reusable = False
             try:
                 line.use(raw)
                 cancel.use(raw)
                 line.is_connected = True
-                raw.settimeout(limit_s)
+                raw.settimeout(limit_s + self._controllers.connect_s(url) - CONNECT_S_MIN)
                 outcome = Outcome.UNKNOWN
                 # A gateway may refuse a large body and close without reading it. Its response still counts.
                 with suppress(ConnectionError, ssl.SSLEOFError):
@@ -525,12 +529,18 @@ class Transport:
                     supervise()
                 response = connection.getresponse()
                 if not self._is_own(url, cluster, response):
-                    raise self._foreign(call, url, cluster)
+                    raise self._foreign(call, url, cluster, response)
+                if _is_for_another_request(call, response):
+                    raise _Attempt(outcome, Unreachable("the response belongs to another request"))
+                is_unnamed = CLUSTER_HEADER not in response.headers
                 with self._lock:
-                    if cluster is self.cluster:
+                    is_stranger = is_unnamed and self._controllers.has_served(url)
+                    if cluster is self.cluster and not is_stranger:
                         self._note_version(url, response)
                         self._controllers.answered(url, response.headers.get(LEADER_HEADER))
                 is_success = 200 <= response.status < 300
+                if is_success and is_stranger:
+                    raise _Attempt(outcome, Unreachable(f"status {response.status}, but not from a controller"))
                 if is_success and call.stream:
                     if not response.isclosed():
                         raw.settimeout(SILENCE_S)
@@ -562,16 +572,24 @@ class Transport:
         if kept and response.status == 408:
             raise _Stale(outcome, Unreachable("the idle connection has timed out"))
         refusal = _refusal(response, body, url)
+        # A controller that belongs to no cluster yet names none, and says `NoLeader`.
+        if is_stranger and refusal.outcome is not Outcome.NO_LEADER:
+            refusal = _page(response, body, url)
+        if refusal.outcome is Outcome.GARBLED and is_unnamed and cluster.id is not None:
+            # The client has reached its cluster before, so this is a gateway that has lost it.
+            refusal.outcome = Outcome.UNKNOWN
         refusal.status = response.status
         raise refusal
 
     def _is_own(self, url: str, cluster: Cluster, response: http.client.HTTPResponse) -> bool:
-        """Whether the response is from `cluster`, which was asked. If not, the client may move."""
+        """Whether the response is from `cluster`, which was asked. If it is from a restore of that, the client moves."""
         named = response.headers.get(CLUSTER_HEADER, "").strip() or None
         with self._lock:
             if cluster.accepts(response.status, named):
+                if named:
+                    self._controllers.served(url)
                 # Otherwise only the body tells a controller from a gateway.
-                if named or response.status not in GATEWAY_STATUSES:
+                if named or not (response.status in GATEWAY_STATUSES or cluster.id):
                     self._controllers.own_response(cluster)
                 return True
             if named and cluster is self.cluster:
@@ -580,11 +598,20 @@ class Transport:
                 self._healthy_until_s = {}
             return False
 
-    def _foreign(self, call: Call, url: str, cluster: Cluster) -> _Attempt:
+    def _foreign(self, call: Call, url: str, cluster: Cluster, response: http.client.HTTPResponse) -> _Attempt:
         """What the response of a cluster other than `cluster` means for `call`."""
-        unreachable = Unreachable("it belongs to another cluster")
+        named = response.headers.get(CLUSTER_HEADER, "").strip()[:EXCERPT_BYTES_MAX]
+        detail = f"belongs to another cluster ({named}) than this client ({cluster.id})"
+        unreachable = Unreachable(f"it {detail}")
         if cluster is self.cluster:
-            return _Attempt(Outcome.NOT_CONNECTED, unreachable)
+            with self._lock:
+                if not self._controllers.is_replaced(time.monotonic()):
+                    return _Attempt(Outcome.NOT_CONNECTED, unreachable)
+            message = (
+                f"{url} {detail}, whose controllers do not respond; "
+                "restart this program once all holders of the old cluster have stopped"
+            )
+            return _Attempt(Outcome.FINAL, Refused(421, "OtherCluster", message))
         if call.cluster is None:
             return _Moved(Outcome.NOT_CONNECTED, unreachable)
         message = f"{url} belongs to another cluster, and the client has left the cluster {cluster.id}"
@@ -601,6 +628,24 @@ class Transport:
         for url in urls:
             NAMES.look_ahead(urlsplit(url).hostname or "")
 
+    def _connect_patiently(
+        self, url: str, call: Call, is_supervised: bool, *cancels: Cancellation
+    ) -> http.client.HTTPConnection:
+        """As `_connect`, with timeouts that grow until they suit the link."""
+        timeout_s = self._controllers.connect_s(url)
+        # A renewal asks other controllers meanwhile, so it can wait for an overloaded one.
+        handshake_s = max(2 * timeout_s, 0.0 if is_supervised else call.attempt_s)
+        began_s = time.monotonic()
+        try:
+            connection = self._connect(url, timeout_s, call.attempt_s, handshake_s, *cancels)
+        except TimeoutError:
+            with self._lock:
+                self._controllers.connected(url, None)
+            raise
+        with self._lock:
+            self._controllers.connected(url, time.monotonic() - began_s)
+        return connection
+
     def _connect(
         self, url: str, timeout_s: float, lookup_s: float, handshake_s: float, *cancels: Cancellation
     ) -> http.client.HTTPConnection:
@@ -613,26 +658,30 @@ class Transport:
             for cancel in cancels:
                 cancel.check()
 
+        def use(raw: socket.socket) -> None:
+            for cancel in cancels:
+                cancel.use(raw)
+
         parts = urlsplit(url)
         host, is_tls = parts.hostname or "", parts.scheme == "https"
         connection = http.client.HTTPConnection(host, parts.port or (443 if is_tls else 80), timeout=timeout_s)
         connection.response_class = BusyProofResponse
         connection.default_port = 443 if is_tls else 80
         try:
-            connection.sock = NAMES.connect(host, connection.port, timeout_s, lookup_s, check)
+            began_s = time.monotonic()
+            connection.sock = NAMES.connect(host, connection.port, timeout_s, lookup_s, check, use)
             connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            slowness = 1 + int(min(time.monotonic() - began_s, timeout_s))
             for name, value in (*KEEPALIVE, USER_TIMEOUT):
                 if hasattr(socket, name):
-                    connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                    connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value * slowness)
             if is_tls:
                 self._tls = self._tls or ssl.create_default_context(cafile=self._ca_file)
                 connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=host, do_handshake_on_connect=False)
-            for cancel in cancels:
-                cancel.use(connection.sock)
-            if is_tls:
+                use(connection.sock)
                 connection.sock.settimeout(handshake_s)
-                receive(connection.sock, cast(ssl.SSLSocket, connection.sock).do_handshake)
+                receive(connection.sock, connection.sock.do_handshake)
         except BaseException:
             connection.close()
             raise
@@ -646,42 +695,54 @@ class Transport:
         """
         with suppress(Cancelled):
             line.sleep(max(0.0, line.heard_at_s + PROBE_S - time.monotonic()))
+            scale = 1
             while True:
                 with self._lock:
                     others = [other for other in self._controllers.order(time.monotonic()) if other != url]
+                results: list[bool | None] = []
                 if not others or time.monotonic() < line.heard_at_s + PROBE_S:
-                    if line.is_connected and self._names_leader(url):
-                        self.learn_members(url, Cancellation())
-                elif self._probe(url, line):
+                    if line.is_connected:
+                        results.append(self._names_leader(url, scale))
+                else:
+                    results.append(self._probe(url, line, scale))
+                    while others and not results[-1]:
+                        better = others.pop(0)
+                        results.append(self._names_leader(better, scale))
+                        if results[-1]:
+                            self._replace(url, line, better)
+                if results and results[0]:
                     self.learn_members(url, Cancellation())
-                elif better := next(filter(self._names_leader, others), None):
-                    line.check()
-                    with self._lock:
-                        self._controllers.failed(url, time.monotonic())
-                        self._controllers.prefer(better)
-                    line.is_replaced = True
-                    line.cancel()
+                if set(results) == {None}:
+                    scale = min(2 * scale, PROBE_SCALE_MAX)
                 line.sleep(PROBE_EVERY_S)
 
-    def _probe(self, url: str, line: _Line) -> bool:
+    def _replace(self, url: str, line: _Line, better: str) -> None:
+        line.check()
+        with self._lock:
+            self._controllers.failed(url, time.monotonic())
+            self._controllers.prefer(better)
+        line.is_replaced = True
+        line.cancel()
+
+    def _probe(self, url: str, line: _Line, scale: int) -> bool | None:
         """Whether the controller names a leader in time. It needs no quorum for that, so a slow cluster passes."""
         probe = Wait(PROBE_S)
-        while not self._names_leader(url):
-            if probe.left_s() < PROBE_POLL_S:
-                return False
+        while not (result := self._names_leader(url, scale)) and probe.left_s() >= PROBE_POLL_S:
             line.sleep(PROBE_POLL_S)
-        return True
+        return result
 
-    def _names_leader(self, url: str) -> bool:
+    def _names_leader(self, url: str, scale: int) -> bool | None:
+        """Returns None if there was no response. `scale` multiplies the timeouts."""
+        limit_s = scale * PROBE_S
         if time.monotonic() < self._healthy_until_s.get(url, 0.0):
             return True
         line = _Line()
         cluster = self.cluster
         connection = self._pool.take(url)
         try:
-            connection = connection or self._connect(url, PROBE_S, PROBE_S, 2 * PROBE_S, line)
+            connection = connection or self._connect(url, limit_s, limit_s, 2 * limit_s, line)
             line.use(connection.sock)
-            connection.sock.settimeout(2 * PROBE_S if url.startswith("https:") else PROBE_S)
+            connection.sock.settimeout(2 * limit_s if url.startswith("https:") else limit_s)
             connection.request("GET", f"{urlsplit(url).path}/pub/health", headers=_naming(cluster))
             with connection.getresponse() as response:
                 if not self._is_own(url, cluster, response) or LEADER_HEADER not in response.headers:
@@ -696,7 +757,7 @@ class Transport:
                     self._pool.put(url, connection)
                     connection = None
         except (OSError, http.client.HTTPException, BadAnswer):
-            return False
+            return None
         finally:
             if connection is not None:
                 connection.close()
@@ -708,6 +769,11 @@ class Transport:
 
 def _naming(cluster: Cluster) -> dict[str, str]:
     return {CLUSTER_HEADER: cluster.id} if cluster.id else {}
+
+
+def _is_for_another_request(call: Call, response: http.client.HTTPResponse) -> bool:
+    echoed = response.headers.get(REQUEST_ID_HEADER, "")
+    return echoed.startswith(GRANT_ID_PREFIX) and echoed != call.headers.get(REQUEST_ID_HEADER)
 
 
 def _body_and_headers(call: Call, cluster: Cluster, token: str | None) -> tuple[bytes | None, dict[str, str]]:
@@ -747,18 +813,23 @@ def _is_cut_json(body: bytes) -> bool:
     return False
 
 
+def _page(response: http.client.HTTPResponse, body: bytes, url: str) -> _Attempt:
+    """What an error page that is not a controller's means."""
+    detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
+    # A proxy in between has lost the controller.
+    outcome = Outcome.UNKNOWN if response.status in GATEWAY_STATUSES else Outcome.GARBLED
+    page = BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}")
+    page._page_status = response.status
+    return _Attempt(outcome, page)
+
+
 def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Attempt:
     """What an answer other than a success means."""
     try:
         error = json.loads(body)
         refused = Refused(response.status, str(error.get("code") or error["kind"]), str(error["message"]))
     except (ValueError, KeyError, AttributeError, RecursionError, TypeError):
-        detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
-        # A proxy in between has lost the controller.
-        outcome = Outcome.UNKNOWN if response.status in GATEWAY_STATUSES else Outcome.GARBLED
-        page = BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}")
-        page._page_status = response.status
-        return _Attempt(outcome, page)
+        return _page(response, body, url)
     after = response.headers.get("retry-after", "")
     after_s = float(after) if after.isdecimal() else 0.0
     outcomes = {"NoLeader": Outcome.NO_LEADER, "OutcomeUnknown": Outcome.UNKNOWN}

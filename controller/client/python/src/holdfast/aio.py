@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import Any, Self, TypeVar, Unpack
@@ -20,11 +20,15 @@ from ._aio_scope import CancelScope
 from ._deadlines import Lost, Wait
 from ._exec import ExecOutput
 from ._exec import Execution as ThreadedExecution
+from ._holder_watch import HolderWatch as ThreadedHolderWatch
 from ._lease import RELEASE_S_MAX
 from ._lease import Lease as ThreadedLease
 from ._transport import Cancellation
 from .errors import LeaseLost
 from .types import Connection, ConnectOptions, Holder, KeyEvent, KeyList, SpawnConfig, Status
+
+#: How long a lost block waits for its tasks beyond the grace, in seconds.
+TASKS_AFTER_GRACE_S = 1.0
 
 T = TypeVar("T")
 
@@ -94,7 +98,7 @@ async def _finish(work: Callable[[], T]) -> T:
     return work()
 
 
-async def _iterate(items: Iterator[T], cancel: Cancellation) -> AsyncIterator[T]:
+async def _iterate(items: Iterator[T], cancel: Cancellation) -> AsyncGenerator[T, None]:
     try:
         # In a list, because None may be an item.
         while taken := await _in_thread(lambda: list(islice(items, 1)), cancel):
@@ -165,6 +169,26 @@ class Lease:
         """Frees the key as the end of the block does. After `within_s` it goes on in the background."""
         if self._lease._end_block():
             await _finish(lambda: self._lease._release_within(within_s))
+
+
+class HolderWatch:
+    """As `holdfast.HolderWatch`, for `async for`."""
+
+    def __init__(self, watch: ThreadedHolderWatch, cancel: Cancellation) -> None:
+        #: False before the first value, and after a None that stands for a ttl without contact.
+        self.is_known = False
+        self._states = _iterate(((holder, watch.is_known) for holder in watch), cancel)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Holder | None:
+        holder, self.is_known = await anext(self._states)
+        return holder
+
+    async def aclose(self) -> None:
+        """Ends the watch and its connection."""
+        await self._states.aclose()
 
 
 class Execution:
@@ -309,9 +333,10 @@ class Client(AsyncManagement):
         """Returns who holds a key, or None if it is free."""
         return await self._call(lambda client: client.holder(name, namespace=namespace))
 
-    def watch_holder(self, name: str, *, namespace: str = "") -> AsyncIterator[Holder | None]:
+    def watch_holder(self, name: str, *, namespace: str = "") -> HolderWatch:
         """Yields who holds a key, now and at each change: see `holdfast.Client.watch_holder`."""
-        return self._stream(lambda client: client.watch_holder(name, namespace=namespace))
+        cancel = Cancellation()
+        return HolderWatch(self._client.cancelled_by(cancel).watch_holder(name, namespace=namespace), cancel)
 
     async def stop_key(self, name: str, *, namespace: str = "", wait_s: float | None = None) -> Holder | None:
         """Ends a key's holder and waits for that: see `holdfast.Client.stop_key`."""
@@ -327,17 +352,21 @@ class Client(AsyncManagement):
         holder: str | None = None,
         ttl_s: float | None = None,
         wait_s: float | None = 0.0,
+        end_process: bool = True,
     ) -> AsyncIterator[Lease]:
         """Holds a key while the body of `async with` runs. The arguments are those of `holdfast.Client.hold`.
 
-        If the key is lost, the body is cancelled again and again until it has ended, also where it awaits in
-        `finally`. The block then raises `LeaseLost`. A cancellation does not stop the work of `to_thread`.
+        If the key is lost, the body and the tasks created in it are cancelled again and again until they have
+        ended, also where they await in `finally`. The block then raises `LeaseLost`. If they have not ended at
+        the hard deadline, the process is ended. A cancellation does not stop the work of `to_thread`.
         """
         loop = asyncio.get_running_loop()
         wait = Wait(wait_s)
 
         def acquire(client: threaded.Client) -> ThreadedLease:
-            lease = client.hold(name, namespace=namespace, tag=tag, holder=holder, ttl_s=ttl_s, wait_s=wait_s)
+            lease = client.hold(
+                name, namespace=namespace, tag=tag, holder=holder, ttl_s=ttl_s, wait_s=wait_s, end_process=end_process
+            )
             lease._holding.is_orphaned = loop.is_closed
             return lease
 
@@ -350,22 +379,29 @@ class Client(AsyncManagement):
             lease._release_later()
             if (wait_s := wait.left_s()) == 0:
                 raise lease.loss()
+        raised: BaseException | None = None
         try:
+            lease._begin_block()
             scope = CancelScope()
             _call_soon_when_ended(lease, lambda: scope.cancel() if lease.why_lost else None)
             try:
                 yield Lease(lease)
-            except asyncio.CancelledError:
-                if not scope.close():
+            except (Exception, asyncio.CancelledError) as error:
+                if lease.why_lost is None:
                     raise
+                raised = error
             finally:
-                lease._holding.is_ended = True
                 scope.close()
+            if lease.why_lost is not None:
+                # The block stays open for its tasks, so the watchdog ends the process before this wait is over.
+                await scope.end(raised, lease._holding.grace_s + TASKS_AFTER_GRACE_S)
         finally:
             if lease._end_block():
                 await _finish(lambda: lease._release_within(RELEASE_S_MAX))
+        if isinstance(raised, LeaseLost):
+            raise raised
         if lease.why_lost is not None:
-            raise lease.loss()
+            raise lease.loss() from raised
 
     async def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import os
 import random
 import socket
@@ -21,7 +20,8 @@ from ._clusters import Cluster
 from ._controllers import Controllers
 from ._deadlines import Wait
 from ._exec import ExecOutput, Execution, communicate
-from ._holders import holder_after, holder_in_page, holder_of_key
+from ._holder_watch import Contact, HolderWatch
+from ._holders import holder_after, holder_in_page, holder_of_key, ttl_in_page
 from ._keeper import Keeper
 from ._lease import RELEASE_S_MAX, Lease
 from ._management import Management
@@ -234,8 +234,8 @@ class Client(Management):
 
         It begins after `start`: the `index` of a `KeyList`, or the `position` of an event. By default it
         begins at this call, which then waits for one request. Only reading it raises errors, such as
-        `HistoryGone` if the events after its start are no longer kept, or the client has moved to
-        another cluster.
+        `HistoryGone` if the events after its start are no longer kept, or another cluster has
+        replaced the client's own.
         """
         if start is not None:
             return self._watch(namespace, prefix, start)
@@ -265,6 +265,7 @@ class Client(Management):
         start: object,
         cluster: Cluster | None,
         run: Callable[[Call], Answer],
+        heard: Callable[[], None] = lambda: None,
     ) -> Generator[KeyEvent, None, None]:
         """Yields the events after `start` in `cluster`, by default the cluster of the first connection."""
         filters = {"prefix": prefix} | ({} if namespace is None else {"namespace": namespace})
@@ -282,9 +283,12 @@ class Client(Management):
                     raise HistoryGone(str(error)) from None
                 if error.status != 421:
                     raise
+                if cluster in (None, self._transport.cluster):
+                    raise ClusterGone(410, "Gone", str(error)) from None
             raise ClusterGone(410, "Gone", "the client has moved to another cluster; list the keys again")
 
         for event in self._events(resume, None if start is None else str(start)):
+            heard()
             if event.data is not None:
                 position = {"position": event.id or ""}
                 yield converted(event.data, lambda data: KeyEvent.of({**data, **position}), "the watch")
@@ -293,15 +297,16 @@ class Client(Management):
         """Returns who holds a key, or None if it is free."""
         return self._find_holder(name, namespace)[0]
 
-    def watch_holder(self, name: str, *, namespace: str = "") -> Iterator[Holder | None]:
+    def watch_holder(self, name: str, *, namespace: str = "") -> HolderWatch:
         """Yields who holds a key, or None while it is free: now, and at each change.
 
-        It continues through any outage, a gap in the history and a move to another cluster. Changes within
-        a gap are skipped. It raises `Refused` if retrying cannot help, as for an unknown access token.
+        It continues through any outage, a gap in the history and a restore. Changes within a gap are skipped.
+        After the last holder's ttl without contact it yields None, and its `is_known` is False until it yields
+        the current state. It raises `Refused` if retrying cannot help, as for an unknown access token.
         """
-        with closing(self._holders(name, namespace)) as holders:
-            for holder, _ in itertools.groupby(holders):
-                yield holder
+        return HolderWatch(
+            lambda cancel, contact: self.cancelled_by(cancel)._holders(name, namespace, contact), self._cancel
+        )
 
     def stop_key(self, name: str, *, namespace: str = "", wait_s: float | None = None) -> Holder | None:
         """Asks a key's holder to end, and returns it once it no longer has the key. None if the key was free.
@@ -326,20 +331,24 @@ class Client(Management):
             raise
         return answer.read(holder_of_key), answer.cluster
 
-    def _holders(self, name: str, namespace: str) -> Generator[Holder | None, None, None]:
-        """As `watch_holder`, but a value may repeat."""
+    def _holders(self, name: str, namespace: str, contact: Contact) -> Generator[Holder | None, None, None]:
+        """Yields the holder through any outage. A value may repeat."""
         listing = Call("GET", ("ctrl", "keys"), {"namespace": namespace, "prefix": name, "limit": "1"})
         run = partial(self._run_through_outages, OutageWarning("the watch of a key's holder is interrupted"))
         while True:
             page = run(listing)
             holder = page.read(partial(holder_in_page, name))
+            contact.ttl_s = page.read(partial(ttl_in_page, holder)) or contact.ttl_s
             yield holder
             index = page.read(lambda it: it.get("index"))
-            events = self._key_events(namespace, name, index, page.cluster, run)
+            events = self._key_events(namespace, name, index, page.cluster, run, contact.heard)
             with closing(events), suppress(HistoryGone):
                 for event in events:
                     if event.name == name:
                         holder = holder_after(event, holder)
+                        if event.kind == "acquired":
+                            # An event does not state the ttl.
+                            contact.ttl_s = run(listing).read(partial(ttl_in_page, holder)) or contact.ttl_s
                         yield holder
             self._cancel.sleep(backoff_s(1, random.random()))
 
@@ -365,6 +374,7 @@ class Client(Management):
         holder: str | None = None,
         ttl_s: float | None = None,
         wait_s: float | None = 0.0,
+        end_process: bool = True,
     ) -> Lease:
         """Acquires a key for this program itself, without a backend, and renews it in the background.
 
@@ -372,13 +382,18 @@ class Client(Management):
         raised. `math.inf` or None is forever. If the call fails or is interrupted, a key that was acquired meanwhile is freed.
         `holder` is shown to people and by `Client.holder`. `ttl_s` is after how long without a renewal others
         get the key, by default the expiry of the cluster and at most its ceiling.
+
+        If the key is lost and a `with` block on the lease is still open at the hard deadline, the client ends the
+        process with status 1, without exit handlers. Pass `end_process=False` if the work's storage checks tokens.
         """
         key = {"name": name, "namespace": namespace, "tag": tag}
         body: dict[str, Any] = {**key, "holder": holder or f"{socket.gethostname()} {os.getpid()}"}
         body |= {} if ttl_s is None else {"ttl_ms": round(ttl_s * 1000)}
         wait = Wait(wait_s)
         body["wait_ms"] = wait.whole_ms
-        return acquire(self._transport, self._keeper, self._cancel, self._deadline_s, body, wait)
+        lease = acquire(self._transport, self._keeper, self._cancel, self._deadline_s, body, wait)
+        lease._ends_process = end_process
+        return lease
 
     def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",

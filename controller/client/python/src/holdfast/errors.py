@@ -51,7 +51,7 @@ class HistoryGone(HoldfastError):
 
 
 class ClusterGone(Refused, HistoryGone):
-    """The client has moved to another cluster, in which the position of a watch means nothing."""
+    """Another cluster has replaced the watch's own, and the position of the watch means nothing there."""
 
 
 class LeaseLost(HoldfastError):
