@@ -40,10 +40,11 @@ pub fn routes() -> Vec<Route> {
     vec![
         Operation::post("/ctrl/key/acquire", "acquireKey", "Acquire a key for the calling program")
             .about(
-                "Measure the deadlines on `CLOCK_BOOTTIME` from when you *first* sent the request, even if you retried it. \
-                 They include the time the request spent waiting. Send a claim or an `Idempotency-Key`: without one, a retry \
-                 finds the key already held. With one, a retry renews the key. If the connection closes before the response, \
-                 the key is freed again.",
+                "Take only the token from the response. Renew at once, start the work when that succeeds, and count every \
+                 deadline from just before you sent the latest renewal that succeeded. The deadlines in this response count \
+                 from when the last attempt was sent, and include most of that attempt's wait. Send a claim or an \
+                 `Idempotency-Key`: without one, a retry finds the key already held. With one, a retry renews the key. If \
+                 the connection closes before the response, the key is freed again.",
             )
             .header(
                 CLAIM_HEADER,
@@ -67,8 +68,12 @@ pub fn routes() -> Vec<Route> {
             )
             .serve(Users::Connectors, acquire),
         Operation::post("/ctrl/key/renew", "renewKey", "Renew a key")
+            .about(
+                "Read `CLOCK_BOOTTIME` just before you send each attempt. If the attempt succeeds, count the deadlines from \
+                 that reading. Any other outcome extends no deadline.",
+            )
             .body::<HeldLock>()
-            .answers::<LockLease>("New deadlines, measured from when this request was sent.")
+            .answers::<LockLease>("New deadlines, counted from when this attempt was sent.")
             .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
             .refuses(STOPPED_STATUS, "`RenewalPrevented`: the key was stopped. End the work gracefully, and then release it.")
             .serve(Users::Connectors, renew),
@@ -231,7 +236,7 @@ fn is_stopped(app: &App, namespace: &str, name: &str) -> Result<bool, Failure> {
 
 /// The deadlines of a program whose request waited here for so long before the key was acquired or renewed.
 ///
-/// The program counts from when it sent the request. Without the wait, a long one would use up the lease before it begins. The
+/// The program counts from when it sent this attempt. Without the wait, a long one would use up the lease before it begins. The
 /// two clocks may be 5 % off in opposite directions, so a tenth is left out.
 fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;

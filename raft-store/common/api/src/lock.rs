@@ -1,7 +1,7 @@
 //! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew`,
 //! `/ctrl/key/renew-round`, `/ctrl/key/release`, `/ctrl/key/withdraw` and `/ctrl/key/stop`.
 //!
-//! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from the moment when it *first* sent the request. So a slow
+//! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from when it sent the attempt that succeeded. So a slow
 //! network can only make them early.
 
 use crate::limits::{HOLDER_BYTES_MAX, WAIT_MS_MAX};
@@ -133,7 +133,7 @@ pub struct WithdrawClaim {
     pub claim: String,
 }
 
-/// The lease of a program that holds a key. All times are measured from when the program first sent the request.
+/// The lease of a program that holds a key. All times count from when the program sent the attempt that got this response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LockLease {
     /// Fencing token: larger than that of every earlier holder.
