@@ -32,10 +32,13 @@ async fn a_request_id_is_logged_on_its_way_to_the_drone() {
     wait_line(&cluster.drones, &["order-7", "ba-7", "starting"]).await;
 
     let (url, free) = (format!("{}/ctrl/connect", cluster.url(follower)), json!({"key": {"name": "free"}}));
+    let claimed = cluster.http.post_with(&url, &free, &[("x-request-id", "holdfast-claim-1")]).await;
+    assert_eq!(claimed.headers["x-request-id"], "holdfast-claim-1");
     let answer = cluster.http.post_with(&url, &free, &[("x-request-id", "order-8")]).await;
     answer.refused(ApiErrorKind::KeyUnheldNoSpawnConfig);
     assert_eq!(answer.headers["x-request-id"], "order-8");
     wait_line(&cluster.controllers[follower..=follower], &["order-8", "KeyUnheldNoSpawnConfig"]).await;
+    assert!(!cluster.controllers[follower].log().contains("holdfast-claim-1"));
 }
 
 /// Starts the program again as systemd does, and returns its first notification.

@@ -11,6 +11,9 @@ use axum::response::Response;
 use holdfast_api::http::REQUEST_ID_HEADER;
 use holdfast_api::{ApiErrorKind, request_id};
 
+/// The clients name each acquisition like this, to check that a grant is for their request. Such ids are only echoed.
+const CLAIM_ID_PREFIX: &str = "holdfast-claim-";
+
 pub struct NamedRequest {
     request_id: String,
     what: String,
@@ -27,7 +30,7 @@ impl NamedRequest {
     pub fn log(self, response: &mut Response) {
         let Self { request_id, what } = self;
         let code = response.extensions().get::<ApiErrorKind>().map(tracing::field::debug);
-        if log_budget::take_line() {
+        if !request_id.starts_with(CLAIM_ID_PREFIX) && log_budget::take_line() {
             tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
         }
         if let Ok(id) = HeaderValue::try_from(request_id) {
