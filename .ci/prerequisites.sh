@@ -6,6 +6,7 @@
 #   .ci/prerequisites.sh quick    also what `make test` needs: Python, Node, wrong clocks, and a few small tools
 #   .ci/prerequisites.sh test     also what the other tests need: networks, Prometheus, two browsers,
 #                                 nginx, HAProxy, PostgreSQL, Redis, Podman, Pebble, and the tools of ext4, XFS and Btrfs
+#   .ci/prerequisites.sh long     also Go and a JDK, which `make test-long` needs besides those
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
@@ -43,9 +44,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | quick | test | demo | lint | deb | deploy | openapi | apps | images | kubernetes | bench | failover | isolation) ;;
+    build | quick | test | long | demo | lint | deb | deploy | openapi | apps | images | kubernetes | bench | failover | isolation) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|quick|test|demo|lint|deb|deploy|openapi|apps|images|kubernetes|bench|failover|isolation]" >&2
+        echo "usage: .ci/prerequisites.sh [build|quick|test|long|demo|lint|deb|deploy|openapi|apps|images|kubernetes|bench|failover|isolation]" >&2
         exit 2
         ;;
 esac
@@ -79,6 +80,10 @@ if [ "$mode" = test ]; then
     # Ubuntu has them only as snaps, which containers can't run. Without them, the tests in browsers say that they were left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
     command -v firefox-esr >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(firefox-esr)
+fi
+if [ "$mode" = long ]; then
+    command -v go >/dev/null || missing+=(golang-go)
+    command -v javac >/dev/null || missing+=(default-jdk-headless)
 fi
 if [[ $mode =~ ^(quick|test|demo)$ ]]; then
     [ -x /usr/bin/python3 ] || missing+=(python3)

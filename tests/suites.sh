@@ -51,6 +51,7 @@ task_integration() { ## what CI runs after `make test`; installs servers and bro
 
 task_long() { ## the tests in tests/tiers/long.txt; needs root and Docker
     .ci/prerequisites.sh test
+    .ci/prerequisites.sh long
     build_programs
     run_tests --workspace --exclude=holdfast-{bench,fuzz} --tests -E "$(tier long)"
 }
