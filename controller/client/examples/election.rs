@@ -9,13 +9,24 @@
 
 use futures::TryStreamExt;
 use holdfast_client::types::{AccessToken, AcquireLock, ControllerUrl};
-use holdfast_client::{Client, ClientTls, Lease};
+use holdfast_client::{Client, ClientTls, HoldError};
 use std::error::Error;
 use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What only the leader does. It ends by being dropped, so it must not block its thread.
-async fn lead(_token: u64) {
+/// Prints the end of a leader's term, however it ends.
+struct Term<'a>(&'a str);
+
+impl Drop for Term<'_> {
+    fn drop(&mut self) {
+        println!("{} leads no more", self.0);
+    }
+}
+
+/// What only the leader does. It is dropped when the key is lost. If it blocks its thread instead, the process is ended.
+async fn lead(address: &str, token: u64) {
+    println!("{address} leads with token {token}");
+    let _term = Term(address);
     std::future::pending().await
 }
 
@@ -29,31 +40,24 @@ async fn campaign(client: &Client, address: &str) -> Result<(), Box<dyn Error>> 
         ..AcquireLock::default()
     };
     loop {
-        let lease = tokio::select! {
-            lease = Lease::acquire(client, &request) => lease?,
+        let ended = tokio::select! {
+            ended = client.hold(&request, async |lease| lead(address, lease.token()).await) => ended,
+            // This drops the hold, which releases the key.
             _ = sigterm.recv() => return Ok(()),
         };
-        println!("{address} leads with token {}", lease.token());
-        let steps_down = tokio::select! {
-            () = lead(lease.token()) => true,
-            _ = lease.lost() => false,
-            _ = sigterm.recv() => true,
-        };
-        println!("{address} leads no more");
-        // If the cluster is down, the client keeps trying in the background.
-        let _ = tokio::time::timeout(lease.left(), lease.release()).await;
-        if steps_down {
-            return Ok(());
+        if !matches!(ended, Err(HoldError::Lost { .. })) {
+            return Ok(ended?);
         }
     }
 }
 
 async fn follow(client: &Client) -> Result<(), Box<dyn Error>> {
-    let mut leaders = std::pin::pin!(client.watch_holder("leader", ""));
+    let mut leaders = client.watch_holder("leader", "");
     while let Some(leader) = leaders.try_next().await? {
         match leader.and_then(|leader| leader.holder) {
             Some(address) => println!("the leader is {address}"),
-            None => println!("there is no leader"),
+            None if leaders.is_known() => println!("there is no leader"),
+            None => println!("the leader is unknown"),
         }
     }
     Ok(())

@@ -4,8 +4,8 @@
 //! cargo run -p holdfast-client --example lock -- nightly
 //! ```
 
+use holdfast_client::Client;
 use holdfast_client::types::AcquireLock;
-use holdfast_client::{Client, Lease};
 use std::error::Error;
 use std::time::Duration;
 
@@ -28,11 +28,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         wait_ms: Some(60_000),
         ..AcquireLock::default()
     };
-    let lease = Lease::acquire(&client, &request).await?;
-    tokio::select! {
-        () = work(lease.token()) => println!("{}", lease.token()),
-        why = lease.lost() => return Err(format!("the key was lost: {why:?}").into()),
-    }
-    lease.release().await?;
+    client
+        .hold(&request, async |lease| {
+            work(lease.token()).await;
+            println!("{}", lease.token());
+        })
+        .await?;
     Ok(())
 }

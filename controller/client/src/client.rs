@@ -39,14 +39,15 @@ const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
 ///
-/// A client stays with the cluster that responds first. It moves only to a restore of that cluster, or to one that has
-/// replaced it at all of the client's URLs.
+/// A client stays with the cluster that responds first. It moves only to a restore of that cluster. Once any other
+/// cluster has replaced it at all of the client's URLs, calls fail with the status 421.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
     pub(crate) background: Arc<BackgroundWork>,
     options: Arc<RequestOptions>,
     destination: Destination,
+    pub(crate) ends_process: bool,
 }
 
 impl Client {
@@ -82,6 +83,7 @@ impl Client {
             background: Arc::default(),
             options: Arc::default(),
             destination: Destination::Current,
+            ends_process: true,
         }
     }
 
@@ -98,6 +100,12 @@ impl Client {
     /// Returns the same client with other options.
     pub fn with_options(&self, options: RequestOptions) -> Self {
         Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// Returns the same client, with or without the rule that [`Self::hold`] ends the process at the hard deadline. Turn it
+    /// off only for work whose storage checks fencing tokens.
+    pub fn with_end_process(&self, end_process: bool) -> Self {
+        Self { ends_process: end_process, ..self.clone() }
     }
 
     /// The options of this client.

@@ -1,18 +1,14 @@
-//! Who holds a key: getting, following and stopping the holder.
+//! Who holds a key: getting and stopping the holder.
 
 use crate::client::{Client, key_query};
 use crate::error::ClientError;
-use crate::listing::query;
-use crate::lock::{ROUND_MS_MIN, WARN_EVERY_MS, is_rejection, is_transient};
+use crate::lock::{ROUND_MS_MIN, WARN_EVERY_MS, is_transient};
 use crate::transport::{Attempts, Call, Wait};
-use crate::watch::KeyWatch;
-use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
-use holdfast_api::http::{KeyInfo, KeyPage};
+use holdfast_api::http::KeyInfo;
 use holdfast_api::lock::StopKey;
-use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
+use holdfast_api::watch::{KeyEvent, KeyEventKind};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -33,12 +29,12 @@ pub struct Holder {
 
 impl Holder {
     /// Returns `None` if the key has expired.
-    fn of_key(key: KeyInfo) -> Option<Self> {
+    pub(crate) fn of_key(key: KeyInfo) -> Option<Self> {
         let KeyInfo { token, holder, backend, tag, expires_in_ms, .. } = key;
         (expires_in_ms > 0).then(|| Self { token, backend: holder.is_none().then_some(backend), holder, tag })
     }
 
-    fn after(event: KeyEvent) -> Option<Self> {
+    pub(crate) fn after(event: KeyEvent) -> Option<Self> {
         let KeyEvent { kind, token, holder, backend, tag, .. } = event;
         (kind == KeyEventKind::Acquired).then(|| Self {
             token,
@@ -53,25 +49,6 @@ impl Client {
     /// Gets the holder of a key, or `None` if the key is free.
     pub async fn holder(&self, name: &str, namespace: &str) -> Result<Option<Holder>, ClientError> {
         Ok(self.holder_and_cluster(name, namespace).await?.map(|(holder, _)| holder))
-    }
-
-    /// Yields the holder of a key now, and again whenever it changes. `None` means that the key is free.
-    ///
-    /// The stream never ends, and waits through outages of any length. If it has missed changes, it goes on with
-    /// the present holder. An error is a refusal, such as `Forbidden`; the next read tries again.
-    pub fn watch_holder(
-        &self,
-        name: &str,
-        namespace: &str,
-    ) -> impl Stream<Item = Result<Option<Holder>, ClientError>> + Send + use<> {
-        let watch = HolderWatch {
-            client: self.clone(),
-            name: name.to_owned(),
-            namespace: namespace.to_owned(),
-            events: None,
-            yielded: None,
-        };
-        stream::unfold(watch, |mut watch| async move { Some((watch.next().await, watch)) })
     }
 
     /// Ends whoever holds a key now, and waits until that holder no longer has it. Returns that holder, or `None`
@@ -122,55 +99,4 @@ impl Client {
             Err(error) => Err(error),
         }
     }
-}
-
-struct HolderWatch {
-    client: Client,
-    name: String,
-    namespace: String,
-    /// `None` until the key has been listed, and again after a gap in the events.
-    events: Option<BoxStream<'static, Result<KeyEvent, ClientError>>>,
-    yielded: Option<Option<Holder>>,
-}
-
-impl HolderWatch {
-    async fn next(&mut self) -> Result<Option<Holder>, ClientError> {
-        loop {
-            let round = Wait::from_now(ROUND_MS_MIN);
-            match self.read().await {
-                Ok(holder) if self.yielded.as_ref() == Some(&holder) => continue,
-                Ok(holder) => return Ok(self.yielded.insert(holder).clone()),
-                Err(error) if error.kind() == Some(ApiErrorKind::Gone) => self.events = None,
-                Err(error) if is_lasting(&error) => return Err(error),
-                Err(error) => tracing::debug!(key = self.name, %error, "watching the holder again"),
-            }
-            sleep(Duration::from_millis(round.left_ms())).await;
-        }
-    }
-
-    async fn read(&mut self) -> Result<Option<Holder>, ClientError> {
-        while let Some(events) = &mut self.events
-            && let Some(event) = events.next().await
-        {
-            let event = event?;
-            if event.name == self.name {
-                return Ok(Holder::after(event));
-            }
-        }
-        // A name sorts before all others that it is a prefix of.
-        let namespace = Some(self.namespace.clone());
-        let prefix = Some(self.name.clone());
-        let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);
-        let reply = self.client.run(&Call { query, ..self.client.get(["ctrl", "keys"]) }).await?;
-        let KeyPage { keys, index, .. } = reply.json()?;
-        let watch = KeyWatch { namespace, prefix, from: index.map(KeyPosition::end_of), renewals: false };
-        self.events = Some(self.client.pinned_to(reply.cluster).watch_keys(watch).boxed());
-        Ok(keys.into_iter().find(|key| key.name == self.name).and_then(Holder::of_key))
-    }
-}
-
-/// Whether waiting does not help. A gateway's page for an error of its own does not count.
-fn is_lasting(error: &ClientError) -> bool {
-    is_rejection(error)
-        && !matches!(error, ClientError::BadResponse { detail, .. } if detail.starts_with("status 5"))
 }

@@ -1,7 +1,8 @@
 //! The client of Holdfast, which keeps at most one running backend per key.
 //!
 //! - [`Client::connect_key`] leads to the backend of a key, and has a drone start one if there is none.
-//! - [`Lease`] holds a key for this program itself, without a drone, and says in time when it is lost.
+//! - [`Client::hold`] runs work of this program under a key, without a drone, and ends it in time if the key is lost.
+//! - [`Lease`] holds such a key for a program that stops its work itself.
 //! - Each other method of [`Client`] is one call of the HTTP API, with the messages in [`types`].
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
@@ -57,7 +58,7 @@
 //! 5. An access token is sent only where [`holdfast_api::credentials`] allows it, and is never printed.
 //! 6. Status streams and watches yield each event once and in order, however often they reconnect.
 //! 7. No request takes effect in another cluster than the client's. A [`Lease`] and a watch keep their cluster even if the
-//!    client moves to a new one.
+//!    client moves to a restore of it.
 #![warn(missing_docs)]
 
 mod background;
@@ -65,11 +66,14 @@ mod backups;
 mod certificates;
 mod client;
 mod code;
+mod connections;
 mod error;
 mod exec;
 mod files;
 mod health;
+mod hold;
 mod holder;
+mod holder_watch;
 mod key_settings;
 mod lease;
 mod lease_state;
@@ -91,7 +95,9 @@ mod watch;
 pub use client::{Client, OutputStream, SnapshotStream};
 pub use error::ClientError;
 pub use exec::Execution;
+pub use hold::HoldError;
 pub use holder::Holder;
+pub use holder_watch::HolderWatch;
 pub use lease::Lease;
 pub use lease_state::{Deadlines, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};

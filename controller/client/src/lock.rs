@@ -19,7 +19,7 @@ pub(crate) const ROUND_MS_MIN: u64 = 1_000;
 /// Shortest time between two warnings that a wait gets no response.
 pub(crate) const WARN_EVERY_MS: u64 = 60_000;
 /// How long a withdrawal is tried. If it fails, the key expires.
-const WITHDRAW_MS: u64 = 2_000;
+pub(crate) const WITHDRAW_MS: u64 = 2_000;
 
 /// Whether the error says nothing about the key, and may pass.
 pub(crate) fn is_transient(error: &ClientError) -> bool {
@@ -147,7 +147,7 @@ impl Client {
         }
     }
 
-    /// Waits up to two seconds for dropped acquisitions to free their keys. Call it before the program exits.
+    /// Waits up to two seconds for dropped acquisitions and holds to free their keys. Call it before the program exits.
     pub async fn finish_withdrawals(&self) {
         self.transport.withdrawals.closed().await;
     }

@@ -26,7 +26,7 @@ pub struct RequestOptions {
     pub deadline_ms: u64,
     /// Give up earlier if no controller could be reached for this long; 0 means after each was asked once.
     pub all_unreachable_ms: u64,
-    /// Time-out of one attempt.
+    /// Time-out of one attempt. It grows by up to 15 s after connects have timed out.
     pub attempt_ms: u64,
     /// Whether to retry a request that was refused because no drone can take the backend.
     pub retry_no_drone: bool,
@@ -122,8 +122,9 @@ impl Plan {
         }
     }
 
-    /// Records that a controller's name is still being resolved. Until then it does not count as unreachable.
-    pub(crate) fn awaits_lookup(&mut self, now_ms: u64) {
+    /// Records that a controller's name is still being resolved, or that a connect has timed out and the next one gets
+    /// more time. The controller does not count as unreachable yet.
+    pub(crate) fn may_be_slow(&mut self, now_ms: u64) {
         self.last_contact_ms = now_ms;
     }
 

@@ -8,12 +8,15 @@ use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt, with_cause
 use crate::watch::KeyWatch;
 use futures::future::join_all;
 use futures::{Stream, stream};
+use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
 use holdfast_api::{ApiError, ApiErrorKind, BackendStatus};
 use holdfast_members::ClusterRef;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -22,18 +25,33 @@ use tokio::time::{sleep, timeout};
 /// If nothing arrives for this long, not even a comment, the stream reconnects: a proxy may have lost it.
 const SILENCE: Duration = Duration::from_secs(30);
 
+/// When a watch last received anything, on `CLOCK_BOOTTIME`. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct LastContact(Arc<AtomicU64>);
+
+impl LastContact {
+    pub(crate) fn record(&self) {
+        self.0.store(boot_ms(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn at_ms(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// One connection.
 struct Events {
     url: String,
     response: Response,
     cluster: ClusterRef,
     parser: Parser,
+    contact: LastContact,
 }
 
 impl Events {
     async fn open(client: &Client, call: Call) -> Result<Self, ClientError> {
         let (url, response, cluster) = client.open_stream(call).await?;
-        Ok(Self { url, response, cluster, parser: Parser::default() })
+        Ok(Self { url, response, cluster, parser: Parser::default(), contact: LastContact::default() })
     }
 
     /// The next event; `None` once the connection has ended or must be replaced.
@@ -56,7 +74,10 @@ impl Events {
             () = client.transport.until_replaced(&self.url) => return Ok(false),
         };
         match chunk {
-            Ok(Ok(Some(bytes))) => self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error)),
+            Ok(Ok(Some(bytes))) => {
+                self.contact.record();
+                self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error))
+            }
             Ok(Err(error)) => {
                 tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
                 Ok(false)
@@ -135,15 +156,30 @@ impl Client {
     /// error.
     ///
     /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
-    /// `Gone` stays: the watch was interrupted for so long that events are missing, or the client has moved to another
-    /// cluster. Then list the keys again.
+    /// `Gone` stays: the watch was interrupted for so long that events are missing, or another cluster has replaced the
+    /// watched one. Then list the keys again.
     pub fn watch_keys(
         &self,
         watch: KeyWatch,
     ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
+        self.watch_keys_noting(watch, LastContact::default())
+    }
+
+    /// As [`Self::watch_keys`], and records in `contact` whenever something arrives.
+    pub(crate) fn watch_keys_noting(
+        &self,
+        watch: KeyWatch,
+        contact: LastContact,
+    ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
         let starting = if watch.from.is_none() { self.start_watch(&watch) } else { None };
-        let watching =
-            Watching { client: self.clone(), watch, starting, open: None, pauses: Pauses::default() };
+        let watching = Watching {
+            client: self.clone(),
+            watch,
+            starting,
+            open: None,
+            pauses: Pauses::default(),
+            contact,
+        };
         stream::unfold(watching, |mut watching| async move {
             let next = watching.next().await;
             if next.is_err() {
@@ -237,6 +273,7 @@ struct Watching {
     starting: Option<oneshot::Receiver<Result<Events, ClientError>>>,
     open: Option<Events>,
     pauses: Pauses,
+    contact: LastContact,
 }
 
 fn gone_if_moved(error: ClientError) -> ClientError {
@@ -253,7 +290,7 @@ impl Watching {
     /// Its positions mean nothing in another cluster.
     fn continue_on(&mut self, events: Events) {
         self.client = self.client.pinned_to(events.cluster.clone());
-        self.open = Some(events);
+        self.open = Some(Events { contact: self.contact.clone(), ..events });
     }
 
     async fn next(&mut self) -> Result<KeyEvent, ClientError> {

@@ -1,5 +1,6 @@
 //! Sends requests and reads answers. [`crate::policy`] decides about retries.
 
+use crate::connections::{Connections, Patience};
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
 use crate::targets;
@@ -22,27 +23,14 @@ use reqwest::{Method, Response, Url};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-/// Time-out of a TCP connect.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a call that [connects patiently](Call::connects_patiently). The timeout of its attempt still applies.
-const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The status with which a call fails once the client has left the cluster that the call is pinned to.
+/// The status with which a call fails once another cluster has replaced the one that the call is for.
 pub(crate) const MISDIRECTED_STATUS: u16 = 421;
-/// Idle time before a keep-alive probe, which detects a lost machine before a long attempt times out.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
-/// Time between probes.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unanswered probes after which the connection is closed.
-const KEEPALIVE_PROBES: u32 = 3;
-/// How long sent bytes may be unacknowledged before the connection is closed.
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an idle connection is kept.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How much of an unexpected answer an error shows, in bytes.
@@ -52,7 +40,7 @@ const EXCERPT_BYTES_MAX: usize = 200;
 const AFTER_WAIT_MS: u64 = 12_000;
 /// Time for retries after a wait, so that losing its last attempt does not leave the outcome unknown.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed, and the probe's timeout.
+/// How long a request or stream may be silent before its controller is probed, and the probe's shortest timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 /// Pause between later probes.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -174,17 +162,22 @@ enum Attempt {
     OtherCluster(String),
     Lost(String),
     Garbled(String),
+    /// Something else has responded with this status at a URL that has served the cluster, as a load balancer does while
+    /// it has no controller.
+    NotOurs(u16, String),
 }
 
 impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
+            // Another cluster cannot tell what became of an earlier attempt.
+            Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
             }
             Self::NotConnected(_) | Self::OtherCluster(_) => AttemptOutcome::NotConnected,
-            Self::Lost(_) => AttemptOutcome::Lost,
+            Self::Lost(_) | Self::NotOurs(..) => AttemptOutcome::Lost,
             Self::Garbled(_) => AttemptOutcome::Garbled,
         }
     }
@@ -197,14 +190,17 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            Self::Garbled(detail) => Err(ClientError::BadResponse { url: url.to_owned(), detail }),
+            // A renewal retries after any error, and a round must see that a gateway refuses its route.
+            Self::Garbled(detail) | Self::NotOurs(_, detail) => {
+                Err(ClientError::BadResponse { url: url.to_owned(), detail })
+            }
         }
     }
 
     /// Whether a controller or a gateway has refused the access token.
     fn is_denied(&self) -> bool {
         match self {
-            Self::Refused(_, status, _) => matches!(status, 401 | 403),
+            Self::Refused(_, status, _) | Self::NotOurs(status, _) => matches!(status, 401 | 403),
             Self::Garbled(detail) => detail.starts_with("status 401") || detail.starts_with("status 403"),
             _ => false,
         }
@@ -217,6 +213,7 @@ impl Attempt {
             Self::NotConnected(detail)
             | Self::OtherCluster(detail)
             | Self::Lost(detail)
+            | Self::NotOurs(_, detail)
             | Self::Garbled(detail) => detail.clone(),
         }
     }
@@ -230,12 +227,13 @@ pub(crate) fn random_idempotency_key() -> String {
 /// The part of a client that its clones share.
 #[derive(Debug)]
 pub(crate) struct Transport {
-    http: reqwest::Client,
-    patient_http: reqwest::Client,
+    connections: Connections,
     members: Members,
     token_file: Option<TokenFile>,
     /// One call at a time probes a controller. The others wait for what it finds.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Counts the responses to all probes, whether or not they pass.
+    probe_responses: AtomicU64,
     /// Each withdrawal that runs in the background holds a receiver.
     pub(crate) withdrawals: watch::Sender<()>,
 }
@@ -248,11 +246,12 @@ impl Transport {
     ) -> Result<Self, ClientError> {
         let members = targets::given(urls)?;
         Ok(Self {
-            http: http_client(tls, CONNECT_TIMEOUT)?,
-            patient_http: http_client(tls, PATIENT_CONNECT_TIMEOUT)?,
+            connections: Connections::new(tls)
+                .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?,
             members,
             token_file,
             probing: Mutex::default(),
+            probe_responses: AtomicU64::new(0),
             withdrawals: watch::Sender::new(()),
         })
     }
@@ -301,16 +300,20 @@ impl Transport {
         };
         // Each controller's last failure: a dead one must not hide that the others' certificates are wrong.
         let mut causes = BTreeMap::new();
+        let retries = Wait::from_now(options.deadline_ms);
         loop {
             attempts.last_sent_ms = boot_ms();
+            let needed = self.connections.patience();
+            let patience = needed.min(Patience::within(Duration::from_millis(retries.left_ms())));
             let (attempt, leader) = tokio::select! {
                 biased;
-                ended = self.attempt(call, &url) => ended,
+                ended = self.attempt(call, &url, patience) => ended,
                 () = self.until_other_is_better(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
             };
             self.record(&url, &attempt, leader.as_deref());
-            if matches!(attempt, Attempt::NotConnected(_)) && awaits_first_lookup(&url) {
-                plan.awaits_lookup(self.now_ms());
+            let may_be_slow = self.connections.patience() > needed || awaits_first_lookup(&url);
+            if matches!(attempt, Attempt::NotConnected(_)) && may_be_slow {
+                plan.may_be_slow(self.now_ms());
             }
             let decision =
                 plan.decide(&url, attempt.outcome(), &self.members.list(), self.now_ms(), rand::random());
@@ -351,12 +354,12 @@ impl Transport {
     /// Sends `call` once, to `url`, whichever cluster responds there.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
         let call = Call { destination: Destination::Any, ..call.clone() };
-        self.attempt(&call, url).await.0.into_result(&call, url)
+        self.attempt(&call, url, self.connections.patience()).await.0.into_result(&call, url)
     }
 
     /// Sends `call` once, to `url`. Later requests choose their controller by what it has shown.
     pub(crate) async fn once_recorded(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
-        let (attempt, leader) = self.attempt(call, url).await;
+        let (attempt, leader) = self.attempt(call, url, self.connections.patience()).await;
         self.record(url, &attempt, leader.as_deref());
         attempt.into_result(call, url)
     }
@@ -374,7 +377,7 @@ impl Transport {
     /// As [`Self::until_other_is_better`], between the chunks of a stream. Those have no headers that would
     /// show a change of the members.
     pub(crate) async fn until_replaced(&self, url: &str) {
-        self.members.keep_fresh(&self.http, url);
+        self.members.keep_fresh(self.connections.current(), url);
         self.until_other_is_better(url).await;
     }
 
@@ -383,36 +386,51 @@ impl Transport {
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
         // A request that waits has no response yet, so only a probe shows which cluster it is waiting in.
-        if self.members.list().is_unsure_of_cluster() && self.members.order().len() == 1 {
-            let _ = self.probe(url).await;
-        }
+        let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
+        let mut limit = PROBE * self.connections.patience().factor();
         loop {
             let mut others = self.members.order();
             others.retain(|other| other != url);
-            if !others.is_empty()
-                && self.probe(url).await.is_err()
+            let responses_before = self.probe_responses.load(Ordering::Relaxed);
+            let has_failed =
+                (needs_cluster_id || !others.is_empty()) && self.probe(url, limit).await.is_err();
+            if has_failed
+                && !others.is_empty()
                 && let Ok((better, _)) =
-                    select_ok(others.iter().map(|other| Box::pin(self.probe(other)))).await
+                    select_ok(others.iter().map(|other| Box::pin(self.probe(other, limit)))).await
             {
                 return self.members.list().replace(url, better, self.now_ms());
             }
+            // If no controller has responded at all, the link may be too slow for this limit.
+            if has_failed && self.probe_responses.load(Ordering::Relaxed) == responses_before {
+                limit = (limit * 2).min(Patience::MAX.connect_timeout());
+            } else {
+                needs_cluster_id = false;
+            }
             sleep(PROBE_EVERY).await;
-            self.members.keep_fresh(&self.http, url);
+            self.members.keep_fresh(self.connections.current(), url);
         }
     }
 
-    /// Returns `url` if that controller names a leader in time. That needs no quorum, so slow clusters pass.
-    async fn probe<'a>(&self, url: &'a str) -> Result<&'a str, Elapsed> {
+    /// Returns `url` if that controller names a leader within `limit`. That needs no quorum, so slow clusters pass.
+    async fn probe<'a>(&self, url: &'a str, limit: Duration) -> Result<&'a str, Elapsed> {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
+        let http = self.connections.at(Patience::covering(limit));
         let poll = async {
             let _turn = turn.lock().await;
             while !self.members.list().is_healthy(url, self.now_ms()) {
-                let response = self.http.get(format!("{url}/pub/health")).send().await.ok();
+                let response = http.get(format!("{url}/pub/health")).send().await.ok();
+                self.probe_responses.fetch_add(response.is_some().into(), Ordering::Relaxed);
                 let cluster = self.cluster_of(&Destination::Current);
-                match response.filter(|it| header(it, CLUSTER_HEADER).is_none_or(|id| cluster.accepts(&id))) {
+                let response =
+                    response.filter(|it| header(it, CLUSTER_HEADER).is_none_or(|id| cluster.accepts(&id)));
+                if response.as_ref().is_some_and(|it| it.headers().contains_key(CLUSTER_HEADER)) {
+                    self.members.list().record_served(url);
+                }
+                match response {
                     Some(response) if response.headers().contains_key(LEADER_HEADER) => {
                         self.members.list().found_cluster();
-                        self.members.observe(&self.http, url, &response);
+                        self.members.observe(http, url, &response);
                         // Only a response that was read leaves its connection in the pool.
                         let _ = read_bounded(response).await;
                     }
@@ -420,7 +438,7 @@ impl Transport {
                 }
             }
         };
-        timeout(PROBE, poll).await.map(|()| url)
+        timeout(limit, poll).await.map(|()| url)
     }
 
     fn now_ms(&self) -> u64 {
@@ -430,18 +448,20 @@ impl Transport {
     fn record(&self, url: &str, attempt: &Attempt, leader: Option<&str>) {
         let mut targets = self.members.list();
         match attempt {
-            Attempt::NotConnected(_) | Attempt::Lost(_) => targets.found_nothing(url, self.now_ms()),
-            Attempt::OtherCluster(_) => {}
+            Attempt::NotConnected(_) | Attempt::Lost(_) | Attempt::NotOurs(..) => {
+                targets.found_nothing(url, self.now_ms())
+            }
+            Attempt::OtherCluster(_) | Attempt::Refused(_, MISDIRECTED_STATUS, _) => {}
             Attempt::Refused(error, ..) if error.kind == ApiErrorKind::NoLeader => targets.leaderless(url),
             _ => targets.answered(url, leader),
         }
     }
 
     /// Makes one exchange, and a second one if the first had an outdated access token.
-    async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
+    async fn attempt(&self, call: &Call, url: &str, patience: Patience) -> (Attempt, Option<String>) {
         let mut sent = self.token_file.as_ref().and_then(|_| self.members.list().token(url).cloned());
         loop {
-            let mut ended = self.exchange(call, url).await;
+            let mut ended = self.exchange(call, url, patience).await;
             let Some(refused) = sent.take().filter(|_| ended.0.is_denied()) else { return ended };
             if let (Err(problem), Attempt::Refused(error, ..)) = (self.reload_token().await, &mut ended.0) {
                 error.message = format!("{}; no new token could be read: {problem}", error.message);
@@ -474,9 +494,9 @@ impl Transport {
         response: &Response,
     ) -> Option<Attempt> {
         let id = response.headers().get(CLUSTER_HEADER)?.to_str().ok().filter(|id| !cluster.accepts(id))?;
-        let message = format!("it belongs to another cluster ({id})");
+        let own = cluster.id().unwrap_or_default();
         let mut list = self.members.list();
-        if list.cluster() == cluster {
+        let is_replaced = if list.cluster() == cluster {
             let restored_from = header(response, RESTORED_FROM_HEADER).unwrap_or_default();
             list.found_other(
                 url,
@@ -484,41 +504,71 @@ impl Transport {
                 &Vec::from_iter(restored_from.split(',').map(str::trim)),
                 self.now_ms(),
             );
-        } else if matches!(call.destination, Destination::Pinned(_)) {
-            let message = format!("{url}: {message}, which has replaced the one that this request is for");
-            let error = ApiError { id: String::new(), kind: ApiErrorKind::InvalidRequest, message };
-            return Some(Attempt::Refused(error, MISDIRECTED_STATUS, None));
+            list.is_replaced_by(id, self.now_ms())
+        } else {
+            matches!(call.destination, Destination::Pinned(_))
+        };
+        if !is_replaced {
+            return Some(Attempt::OtherCluster(format!("it belongs to another cluster ({id}, not {own})")));
         }
-        Some(Attempt::OtherCluster(message))
+        let message = format!(
+            "{url} belongs to another cluster ({id}), which has replaced the one that this request is for ({own}). \
+             Start this program again once no holder of the old cluster's keys runs"
+        );
+        let error = ApiError { id: String::new(), kind: ApiErrorKind::InvalidRequest, message };
+        Some(Attempt::Refused(error, MISDIRECTED_STATUS, None))
     }
 
-    async fn exchange(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
+    /// Whether a response lacks the cluster's id at a URL where earlier ones had it. Another cluster's id was ruled out.
+    fn is_not_ours(&self, call: &Call, url: &str, response: &Response) -> bool {
+        if matches!(call.destination, Destination::Any) {
+            return false;
+        }
+        let mut list = self.members.list();
+        if response.headers().contains_key(CLUSTER_HEADER) {
+            list.record_served(url);
+            return false;
+        }
+        list.has_served(url)
+    }
+
+    async fn exchange(&self, call: &Call, url: &str, patience: Patience) -> (Attempt, Option<String>) {
         let cluster = self.cluster_of(&call.destination);
-        let http = if call.connects_patiently { &self.patient_http } else { &self.http };
+        let http =
+            if call.connects_patiently { &self.connections.patient } else { self.connections.at(patience) };
         let request = match self.request(call, &cluster, url) {
             Ok(request) => request,
             Err(detail) => return (Attempt::Garbled(detail), None),
         };
         let limit_ms =
             call.wait.map_or(call.attempt_ms, |wait| wait.left_ms().min(WAIT_MS_MAX) + AFTER_WAIT_MS);
+        let limit = Duration::from_millis(limit_ms).saturating_add(patience.extra_time());
         let mut leader = None;
         let exchange = async {
+            let sent_at = Instant::now();
             let response = match http.execute(request).await {
                 Ok(response) => response,
                 Err(error) if error.is_connect() && awaits_first_lookup(url) => {
                     return Attempt::NotConnected("the name server has not responded yet".to_owned());
                 }
-                Err(error) if error.is_connect() => return Attempt::NotConnected(with_causes(&error)),
+                Err(error) if error.is_connect() => {
+                    if error.is_timeout() {
+                        self.connections.record_connect_timeout(patience);
+                    }
+                    return Attempt::NotConnected(with_causes(&error));
+                }
                 Err(error) => return Attempt::Lost(with_causes(&error)),
             };
+            self.connections.record_response(sent_at.elapsed());
             if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
                 return misdirected;
             }
-            self.members.observe(&self.http, url, &response);
+            self.members.observe(self.connections.current(), url, &response);
             if !self.members.is_foreign(&response) {
                 leader = header(&response, LEADER_HEADER);
             }
-            let body = read(response, call.stream).await;
+            let is_not_ours = self.is_not_ours(call, url, &response);
+            let body = read(response, call.stream, is_not_ours).await;
             let mut list = self.members.list();
             if matches!(body, Ok(_) | Err(Attempt::Refused(..))) && *list.cluster() == cluster {
                 list.found_cluster();
@@ -528,8 +578,11 @@ impl Transport {
                 Err(attempt) => attempt,
             }
         };
-        let ended = timeout(Duration::from_millis(limit_ms), exchange).await;
-        (ended.unwrap_or_else(|_| Attempt::Lost(format!("no response within {limit_ms} ms"))), leader)
+        let ended = timeout(limit, exchange).await;
+        (
+            ended.unwrap_or_else(|_| Attempt::Lost(format!("no response within {} ms", limit.as_millis()))),
+            leader,
+        )
     }
 
     /// Lets later calls go to the members that the controller at `from` has listed, each with its token.
@@ -546,7 +599,8 @@ impl Transport {
         if !call.query.is_empty() {
             full.query_pairs_mut().extend_pairs(&call.query);
         }
-        let mut request = self.members.prepare(self.http.request(call.method.clone(), full), url);
+        let mut request =
+            self.members.prepare(self.connections.current().request(call.method.clone(), full), url);
         if let Some(body) = &call.body {
             request = request
                 .header(CONTENT_TYPE, call.content_type.unwrap_or("application/json"))
@@ -571,24 +625,10 @@ impl Transport {
     }
 }
 
-fn http_client(tls: &ClientTls, connect_timeout: Duration) -> Result<reqwest::Client, ClientError> {
-    holdfast_resolver::http::client(tls, connect_timeout)
-        // A proxy would turn every failed connection into an answer of its own.
-        .no_proxy()
-        .redirect(reqwest::redirect::Policy::none())
-        .tcp_nodelay(true)
-        .tcp_keepalive(KEEPALIVE_IDLE)
-        .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
-        .tcp_keepalive_retries(KEEPALIVE_PROBES)
-        .tcp_user_timeout(TCP_USER_TIMEOUT)
-        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-        .build()
-        .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })
-}
-
-async fn read(response: Response, stream: bool) -> Result<Body, Attempt> {
+async fn read(response: Response, stream: bool, is_not_ours: bool) -> Result<Body, Attempt> {
     let status = response.status();
-    if status.is_success() && stream {
+    let is_success = status.is_success() && !is_not_ours;
+    if is_success && stream {
         return Ok(Body::Stream(response));
     }
     // Only in seconds. The form with a date would need synchronised clocks.
@@ -601,15 +641,17 @@ async fn read(response: Response, stream: bool) -> Result<Body, Attempt> {
     // Without a length, as from an HTTP/1.0 proxy, only the JSON shows that the body was cut short.
     let is_cut =
         !has_length && serde_json::from_slice::<IgnoredAny>(&body).is_err_and(|error| error.is_eof());
-    if status.is_success() && !is_cut {
+    if is_success && !is_cut {
         return Ok(Body::Whole(body));
     }
     let detail = || format!("status {}: {:?}", status.as_u16(), excerpt(&body));
     Err(match serde_json::from_slice::<ApiError>(&body) {
-        Ok(error) => Attempt::Refused(error, status.as_u16(), retry_after_ms),
+        // A controller that is not serving yet names no cluster. Its refusal is retried anyway.
+        Ok(error) if !is_not_ours || lost => Attempt::Refused(error, status.as_u16(), retry_after_ms),
         // A proxy in between has lost the controller.
-        Err(_) if lost || is_cut => Attempt::Lost(detail()),
-        Err(_) => Attempt::Garbled(detail()),
+        _ if lost || is_cut => Attempt::Lost(detail()),
+        _ if is_not_ours => Attempt::NotOurs(status.as_u16(), detail()),
+        _ => Attempt::Garbled(detail()),
     })
 }
 

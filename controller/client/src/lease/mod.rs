@@ -23,7 +23,7 @@ use tokio::sync::watch;
 /// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
 
-async fn sleep_until(at_ms: u64) {
+pub(crate) async fn sleep_until(at_ms: u64) {
     loop {
         let left_ms = at_ms.saturating_sub(boot_ms());
         if left_ms == 0 {
@@ -35,6 +35,8 @@ async fn sleep_until(at_ms: u64) {
 
 /// A key that this program holds. It is renewed in the background until it is released, dropped or [lost](Self::lost).
 /// The leases of one client are renewed together, on the runtime that acquired them.
+///
+/// A program that uses a lease directly must stop its own work. [`Client::hold`] does that for you.
 ///
 /// No other program gets the key before the lease is lost and its deadline is over, unless this program is stopped or its machine
 /// is asleep: then it cannot notice the deadline. So hand [`Self::token`] to whatever the work writes to, and let that refuse
@@ -101,7 +103,7 @@ impl Lease {
         Self { client, held, state, was_stopped, member }
     }
 
-    /// A client of the cluster that has granted this lease. Unlike others, it never moves to another cluster.
+    /// A client of the cluster that has granted this lease. Unlike others, it does not move to a restore of that cluster.
     pub fn client(&self) -> &Client {
         &self.client
     }

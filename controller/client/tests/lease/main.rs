@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
+mod hold;
+mod outages;
 mod rounds;
 
 use axum::response::Response;

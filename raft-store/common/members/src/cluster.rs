@@ -1,12 +1,12 @@
-//! Which cluster a client talks to, and when it moves to another one. No IO in here.
+//! Which cluster a client talks to, and when another one has replaced it. No IO in here.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-/// How long only another cluster must have responded before a client moves to it, in milliseconds. Otherwise
+/// How long only another cluster must have responded before a client's calls fail, in milliseconds. Otherwise
 /// one wrong server behind a load balancer would be enough.
-const MOVE_AFTER_MS: u64 = 2_000;
+const REPLACED_AFTER_MS: u64 = 2_000;
 
 /// One cluster, whose id may not be known yet. Only clones are equal.
 #[derive(Debug, Clone, Default)]
@@ -72,7 +72,7 @@ impl Absence {
         known: &[String],
         now_ms: u64,
     ) -> bool {
-        self.first_other_ms.is_some_and(|first_ms| now_ms >= first_ms + MOVE_AFTER_MS)
+        self.first_other_ms.is_some_and(|first_ms| now_ms >= first_ms + REPLACED_AFTER_MS)
             && configured.iter().all(|url| self.found.get(url).is_some_and(|it| it.as_deref() == Some(id)))
             && known.iter().all(|url| self.found.contains_key(url))
     }

@@ -4,7 +4,7 @@ use crate::cluster::{Absence, ClusterRef};
 use holdfast_api::address::advertised_url;
 use holdfast_api::credentials::Credentials;
 use holdfast_api::{AccessToken, ControllerUrl};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::mem::take;
 use std::ops::Range;
 
@@ -55,6 +55,8 @@ pub struct MemberList {
     /// Only clients tell the list about clusters. Drones and proxies learn theirs from a handshake.
     cluster: ClusterRef,
     absence: Absence,
+    /// The URLs at which a response has named the client's cluster.
+    served: HashSet<String>,
 }
 
 impl MemberList {
@@ -104,28 +106,45 @@ impl MemberList {
         self.absence = Absence::default();
     }
 
+    /// Records that a response at `url` has named [`Self::cluster`].
+    pub fn record_served(&mut self, url: &str) {
+        if !self.served.contains(url) {
+            self.served.insert(url.to_owned());
+        }
+    }
+
+    /// Whether a response at `url` has ever named the client's cluster.
+    pub fn has_served(&self, url: &str) -> bool {
+        self.served.contains(url)
+    }
+
     /// As [`Self::failed`], and records that no cluster has responded at `url`.
     pub fn found_nothing(&mut self, url: &str, now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_nothing(url);
     }
 
-    /// Records that the cluster `id` has responded at `url`. Moves to it if it is a restore of this one, or has
-    /// replaced this one at all configured URLs.
+    /// Records that the cluster `id` has responded at `url`. Moves to it only if it is a restore of this one,
+    /// because no other cluster waits for this one's leases or continues its tokens.
     pub fn found_other(&mut self, url: &str, id: &str, restored_from: &[&str], now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_other(url, id, now_ms);
-        let is_restore = self.cluster.id().is_some_and(|own| restored_from.contains(&own));
-        if is_restore || self.absence.is_replaced_by(id, &self.configured, &self.order(now_ms), now_ms) {
+        if self.cluster.id().is_some_and(|own| restored_from.contains(&own)) {
             *self = Self {
                 configured: take(&mut self.configured),
                 upgraded: take(&mut self.upgraded),
                 credentials: take(&mut self.credentials),
                 leader: Some(url.to_owned()),
                 cluster: ClusterRef::named(id),
+                served: take(&mut self.served),
                 ..Self::default()
             };
         }
+    }
+
+    /// Whether the cluster `id` has all configured URLs, and no known member responds for [`Self::cluster`].
+    pub fn is_replaced_by(&self, id: &str, now_ms: u64) -> bool {
+        self.absence.is_replaced_by(id, &self.configured, &self.order(now_ms), now_ms)
     }
 
     /// Returns those of `named` that can be used, in their one form. The controller at `from` has named them.
@@ -385,23 +404,24 @@ mod tests {
     }
 
     #[test]
-    fn a_client_stays_while_any_member_responds_or_was_not_tried() {
+    fn a_cluster_is_not_replaced_while_any_member_responds_or_was_not_tried() {
         let mut list = of_one_url();
         for now_ms in [0, 10_000, 20_000] {
             list.found_other("http://a:1", "other", &["unrelated"], now_ms);
             list.found_nothing("http://b:2", now_ms);
+            assert!(!list.is_replaced_by("other", now_ms));
         }
         for now_ms in [30_000, 40_000, 50_000] {
             list.found_cluster();
             list.found_nothing("http://b:2", now_ms);
             list.found_nothing("http://c:3", now_ms);
             list.found_other("http://a:1", "other", &[], now_ms);
+            assert!(!list.is_replaced_by("other", now_ms));
         }
-        assert_eq!(list.cluster().id(), Some("own"));
     }
 
     #[test]
-    fn a_client_moves_once_one_other_cluster_has_all_configured_urls() {
+    fn a_cluster_that_has_all_configured_urls_replaces_the_clients_own_but_the_client_stays() {
         let mut list = three();
         let own = list.cluster().clone();
         assert!(own.accepts("own"));
@@ -409,9 +429,10 @@ mod tests {
         list.found_other("http://b:2", "third", &[], 0);
         list.found_nothing("http://c:3", 0);
         list.found_other("http://b:2", "other", &[], 5_000);
-        assert_eq!(*list.cluster(), own);
+        assert!(!list.is_replaced_by("other", 5_000));
         list.found_other("http://c:3", "other", &[], 5_000);
-        assert_eq!((list.cluster().id(), own.id()), (Some("other"), Some("own")));
+        assert!(list.is_replaced_by("other", 5_000));
+        assert_eq!(*list.cluster(), own);
     }
 
     #[test]
