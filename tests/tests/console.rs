@@ -98,6 +98,18 @@ async fn close_dialogs(page: &mut Page) {
     page.wait("!document.querySelector('dialog') && location.hash.split('/').length === 2").await;
 }
 
+async fn stops_the_holder_of_a_lock(cluster: &Cluster, page: &mut Page) {
+    let request = serde_json::from_value(json!({"name": "nightly", "holder": "cron"})).unwrap();
+    cluster.client().acquire_lock(&request).await.unwrap();
+    page.choose("nightly").await;
+    page.choose("Stop…").await;
+    page.wait_text("a standby then takes over").await;
+    page.choose("Stop holder").await;
+    page.wait_text("its holder was told to stop").await;
+    assert!(cluster.key("nightly").await.unwrap().stopping);
+    close_dialogs(page).await;
+}
+
 /// The name of the key is HTML, which must be shown as text.
 #[tokio::test]
 async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
@@ -138,6 +150,7 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     page.wait_text("its renewal is prevented").await;
     assert!(!cluster.key(KEY).await.unwrap().allow_renew);
     close_dialogs(&mut page).await;
+    stops_the_holder_of_a_lock(&cluster, &mut page).await;
 
     page.visit("drones", "dr-0").await;
     page.choose("dr-0").await;

@@ -176,7 +176,7 @@ async fn a_listing_stops_at_its_limit_and_says_so() {
 
 #[tokio::test]
 async fn key_commands_reach_their_paths() {
-    let controller = Fake::start(|number, _| json(if number == 0 { KEY } else { "null" })).await;
+    let controller = Fake::start(|number, _| json(if number < 2 { KEY } else { "null" })).await;
     let shown = run(&controller.url, &["keys", "show", "room", "--namespace", "n", "--json"]).await;
     assert_eq!(serde_json::from_str::<Value>(stdout(&shown)).unwrap()["token"], 7);
     for verb in ["prevent-renewal", "allow-renewal", "revoke"] {
@@ -187,13 +187,14 @@ async fn key_commands_reach_their_paths() {
         controller.lines(),
         [
             "GET /ctrl/key?name=room&namespace=n",
+            "GET /ctrl/key?name=room&namespace=n",
             "POST /ctrl/key/prevent-renewal",
             "POST /ctrl/key/allow-renewal",
             "DELETE /ctrl/key?name=room&namespace=n",
         ]
     );
     assert_eq!(
-        serde_json::from_str::<Value>(&controller.asked()[1].body).unwrap(),
+        serde_json::from_str::<Value>(&controller.asked()[2].body).unwrap(),
         value!({"name": "room", "namespace": "n"})
     );
 }

@@ -92,13 +92,37 @@ const askToKill = (backend) =>
     },
   });
 
+/** Stops the program that holds a lock. The token keeps the stop from reaching a later holder. */
+function askToStop({ namespace, name, token, holder }) {
+  const label = keyLabel(namespace, name);
+  return ask({
+    title: `Stop the holder of ${label}?`,
+    text: `${clean(holder)} is told to end its work at its next renewal. The key is free once it is released or has expired, and a standby then takes over.`,
+    verb: "Stop holder",
+    isHarmful: true,
+    does: async (_, waits) => {
+      try {
+        await act("/ctrl/key/stop", { namespace, name, token }, { waits });
+        return `${clean(holder)} no longer holds ${label}`;
+      } catch (error) {
+        // `KeyHeld` means that the stop is in force, and that the holder has not ended yet.
+        if (error.code !== "KeyHeld") throw error;
+        return `${clean(holder)} was told to stop`;
+      }
+    },
+  });
+}
+
 function askForRenewal(key, isAllowed) {
   const label = keyLabel(key.namespace, key.name);
+  const prevented = key.holder
+    ? "Its holder loses the lock when the current lease runs out. A standby or any other program can then take it."
+    : "Its backend is terminated when the current lease runs out, and a connect can then start another. If the key is kept or has key URLs, these do not start it until you allow renewal under Kept keys.";
   return ask({
     title: isAllowed ? `Let ${label} be renewed?` : `Prevent the renewal of ${label}?`,
     text: isAllowed
       ? "Its holder keeps the key for as long as it renews it. If it is kept or has key URLs, it can start again."
-      : "Its holder is terminated when the current lease runs out, and the key is free after that. If it is kept or has key URLs, it stays suspended until you allow renewal under Kept keys.",
+      : prevented,
     verb: isAllowed ? "Allow renewal" : "Prevent renewal",
     isHarmful: !isAllowed,
     does: async (_, waits) => {

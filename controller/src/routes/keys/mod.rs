@@ -141,7 +141,8 @@ pub fn routes() -> Vec<Route> {
             .refuses(409, "`KeyNotExpired`: the holder may still be running.")
             .serve(Users::Admins, revoke),
         renewal("/ctrl/key/prevent-renewal", "preventRenewal", "Let a key's lease expire")
-            .about("Also stops the leader and key URLs from starting the key, until `allow-renewal`.")
+            .about("Also stops the leader and key URLs from starting the key, until `allow-renewal`. A connect, or a \
+                 program that waits for the lock, can take the key once it has expired.")
             .serve(Users::Admins, set(false)),
         renewal("/ctrl/key/allow-renewal", "allowRenewal", "Let a key be renewed again")
             .serve(Users::Admins, set(true)),

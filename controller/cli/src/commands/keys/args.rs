@@ -105,8 +105,8 @@ Ctrl-C ends the wait, but not the stop.
 Example:
   holdfast keys stop nightly")]
     Stop(KeyArgs),
-    /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
-    /// starts it again
+    /// Let the lease of a key's holder run out. Until allow-renewal, neither keep nor a key URL starts it again, but a connect
+    /// or a lock's standby can take it
     PreventRenewal(KeyArgs),
     /// Undo prevent-renewal: let keep and key URLs start the key, and renew it unless a renewal that was due has been refused
     AllowRenewal(KeyArgs),

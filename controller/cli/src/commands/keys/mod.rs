@@ -5,6 +5,7 @@ mod env;
 pub(crate) mod exec;
 pub(crate) mod kept;
 mod known;
+mod renewal;
 mod restart;
 mod stop;
 mod terminal;
@@ -54,20 +55,13 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         KeysCommand::Exec(args) => exec::run(client, args, out).await.map(drop),
         KeysCommand::Env(args) => env::run(client, args, out).await,
         KeysCommand::Delete { key, yes } => known::delete(client, &key, yes, out).await,
-        KeysCommand::PreventRenewal(of) => {
-            client.prevent_renewal(&of.name, &of.namespace).await?;
-            done(
-                out,
-                &of,
-                "is suspended until allow-renewal; a backend that holds it is terminated when the lease runs out",
-            )
-        }
+        KeysCommand::PreventRenewal(of) => done(out, &of, &renewal::prevent(client, &of).await?),
         KeysCommand::AllowRenewal(of) => {
             client.allow_renewal(&of.name, &of.namespace).await?;
             done(
                 out,
                 &of,
-                "may be started and renewed; a backend whose renewal was already refused still ends",
+                "may be started and renewed; a holder whose renewal was already refused still ends",
             )
         }
         KeysCommand::Restart(args) => restart::run(client, args, out).await,
