@@ -40,6 +40,15 @@ pub fn heartbeat(at_ms: u64, term: u64) -> HeartbeatRecord {
     HeartbeatRecord { at_ms, term, local_time_ms: 0, clock_error_ppm: None }
 }
 
+/// A drone whose clock the controller `member` has measured as `percent` too fast, in a heartbeat at `at_ms`.
+pub fn measured_drone(member: u64, percent: i32, at_ms: u64) -> DroneRecord {
+    let mut drone = drone();
+    drone.session.controller = member;
+    drone.heartbeat =
+        Some(HeartbeatRecord { clock_error_ppm: Some(percent * 10_000), ..heartbeat(at_ms, 1) });
+    drone
+}
+
 /// A first start from the template `app`.
 pub fn start(cause: StartCause) -> StartRecord {
     StartRecord {

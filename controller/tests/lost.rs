@@ -21,17 +21,25 @@ async fn connect(server: &Server) -> Value {
 /// The keys would be held for another 100 s.
 #[tokio::test]
 async fn a_lost_drone_is_sent_away_and_its_keys_are_free() {
-    let (server, drone) = Server::start_with_drone().await;
+    // With these heartbeats a drone is silent after 3 s, well before its session times out.
+    let server = Server::start_with_lease("renew=1800ms,soft=70s,hard=80s,expiry=100s").await;
+    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    server.wait_for_drone("dr-a").await;
     let first = connect(&server).await;
     for (drone, body, code) in [
         ("dr-x", Value::Null, "NotFound"),
         ("x", Value::Null, "NotFound"),
         ("dr-a", json!({"undo": "x"}), "InvalidRequest"),
         ("dr-a", json!({"incarnation": "zero"}), "ChangeUnsafe"),
+        // It still sends heartbeats.
+        ("dr-a", Value::Null, "ChangeUnsafe"),
+        ("dr-a", json!({"incarnation": "one"}), "ChangeUnsafe"),
     ] {
         let (_, refused) = server.post(path(drone), &body).await;
         assert_eq!(refused["code"], code, "{refused}");
     }
+    assert_eq!(connect(&server).await["backend_id"], first["backend_id"]);
+    drone.stop_heartbeats();
     let (_, answer) = server.post(path("dr-a"), &Value::Null).await;
     assert_eq!(answer, json!({"updated": true, "remaining": 0}));
     assert_eq!(drone.closed().await, CLOSE_NAME_TAKEN);
@@ -59,7 +67,7 @@ async fn a_lost_drone_is_sent_away_and_its_keys_are_free() {
 #[tokio::test]
 async fn a_repeated_declaration_frees_the_remaining_keys() {
     let server = Server::start().await;
-    let _one = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    drop(Drone::connect(&server, "dr-a", Some("one"), "").await);
     let declare = |key: &'static str| {
         let server = &server;
         async move { server.request("POST", &path("dr-a"), &[("idempotency-key", key)], Some(&Value::Null)).await }
@@ -100,10 +108,12 @@ async fn a_repeated_declaration_frees_the_remaining_keys() {
 
 #[tokio::test]
 async fn a_lost_drone_of_planes_can_come_back_when_it_is_allowed() {
-    let server = Server::start().await;
-    let _drone = Drone::connect(&server, "dr-p", None, "").await;
+    // Plane's drones are silent after half of `soft`.
+    let server = Server::start_with_lease("renew=4s,soft=8s,hard=80s,expiry=100s").await;
+    let drone = Drone::connect(&server, "dr-p", None, "").await;
     server.wait_for_drone("dr-p").await;
     connect(&server).await;
+    drop(drone);
     let (_, answer) = server.post(path("dr-p"), &Value::Null).await;
     assert_eq!(answer["updated"], true);
     assert_eq!(Drone::refused(&server, "dr-p", None).await, CLOSE_DECLARED_LOST);

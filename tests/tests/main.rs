@@ -45,6 +45,7 @@ mod majority;
 mod members;
 mod monitoring;
 mod operating;
+mod operator;
 mod overload;
 mod plane;
 mod power_loss;

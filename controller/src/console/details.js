@@ -104,7 +104,8 @@ class KeyDetails {
     const of = leaseOf(key, data.lease);
     placeLeaseMarks(this.large, of.lease);
     setLeaseLine(this.line, of);
-    const renewal = key.allow_renew ? " unless it is renewed" : ": its renewal is prevented";
+    const refusal = key.stopping ? ": its holder was told to stop" : ": its renewal is prevented";
+    const renewal = key.allow_renew ? " unless it is renewed" : refusal;
     setText(this.words, of.phase === "expired" ? "The lease has expired." : `Expires in ${duration(of.leftMs)}${renewal}.`);
     this.steps.set((field) => {
       const inMs = of.lease[field] - of.passedMs;
@@ -124,8 +125,12 @@ class KeyDetails {
       ["TTL", duration(of.lease.expiry_ms)],
       ["Renewal", key.allow_renew ? "allowed" : "prevented"],
     ]);
+    // A stop cannot be undone or hurried.
+    if (key.stopping) return this.actions.set([]);
     this.actions.set([
-      { name: "Connect", role: "connect", does: () => askToConnect(key) },
+      key.backend
+        ? { name: "Connect", role: "connect", does: () => askToConnect(key) }
+        : { name: "Stop", role: "connect", isHarmful: true, does: () => askToStop(key) },
       {
         name: key.allow_renew ? "Prevent renewal" : "Allow renewal",
         role: "admin",
@@ -310,7 +315,7 @@ class DroneDetails {
         "Clock",
         drone.clock_error_ppm === undefined
           ? ""
-          : `${(drone.clock_error_ppm / 10000).toFixed(2)} % faster than the leader's; leases allow for 5 %`,
+          : `${(drone.clock_error_ppm / 10000).toFixed(2)} % faster than its controller's; leases allow for 5 %`,
       ],
       ["Version", clean(drone.version)],
     ]);

@@ -73,7 +73,7 @@ function droneInWords(drone) {
     const leftMs = drone.drain_deadline === undefined ? null : drone.drain_deadline - data.clusterTime();
     return `It accepts no new backends.${leftMs === null ? "" : leftMs > 0 ? ` Its remaining backends will be terminated in ${duration(leftMs)}.` : " Its remaining backends were asked to terminate."}`;
   }
-  if (drone.state === "failing") return `${sentence(clean(drone.problem))} It gets backends only if no other drone can take them.`;
+  if (drone.state === "failing") return `${sentence(clean(drone.problem))} New backends avoid it.`;
   if (drone.state === "full") return "It has reached its --max-backends.";
   if (drone.state === "connecting") return "It is connecting.";
   return drone.ready ? "It accepts backends." : "It has not been heard from recently, so it gets no backends.";

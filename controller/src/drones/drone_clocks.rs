@@ -12,8 +12,8 @@
 //!          └──────────────────▶ this controller's CLOCK_MONOTONIC
 //! ```
 //!
-//! The error is shown in `/metrics` and in `drones list` and is logged beyond ρ. It changes nothing: a stalled
-//! controller cannot tell its own clock from the drone's, and such clocks are outside the fault model.
+//! The error is shown in `/metrics`, logged beyond ρ, and recorded with each heartbeat. [`super::clock_census`] decides
+//! from those records which drones get no new key.
 
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use parking_lot::Mutex;
@@ -25,14 +25,14 @@ use std::time::Instant;
 const BUCKET_MS: i64 = 2_000;
 /// Buckets that are remembered; the error is measured over half a minute.
 const BUCKETS_MAX: usize = 16;
-/// Shortest span over which a rate is measured. A delay of 250 ms then looks like an error of 3 %.
+/// Shortest span over which a rate is measured.
 const SPAN_MS_MIN: i64 = 8_000;
 /// ρ, in millionths.
 pub const TOLERANCE_PPM: i64 = CLOCK_RATE_TOLERANCE_PERCENT.cast_signed() * 10_000;
 /// Error of the measurement itself, in millionths.
 const MEASURED_PPM_MARGIN: i64 = 10_000;
 /// Beyond this error, in millionths, a clock certainly runs at a rate that leases do not allow for.
-const FAULT_PPM: i64 = TOLERANCE_PPM + MEASURED_PPM_MARGIN;
+pub const FAULT_PPM: i64 = TOLERANCE_PPM + MEASURED_PPM_MARGIN;
 /// Largest error that is shown. A larger one means that the clock was set, not that it runs fast.
 const SHOWN_PPM_MAX: i64 = 10_000_000;
 /// Most drones whose error is shown: those with the largest errors.
@@ -75,16 +75,20 @@ impl Drift {
         measured
     }
 
-    /// Between the first and the last bucket, both complete.
+    /// Returns the flattest of the slopes of the complete buckets, of their first half and of their second half. A wrong rate
+    /// shows in all three, whereas a link that has become slower or a clock that was set tilts only one half.
     fn slope(&self) -> Option<i64> {
         let first = self.buckets.front()?;
+        let middle = self.buckets.get(self.buckets.len() / 2)?;
         let last = self.buckets.back()?;
-        let span_ms = last.at_ms - first.at_ms;
-        if span_ms < SPAN_MS_MIN {
+        if last.at_ms - first.at_ms < SPAN_MS_MIN {
             return None;
         }
-        let grown_ms = last.offset_ms.saturating_sub(first.offset_ms);
-        Some((grown_ms.saturating_mul(1_000_000) / span_ms).clamp(-SHOWN_PPM_MAX, SHOWN_PPM_MAX))
+        let slopes = [(first, last), (first, middle), (middle, last)].into_iter().filter_map(|(from, to)| {
+            let grown_ms = to.offset_ms.saturating_sub(from.offset_ms);
+            grown_ms.saturating_mul(1_000_000).checked_div(to.at_ms - from.at_ms)
+        });
+        slopes.map(|ppm| ppm.clamp(-SHOWN_PPM_MAX, SHOWN_PPM_MAX)).min_by_key(|ppm| ppm.abs())
     }
 }
 
@@ -205,7 +209,18 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_counts_as_far_off_and_only_for_the_window() {
+    fn a_link_that_becomes_slower_is_not_taken_for_a_slow_clock() {
+        for ms in (12_000..50_000).step_by(1_000) {
+            assert_eq!(
+                measured(1.0, ms, |at| if at < 9_000 { 0 } else { 3_000 }).ppm,
+                Some(0),
+                "after {ms} ms"
+            );
+        }
+    }
+
+    #[test]
+    fn a_clock_that_jumps_to_its_extremes_overflows_nothing() {
         let mut drift = measured(1.0, 20_000, |_| 0);
         drift.heartbeat(i64::MAX, 70_000);
         drift.heartbeat(i64::MIN, 73_000);

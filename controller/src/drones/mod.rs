@@ -1,6 +1,7 @@
 //! What this controller knows of drones beyond the replicated state, and how it chooses among them.
 
 pub mod backend_usage;
+pub mod clock_census;
 pub mod closed_sessions;
 pub mod drone_clocks;
 pub mod kept_files;

@@ -6,6 +6,7 @@ mod spread;
 
 pub use cache::{DroneCache, TimedView};
 
+use super::clock_census::ClockCensus;
 use super::kept_files::KeptFiles;
 use super::reserved::Reserved;
 use super::shortage::Shortage;
@@ -46,6 +47,7 @@ pub struct DroneList {
     demand: Option<Demand>,
     /// Cluster time at which it was read.
     now_ms: u64,
+    clocks: ClockCensus,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -54,7 +56,7 @@ struct Pool {
     drones: Vec<Arc<ListedDrone>>,
     /// The same drones, by name and value of each of their labels.
     by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
-    /// Those that are full, draining or stopping.
+    /// Those that are full, draining or stopping, or have a wrong clock.
     closed: Vec<DroneRecord>,
     /// By drone.
     reserved: HashMap<i32, Reserved>,
@@ -148,7 +150,15 @@ impl DroneList {
             if let Some(id) = need.files.as_ref().and_then(|files| files.home)
                 && let Some(record) = view.drone(id)?.filter(|it| it.cluster == cluster && it.pool == pool)
             {
-                home = Some(ListedDrone { id, fit: Fit::of(&record, presence.now_ms, demand), record });
+                if self.clocks.fault_ppm(&record).is_none() {
+                    home = Some(ListedDrone { id, fit: Fit::of(&record, presence.now_ms, demand), record });
+                } else if need.files.as_ref().is_some_and(|files| files.is_only_at_home) {
+                    let cause = format!(
+                        "they are on drone {}, which has not saved them yet, and gets no key because its clock is wrong",
+                        record.name
+                    );
+                    return Ok(Err(Shortage::Files { cause, is_brief: true }));
+                }
             }
         }
         let suitable =
@@ -171,14 +181,26 @@ impl DroneList {
         Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
     }
 
+    fn add_all(&mut self, drones: Vec<(i32, DroneRecord)>, now_ms: u64, demand: &Demand) {
+        self.clocks = ClockCensus::of(drones.iter().map(|(_, drone)| drone), now_ms, demand);
+        for (id, drone) in drones {
+            self.add(id, drone, now_ms, demand);
+        }
+    }
+
     /// Adds a drone unless it is silent at `now_ms` (cluster time).
     fn add(&mut self, id: i32, record: DroneRecord, now_ms: u64, demand: &Demand) {
         let fit = Fit::of(&record, now_ms, demand);
         if fit.is_none() && demand.is_silent(&record, now_ms) {
             return;
         }
+        let has_wrong_clock = self.clocks.fault_ppm(&record).is_some();
         let pool = self.pools.entry((record.cluster.clone(), record.pool.clone())).or_default();
-        if record.draining || record.stopping || !record.offer.has_room(record.backend_count) {
+        if has_wrong_clock
+            || record.draining
+            || record.stopping
+            || !record.offer.has_room(record.backend_count)
+        {
             return pool.closed.push(record);
         }
         // Without a fit it is connecting: its list of backends or its first heartbeat is still missing. After a change of leader
@@ -188,6 +210,10 @@ impl DroneList {
             pool.by_label.entry(label).or_default().push(Arc::clone(&drone));
         }
         pool.drones.push(drone);
+    }
+
+    pub(crate) fn clocks(&self) -> &ClockCensus {
+        &self.clocks
     }
 
     /// How long it is used while its drones take backends. A refusal has a newer one read.
@@ -207,7 +233,9 @@ impl DroneList {
         let mut list = Self { demand: view.demand()?, now_ms, ..Self::default() };
         if let Some(demand) = list.demand {
             let since_ms = now_ms.saturating_sub(demand.any_heartbeat_age_ms_max());
-            view.each_drone_heard(since_ms, |id, drone| list.add(id, drone, now_ms, &demand))?;
+            let mut drones = Vec::new();
+            view.each_drone_heard(since_ms, |id, drone| drones.push((id, drone)))?;
+            list.add_all(drones, now_ms, &demand);
             list.reserve_for_kept_keys(view)?;
         }
         Ok(list)
@@ -383,6 +411,7 @@ impl<'a> SuitableDrones<'a> {
         let closed = pool.closed.iter().map(|drone| match self.lack(drone) {
             Some(lack) => lack,
             None if drone.draining || drone.stopping => Shortage::Draining,
+            None if self.list.clocks.fault_ppm(drone).is_some() => Shortage::Clock,
             None => Shortage::Full,
         });
         open.chain(closed).max().unwrap_or(Shortage::NoDrone)
@@ -473,8 +502,20 @@ mod tests {
     fn collected(drones: impl IntoIterator<Item = (i32, DroneRecord)>) -> DroneList {
         let mut list = DroneList::default();
         let demand = Demand::new(holdfast_api::LeaseConfig { renew_ms: 100, ..Default::default() }, 1);
-        drones.into_iter().for_each(|(id, drone)| list.add(id, drone, 100, &demand));
+        list.add_all(drones.into_iter().collect(), 100, &demand);
         list
+    }
+
+    #[test]
+    fn a_drone_with_a_wrong_clock_is_not_picked_unless_most_of_its_controller_seem_wrong() {
+        let measured = |percent| test_records::measured_drone(1, percent, 90);
+        let picked =
+            |list: &DroneList| BTreeSet::from_iter(list.any().pick("c:1", "", None, &mut rand::rng()));
+        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(0))])), [2].into());
+        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(20))])), [1, 2].into());
+        let alone = collected([(1, measured(20)), (2, DroneRecord { pool: "gpu".into(), ..measured(0) })]);
+        assert!(picked(&alone).is_empty());
+        assert_eq!(alone.any().shortage("c:1", ""), Shortage::Clock);
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub enum Shortage {
     SaveFormat,
     #[error("all suitable drones are draining or shutting down")]
     Draining,
+    #[error("the clocks of the suitable drones run more than 5 % too fast or too slowly")]
+    Clock,
     #[error("all suitable drones have reached their --max-backends")]
     Full,
     #[error("its memory limit does not fit within the --max-memory of any drone")]

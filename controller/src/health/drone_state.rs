@@ -1,5 +1,6 @@
 //! The state of drones, as the verdict, the metrics, the listings and the warnings about templates name it.
 
+use crate::drones::clock_census::ClockCensus;
 use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
 use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
@@ -13,12 +14,12 @@ pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
 pub const DRONE_STATES: [&str; 6] = ["ready", "silent", "draining", "failing", "full", "connecting"];
 
 /// What can be done with a drone now.
-pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'static str {
+pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand, clocks: &ClockCensus) -> &'static str {
     if demand.is_silent(drone, now_ms) {
         "silent"
     } else if drone.draining || drone.stopping {
         "draining"
-    } else if drone_problem(drone).is_some() {
+    } else if drone_problem(drone, clocks).is_some() {
         "failing"
     } else if has_missed_heartbeats(drone, now_ms) {
         "connecting"
@@ -32,18 +33,27 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'stati
 }
 
 /// Placement skips such a drone, so it does not count as ready, even though it is not yet silent.
-fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
+pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
 
 /// As [`drone_problem`], or else why those with files would not.
-pub fn any_problem(drone: &DroneRecord) -> Option<String> {
+pub fn any_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> {
     let of_files = drone.scheduling().condition.files.as_ref().and_then(|files| files.problem.as_ref());
-    drone_problem(drone).or(of_files.map(|problem| format!("it cannot use its store for files: {problem}")))
+    drone_problem(drone, clocks)
+        .or(of_files.map(|problem| format!("it cannot use its store for files: {problem}")))
 }
 
 /// Why backends would not work on a drone.
-pub fn drone_problem(drone: &DroneRecord) -> Option<String> {
+pub fn drone_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> {
+    if let Some(ppm) = clocks.fault_ppm(drone) {
+        let percent = ppm.abs() / 10_000;
+        let direction = if ppm > 0 { "faster" } else { "slower" };
+        let member = drone.session.controller;
+        return Some(format!(
+            "its clock runs {percent} % {direction} than that of controller {member}, so it gets no new keys"
+        ));
+    }
     let loopback = "it offers its backends at a loopback address, which proxies on other machines cannot reach; set its --ip";
     drone
         .scheduling()

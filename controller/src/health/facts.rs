@@ -2,6 +2,7 @@
 
 use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
+use crate::drones::clock_census::ClockCensus;
 use crate::drones::schedule::DroneList;
 use crate::files::status::{each_with_save_problem, info, needs_operator};
 use crate::health::key_status::{shown_pin, why_not_running};
@@ -41,6 +42,7 @@ pub struct Fleet {
     pub now_ms: u64,
     /// Each with its [`drone_state`], by id.
     pub drones: BTreeMap<i32, (&'static str, DroneRecord)>,
+    pub clocks: ClockCensus,
     pub templates: Vec<TemplateNeeds>,
     pub down: KeySample,
     pub crashing: KeySample,
@@ -130,8 +132,9 @@ impl Fleet {
         let mut fleet = Self { now_ms, quarantine_ms: view.quarantine_left_ms(now_ms)?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(fleet) };
         fleet.trials = view.trials()?.into_iter().map(|(name, trial)| (name, trial.version)).collect();
+        fleet.clocks = ClockCensus::read(view, now_ms)?;
         for (id, drone) in shown_drones(view, now_ms)? {
-            fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand), drone));
+            fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand, &fleet.clocks), drone));
         }
         fleet.read_files(view)?;
         let mut page = view.templates("", SCAN_ROWS)?;

@@ -3,6 +3,7 @@
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, FailedVersion, Fleet, KeySample, TemplateNeeds};
 use super::{first_of_each_kind, some_of};
+use crate::drones::clock_census::SuspectController;
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
@@ -20,10 +21,11 @@ pub fn judge(fleet: &Fleet) -> Health {
             format!("after the restore, no key can be acquired for another {}s", left_ms.div_ceil(1_000));
         problems.push(Finding::of(Kind::RestoreWait, message));
     }
+    problems.extend(fleet.clocks.suspects().map(wrong_controller_clock));
     let mut pools = BTreeMap::<_, Pool>::new();
     for entry @ (state, drone) in fleet.drones.values() {
         pools.entry((&drone.cluster, &drone.pool)).or_default().push(entry);
-        problems.extend(unwell(state, drone, fleet.now_ms));
+        problems.extend(unwell(state, drone, fleet));
         let name = &drone.name;
         let demoted = demotions(drone);
         if drone.scheduling().condition.is_short_of_memory {
@@ -224,22 +226,36 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         let s = if *count == 1 { "" } else { "s" };
         let which = if *count > examples.len() as u64 { ", such as" } else { ":" };
         let message = format!("the files of {count} key{s} are not saved{which} {}", examples.join(", "));
-        let advice = "repair the drone or the store. If only the drone is at fault, `holdfast drones lost` or `holdfast files restore` gives the changes up";
+        let advice = "repair the drone or the store. If only the drone is at fault, `holdfast files restore` gives the changes up, as does `holdfast drones lost` once the drone is off";
         problems.push(Finding::of(Kind::FilesUnsaved, message).with_advice(advice));
     }
 }
 
+fn wrong_controller_clock(
+    &SuspectController { member, off, measured, are_fast }: &SuspectController,
+) -> Finding {
+    let direction = if are_fast { "fast" } else { "slow" };
+    let message = format!(
+        "the clock of controller {member} is probably wrong, because it measures {off} of {measured} drones as more than 5 % \
+         too {direction}"
+    );
+    let advice = "those drones still get keys. Repair or stop that controller, or the drones if their clocks are at fault";
+    let mut finding = Finding::of(Kind::ControllerClockWrong, message).with_advice(advice);
+    finding.member = Some(member);
+    finding
+}
+
 /// Only a silent drone may be dead: declaring any other lost would give its keys second backends.
-fn unwell(state: &str, drone: &DroneRecord, now_ms: u64) -> Option<Finding> {
+fn unwell(state: &str, drone: &DroneRecord, fleet: &Fleet) -> Option<Finding> {
     let name = &drone.name;
     let backends = drone.backend_count;
     if state == "failing" {
         return Some(Finding::of(
             Kind::DroneFailing,
-            format!("drone {name} is failing: {}", drone_problem(drone)?),
+            format!("drone {name} is failing: {}", drone_problem(drone, &fleet.clocks)?),
         ));
     }
-    let silent_s = now_ms.saturating_sub(drone.heard_at_ms()) / 1_000;
+    let silent_s = fleet.now_ms.saturating_sub(drone.heard_at_ms()) / 1_000;
     if state == "silent" && backends == 0 && !drone.draining && !drone.stopping {
         let advice = format!("start it again, or run `holdfast drones lost {name}` if its machine is dead");
         let message = format!("drone {name} was last heard from {silent_s}s ago");
@@ -348,6 +364,7 @@ fn unavailable_code(template: &TemplateNeeds, drones: &[&DroneRecord]) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::drones::clock_census::ClockCensus;
     use crate::health::drone_state::drone_state;
     use crate::health::{NAMED_MAX, PROBLEM_KINDS, verdict};
     use crate::test_records;
@@ -377,8 +394,9 @@ mod tests {
 
     fn fleet(drones: Vec<DroneRecord>) -> Fleet {
         let demand = Demand::new(Default::default(), 3);
-        let stated = drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand), drone));
-        Fleet { now_ms: NOW_MS, drones: (1..).zip(stated).collect(), ..Fleet::default() }
+        let clocks = ClockCensus::of(&drones, NOW_MS, &demand);
+        let stated = drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand, &clocks), drone));
+        Fleet { now_ms: NOW_MS, drones: (1..).zip(stated).collect(), clocks, ..Fleet::default() }
     }
 
     fn template(has_mount: bool) -> Vec<TemplateNeeds> {
@@ -452,6 +470,21 @@ mod tests {
         let dead = said(&fleet(vec![silent("dr-a", 3), drone("dr-b", |_| {})]));
         assert!(dead.starts_with("drone dr-a has 3 backends and was last heard from 40s ago"), "{dead}");
         assert!(dead.contains("`holdfast drones lost dr-a`"), "{dead}");
+    }
+
+    #[test]
+    fn a_wrong_clock_is_blamed_on_the_drone_or_on_the_controller_that_measures_most_drones_so() {
+        let with = |percents: [i32; 3]| {
+            said(&fleet(percents.map(|percent| test_records::measured_drone(2, percent, NOW_MS)).into()))
+        };
+        let one = with([-20, 0, 0]);
+        assert!(
+            one.starts_with("drone dr-a is failing: its clock runs 20 % slower than that of controller 2"),
+            "{one}"
+        );
+        let most = with([20, 20, 0]);
+        assert!(most.starts_with("the clock of controller 2 is probably wrong"), "{most}");
+        assert!(most.contains("2 of 3 drones") && !most.contains("failing"), "{most}");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Compares what each joined machine should run with what the cluster sees and the machine reports.
 
-use super::drone_state::drone_state;
+use super::drone_state::{any_problem, drone_state};
+use crate::drones::clock_census::ClockCensus;
 use crate::fleet::machine_reports::MachineReports;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::machine::MachineRole;
@@ -27,13 +28,20 @@ impl<R: ReadState> Survey<'_, R> {
     pub fn all(&self) -> Result<Vec<MachineInfo>, StateError> {
         let machines = self.view.machines()?;
         self.reports.set_machines(machines.len());
-        let described = machines.into_iter().map(|(digest, machine)| self.describe(&digest, machine));
+        let clocks = ClockCensus::read(self.view, self.now_ms)?;
+        let described =
+            machines.into_iter().map(|(digest, machine)| self.describe(&digest, machine, &clocks));
         let mut machines = described.collect::<Result<Vec<_>, _>>()?;
         machines.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(machines)
     }
 
-    pub fn describe(&self, digest: &str, machine: MachineRecord) -> Result<MachineInfo, StateError> {
+    pub fn describe(
+        &self,
+        digest: &str,
+        machine: MachineRecord,
+        clocks: &ClockCensus,
+    ) -> Result<MachineInfo, StateError> {
         let drone = machine.drone().map(|name| self.view.drone_by_name(&machine.cluster, &name));
         let drone = drone.transpose()?.flatten().map(|(_, drone)| drone).zip(self.view.demand()?);
         let (report, is_overdue) = self.reports.of(digest, self.now_ms);
@@ -41,8 +49,8 @@ impl<R: ReadState> Survey<'_, R> {
             member: self.members.iter().find(|member| runs(&machine, member)).map(|member| member.id),
             drone_state: drone
                 .as_ref()
-                .map(|(drone, demand)| drone_state(drone, self.now_ms, demand).to_owned()),
-            drone_problem: drone.as_ref().and_then(|(drone, _)| super::drone_state::any_problem(drone)),
+                .map(|(drone, demand)| drone_state(drone, self.now_ms, demand, clocks).to_owned()),
+            drone_problem: drone.as_ref().and_then(|(drone, _)| any_problem(drone, clocks)),
             name: machine.name,
             address: machine.address,
             roles: machine.roles,

@@ -29,7 +29,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 32] = [
+pub const PROBLEM_KINDS: [Kind; 33] = [
     Kind::Superseded,
     Kind::OtherCluster,
     Kind::NoLeader,
@@ -37,6 +37,7 @@ pub const PROBLEM_KINDS: [Kind; 32] = [
     Kind::MemberProblem,
     Kind::MemberUnreachable,
     Kind::MemberLags,
+    Kind::ControllerClockWrong,
     Kind::StateUnreadable,
     Kind::RestoreWait,
     Kind::NoDroneReady,

@@ -84,7 +84,7 @@
 //!    pauses, partitions, leader changes, lost disks of a minority and wrong wall clocks, as long as clock rates are
 //!    at most 5 % off. Outside the fault model are a hypervisor that pauses a whole machine including its
 //!    `CLOCK_BOOTTIME`, and root killing every guard on purpose (the fencing token protects against both); an
-//!    operator who declares a live drone lost; and a controller's data directory that is copied, or set back to an
+//!    operator who declares a cut-off drone lost; and a controller's data directory that is copied, or set back to an
 //!    earlier state, while its cluster lives. With drones of Plane, whose protocol the controllers speak too,
 //!    exclusion holds only while one name stands for one machine, the drone process lives, its wall clock is not set
 //!    back, and no spawn reaches it after its hard deadline. A program that holds a key without a drone gets a

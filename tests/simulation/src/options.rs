@@ -44,6 +44,8 @@ pub struct Options {
     pub starts_kept_keys: bool,
     /// Connects prefer drones by their ranks.
     pub ranks_drones: bool,
+    /// Controllers measure the clocks of two drones as 20 % fast, except while everything heals. The clocks' rates do not change.
+    pub measures_wrong_clocks: bool,
     /// One drone is broken in this way, another has a memory limit, and the operator deploys versions.
     pub broken_drone: Option<Breakage>,
     /// The kinds of faults. If it is empty, the seed draws them for each phase.
@@ -88,6 +90,7 @@ impl Options {
             saves_begin_too_early: false,
             starts_kept_keys: true,
             ranks_drones: true,
+            measures_wrong_clocks: false,
             broken_drone: None,
             faults: Vec::new(),
             lasting: None,

@@ -184,6 +184,14 @@ fn programs_hold_their_locks_in_rounds_in_simulated_clusters() {
 }
 
 #[test]
+fn all_invariants_hold_while_the_clocks_of_two_drones_are_measured_as_wrong() {
+    for seed in 0..6 {
+        let options = Options { measures_wrong_clocks: true, minutes: 4, ..Options::new(seed) };
+        assert_eq!(run(&options).result.err(), None, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_connect_that_returns_to_a_broken_drone_is_caught() {
     let broken_drone = Some(Breakage::AtOnce);
     let options = Options { broken_drone, ranks_drones: false, ..Options::new(0) };

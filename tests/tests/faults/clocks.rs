@@ -5,6 +5,7 @@
 
 use super::arena::{Arena, CALM};
 use crate::clocks::year;
+use holdfast_api::health::Finding;
 use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, skip, wait_slowly, wait_until};
 use std::path::Path;
 
@@ -36,6 +37,16 @@ async fn metric(cluster: &Cluster, sample: &str) -> Vec<i64> {
 async fn error_of(cluster: &Cluster, drone: usize) -> i64 {
     let sample = format!("holdfast_drone_clock_rate_error_ppm{{drone=\"dr-{drone}\"}}");
     wait_slowly(&sample, LONG, async || metric(cluster, &sample).await.first().copied().ok_or("none")).await
+}
+
+/// Waits until the cluster's status has exactly `count` problems, all of this kind.
+async fn wait_problems(cluster: &Cluster, kind: &str, count: usize) -> Vec<Finding> {
+    wait_slowly(&format!("{count} problems of the kind {kind}"), LONG, async || {
+        let health = cluster.client().verdict_at(&cluster.url(0)).await.map_err(|error| error.to_string())?;
+        let is_so = health.problems.len() == count && health.problems.iter().all(|it| it.kind == kind);
+        if is_so { Ok(health.problems) } else { Err(format!("{health:?}")) }
+    })
+    .await
 }
 
 /// Sets what a faked wall clock shows from now on.
@@ -110,7 +121,7 @@ async fn drones_with_clocks_five_percent_off_keep_keys_and_end_in_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clock_rates_beyond_the_tolerance_only_show_in_the_metrics() {
+async fn drones_with_clocks_beyond_the_tolerance_keep_their_keys_and_get_no_new_ones() {
     if !faketime() {
         return;
     }
@@ -123,6 +134,29 @@ async fn clock_rates_beyond_the_tolerance_only_show_in_the_metrics() {
     assert!(faults >= 2, "{faults} faults were counted");
     let logs: String = arena.cluster.controllers.iter().map(holdfast_tests::harness::Process::log).collect();
     assert!(logs.contains("beyond what leases allow for"), "a line says so");
+    for problem in wait_problems(&arena.cluster, "drone_failing", 2).await {
+        assert!(problem.message.contains("its clock runs"), "{problem}");
+    }
     arena.undisturbed("drones 30 % fast and 20 % slow", &all).await;
+    for number in 0..6 {
+        assert_eq!(arena.ready(&format!("new-{number}"), 0).await.drone, 2);
+    }
+    arena.finish();
+}
+
+/// The controller cannot tell this from its own clock being slow.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_controller_that_measures_all_drones_as_fast_is_named_and_they_still_get_keys() {
+    if !faketime() {
+        return;
+    }
+    let builder = (0..3).fold(Cluster::builder().controllers(1), |builder, at| builder.drone_rate(at, "1.2"));
+    let arena = Arena::of(builder, CALM, 3).await;
+    for drone in 0..3 {
+        error_of(&arena.cluster, drone).await;
+    }
+    let problems = wait_problems(&arena.cluster, "controller_clock_wrong", 1).await;
+    assert!(problems[0].message.contains("the clock of controller 1"), "{problems:?}");
+    arena.settle().await;
     arena.finish();
 }

@@ -40,7 +40,8 @@ pub(crate) enum DronesCommand {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Only you can know that a machine is dead. If it is still running, each of its keys can end up with two backends.
+A drone that still sends heartbeats is refused. Only you can know that a silent machine is dead: if it is merely cut off, each of
+its keys can end up with two backends.
 A drone that is restarted later registers as usual. A Plane drone needs `holdfast drones lost NAME --undo` first.")]
 pub(crate) struct LostArgs {
     #[command(flatten)]

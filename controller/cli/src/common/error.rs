@@ -141,6 +141,9 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::Unauthorized => "Provide an access token with --token-file or HOLDFAST_TOKEN.",
         ApiErrorKind::BackendIdUsed => "Choose another --id, or leave it out.",
         ApiErrorKind::BackendFailing => "`holdfast keys show` and `holdfast keys logs` show what went wrong.",
+        ApiErrorKind::ChangeUnsafe if error.message.contains("is not lost") => {
+            "`holdfast drones list` shows when each drone was last heard from."
+        }
         ApiErrorKind::ChangeUnsafe if error.message.contains("kept") => "`holdfast keys kept` lists them.",
         ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
             "`holdfast cluster status` shows the members."

@@ -5,6 +5,7 @@
 
 use super::health::for_scrape;
 use crate::app::App;
+use crate::drones::clock_census::ClockCensus;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
 use crate::files::status::{each_with_save_problem, needs_operator};
@@ -274,9 +275,10 @@ impl StateCounts {
             Ok(())
         })?;
         let mut reads_left = TTLS_READ_MAX;
+        let clocks = ClockCensus::read(view, now_ms)?;
         for (id, drone) in shown_drones(view, now_ms)? {
             let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
-            *counts.drones.entry(drone_state(&drone, now_ms, &demand)).or_default() += 1;
+            *counts.drones.entry(drone_state(&drone, now_ms, &demand, &clocks)).or_default() += 1;
             counts.backends += drone.backend_count;
             counts.leases_expiring +=
                 overdue_backends(view, (id, &drone), silent_ms, &demand, &mut reads_left)?;

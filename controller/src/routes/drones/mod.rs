@@ -1,8 +1,10 @@
 //! Drones: Plane's cluster state, our listing, draining.
 
+mod silence;
 pub mod sockets;
 
 use crate::app::{App, Consistency};
+use crate::drones::clock_census::ClockCensus;
 use crate::error::{Failure, shortened};
 use crate::files::status::unsaved_on;
 use crate::health::drone_state::{any_problem, demotions, drone_state};
@@ -64,15 +66,22 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
     }
 }
 
-pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
-    let state = drone_state(&drone, now_ms, demand);
+pub fn info(
+    id: i32,
+    drone: DroneRecord,
+    lost: bool,
+    now_ms: u64,
+    demand: &Demand,
+    clocks: &ClockCensus,
+) -> DroneInfo {
+    let state = drone_state(&drone, now_ms, demand, clocks);
     let scheduling = drone.scheduling();
     DroneInfo {
         id,
         lost,
         ready: state == "ready",
         state: Some(state.to_owned()),
-        problem: any_problem(&drone),
+        problem: any_problem(&drone, clocks),
         demotions: demotions(&drone),
         memory_bytes: scheduling.condition.memory_bytes,
         declared_memory_bytes: scheduling.declared_bytes,
@@ -181,12 +190,15 @@ pub fn routes() -> Vec<Route> {
             "declareDroneLost",
             "Declare that a drone's machine is dead",
         )
-        .about("Frees its keys immediately. If a backend is still running, its key can get a second one.")
+        .about(
+            "Frees its keys, after waiting up to 5 s to see that the drone sends no heartbeats. If the machine is only \
+             cut off, each of its keys can get a second backend.",
+        )
         .of_drone()
         .optional_body::<LostRequest>()
         .answers::<DrainResult>(UPDATED)
         .recorded()
-        .refuses(409, "`ChangeUnsafe`: the drone now has a different incarnation.")
+        .refuses(409, "`ChangeUnsafe`: the drone is still being heard from, or now has a different incarnation.")
         .serve(Users::Admins, lost),
     ]
 }
@@ -219,10 +231,11 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
     let page = scan(move || {
         let demand = &demand(&point.view)?;
         let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
+        let clocks = &ClockCensus::read(&point.view, point.now_ms)?;
         let row = |(id, drone): (i32, DroneRecord)| {
             let is_lost = point.view.is_declared_lost(&drone)?;
             let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
-            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand) })
+            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand, clocks) })
         };
         let drones = rows.into_iter().map(row).collect::<Result<_, Failure>>()?;
         Ok(DronePage { drones, next_cursor: next.map(|id| encode_cursor(&id.to_string())) })
@@ -302,6 +315,7 @@ async fn declare_lost(
             known.ok_or_else(|| Refusal::NoSuchDrone(drone.clone()))?.1.incarnation
         }
     };
+    silence::confirm(app, &cluster, &drone, &incarnation, write.idempotency.as_ref()).await?;
     // Only the first entry is recorded under the idempotency key. A retry continues after that entry.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
@@ -382,10 +396,10 @@ mod tests {
                    "node": {"name": {"Drone": "dr-a"}, "plane_version": "1.0", "plane_hash": "abc",
                             "controller": "controller-2", "controller_heartbeat_age": 2}})
         );
-        assert!(!info(1, drone.clone(), false, 12_999, demand).ready, "draining");
+        assert!(!info(1, drone.clone(), false, 12_999, demand, &ClockCensus::default()).ready, "draining");
         assert!(!state(drone.clone(), 40_000, demand).ready, "it has missed ten heartbeats");
         let leaving = DroneRecord { draining: false, stopping: true, drain_deadline_ms: Some(7), ..drone };
-        let shown = info(1, leaving.clone(), false, 12_999, demand);
+        let shown = info(1, leaving.clone(), false, 12_999, demand, &ClockCensus::default());
         assert!(shown.draining && shown.stopping && !shown.ready && shown.drain_deadline == Some(7));
         let shown = state(leaving, 12_999, demand);
         assert!(shown.draining && shown.ready && shown.drain_deadline == Some(7));

@@ -99,10 +99,11 @@ fn lacks(role: MachineRole) -> Failure {
 
 async fn status(State(app): State<App>, caller: Caller) -> Result<Json<MachineStatus>, Failure> {
     let (point, machine) = own(&app, &caller).await?;
+    let drones = app.drone_list().await?;
     let members = app.store.status().members;
     let survey =
         Survey { view: &point.view, now_ms: point.now_ms, members: &members, reports: &app.machine_reports };
-    let machine = survey.describe(&digest_of(&caller)?, machine)?;
+    let machine = survey.describe(&digest_of(&caller)?, machine, drones.clocks())?;
     Ok(Json(MachineStatus { machine, controllers: controller_urls(&members) }))
 }
 

@@ -98,6 +98,8 @@ pub enum FindingKind {
     WrongDns,
     TrialFailed,
     VersionFailing,
+    // A problem.
+    ControllerClockWrong,
 }
 
 impl fmt::Display for FindingKind {

@@ -436,8 +436,8 @@ pub struct DroneInfo {
     /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// Why backends would not work on it. It then gets one only if no other drone can take it. A problem with its store affects
-    /// only keys with files.
+    /// Why backends would not work on it. It then gets one only if no other drone can take it, and none if its clock is wrong.
+    /// A problem with its store affects only keys with files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// The templates and programs that failed to start on it and worked elsewhere, in human-readable form.

@@ -38,7 +38,7 @@ pub use files_follow_their_key::WriteIds;
 pub use keeps_its_timeline::KeyTimeline;
 pub use kept_keys_run::KeptKeysRun;
 pub use keys::{RoundCounts, program_name};
-pub use starts_are_placed::Choice;
+pub use starts_are_placed::{Choice, has_wrong_clock};
 pub use versions_are_tried::BROKEN_SOURCE;
 
 use holdfast_raft_store::simulated::{LogEntry, LogId};
@@ -155,6 +155,7 @@ impl Invariants {
 
     /// A controller has chosen the drones that it proposes for a key.
     pub fn drones_chosen(&mut self, choice: &Choice<'_>, candidates: &[i32]) {
+        self.check("starts_are_placed", choice.avoids_wrong_clocks(candidates));
         if let Some(failed) = choice.failed_drone().filter(|failed| candidates.contains(failed)) {
             self.check("starts_are_placed", choice.goes_back(failed, |_| true));
             self.kept_keys_run.may_fail_again(&choice.key.name);

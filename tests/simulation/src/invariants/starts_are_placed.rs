@@ -1,6 +1,6 @@
 //! Starts are placed by the rules: after a backend that never became ready, its key goes to another drone if a sound one can take
 //! it, unless it has unsaved files on that drone. A drone's declared memory is that of its live backends, and no start exceeds its
-//! limit.
+//! limit. A drone whose clock is measured as wrong is chosen only if its controller measures most drones so.
 
 use super::{Check, Committed};
 use crate::controller::ALARM_FILES_KEY;
@@ -50,12 +50,33 @@ impl Choice<'_> {
             let heartbeat = is_eligible(drone, self.now_ms, &demand, self.own_term);
             heartbeat.is_some_and(|heartbeat| self.now_ms <= heartbeat.at_ms + 2 * demand.heartbeat_ms())
                 && condition.problem.is_none()
+                && !has_wrong_clock(drone)
                 && !condition.limits_memory
                 && (condition.files.is_some() || !has_files)
                 && condition.files_format() >= format
                 && (!avoids_demoted || drone.scheduling().demotions.is_empty())
         };
         drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()
+    }
+
+    /// Checks that each candidate with a wrong clock is at a controller that measures most of its drones so.
+    pub(super) fn avoids_wrong_clocks(&self, candidates: &[i32]) -> Check {
+        let Some(demand) = View(self.rows).demand().expect("the state can be read") else { return Ok(()) };
+        let mut measured = drones(self.rows);
+        measured.retain(|(_, drone)| {
+            drone.heartbeat.is_some_and(|it| it.clock_error_ppm.is_some())
+                && !demand.is_silent(drone, self.now_ms)
+        });
+        for (id, chosen) in
+            measured.iter().filter(|(id, drone)| candidates.contains(id) && has_wrong_clock(drone))
+        {
+            let peers =
+                measured.iter().filter(|(_, drone)| drone.session.controller == chosen.session.controller);
+            if 2 * peers.clone().filter(|(_, drone)| has_wrong_clock(drone)).count() <= peers.count() {
+                return Err(format!("{} may go to drone {id}, whose clock is wrong", self.key.name));
+            }
+        }
+        Ok(())
     }
 
     /// The key goes back to the drone `failed`. `could_choose` tells which others were on offer.
@@ -75,6 +96,11 @@ impl Choice<'_> {
             self.key.name
         ))
     }
+}
+
+/// Whether the last heartbeat has a measurement beyond the tolerance. The simulation measures either 0 or 20 %.
+pub fn has_wrong_clock(drone: &DroneRecord) -> bool {
+    drone.heartbeat.and_then(|heartbeat| heartbeat.clock_error_ppm).is_some_and(|ppm| ppm != 0)
 }
 
 fn drones(rows: &MemState) -> Vec<(i32, DroneRecord)> {

@@ -6,7 +6,7 @@ use super::lasting::ROUND_TRIP_NS_MAX;
 use super::templates::template_keys;
 use super::{MS, SECOND, World};
 use crate::controller::Controller;
-use crate::invariants::observe;
+use crate::invariants::{has_wrong_clock, observe};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_tables::StateError;
@@ -69,7 +69,7 @@ impl World {
                 && record.as_ref().is_some_and(|record| record.scheduling().has_memory_for(TEMPLATE_BYTES, 0))
                 && self.answers(session.owner.host, leader.owner.host)
                 && self.net.round_trip_ns(session.owner.host, leader.owner.host) <= ROUND_TRIP_NS_MAX
-                && record.is_some_and(|record| !record.stopping)
+                && record.is_some_and(|record| !record.stopping && !has_wrong_clock(&record))
         };
         (0..self.machines.len()).any(fits) && !is_held_back(key, leader).expect("the state can be read")
     }

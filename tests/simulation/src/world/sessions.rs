@@ -195,11 +195,12 @@ impl World {
         let name = session.name.clone();
         match message {
             MessageFromDrone::Heartbeat(heartbeat) => {
+                let is_measured = self.options.measures_wrong_clocks && self.heals_since.is_none();
                 let item = HeartbeatItem {
                     drone_id,
                     session: name,
                     local_time_ms: heartbeat.local_time,
-                    clock_error_ppm: None,
+                    clock_error_ppm: is_measured.then_some(if session.machine < 2 { 200_000 } else { 0 }),
                 };
                 self.record_heartbeat(owner, item);
             }
