@@ -2,6 +2,7 @@
 //! JavaScript. In each scenario they run at the same time against one real cluster, each with its own key.
 
 mod checks;
+mod deadlines;
 mod elections;
 mod healthy_holders;
 mod holders;
@@ -9,6 +10,7 @@ mod load_balancers;
 mod locker;
 mod losses;
 mod other_clusters;
+mod recipes;
 mod rounds;
 
 use crate::support::lock_request;

@@ -10,8 +10,9 @@
 //!   `lost not_holder` or `lost stopped`. It stays until SIGTERM, so that its client can give the key back.
 //! - `busy KEY TTL_SECONDS STEP_MS` is like `hold`, but blocks its thread or event loop in steps of that
 //!   length, and yields once between them. It fails if the lease is lost.
+//! - `stubborn KEY TTL_SECONDS` prints its token in a block of `hold`, and then blocks its thread or event loop for ever.
 //! - `holder KEY` prints `none`, or the holder's token and its name or backend id.
-//! - `holders KEY` prints such a line for each value of the holder watch.
+//! - `holders KEY` prints such a line for each value of the holder watch, or `unknown`.
 //! - `stop KEY` stops the holder, and prints such a line for it.
 //!
 //! Like the command line, `hold` and `holders` retry a request for `HOLDFAST_TIMEOUT`, such as `30s`. All
@@ -256,6 +257,10 @@ impl Locker {
     pub async fn token(&mut self, deadline: Instant) -> u64 {
         let line = self.line(deadline).await;
         line.parse().unwrap_or_else(|_| panic!("{self} printed {line:?} instead of a token"))
+    }
+
+    pub fn has_exited(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
     }
 
     /// Sends SIGTERM, unless it has exited.
