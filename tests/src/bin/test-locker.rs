@@ -19,7 +19,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 const USAGE: &str = "usage: test-locker hold KEY SECONDS | work KEY TTL_SECONDS \
-                     | busy KEY TTL_SECONDS STEP_MS | watch KEY | holder KEY | holders KEY | stop KEY";
+                     | stubborn KEY TTL_SECONDS | busy KEY TTL_SECONDS STEP_MS \
+                     | watch KEY | holder KEY | holders KEY | stop KEY";
 
 async fn hold(client: &Client, name: String, wait_s: &str) -> Result<(), Box<dyn Error>> {
     let mut terminated = signal(SignalKind::terminate())?;
@@ -39,11 +40,14 @@ async fn hold(client: &Client, name: String, wait_s: &str) -> Result<(), Box<dyn
     Ok(())
 }
 
+fn request_without_wait(name: String, ttl_s: &str) -> Result<AcquireLock, Box<dyn Error>> {
+    let ttl_ms = Some(ttl_s.parse::<u64>()? * 1_000);
+    Ok(AcquireLock { name, holder: "rust".to_owned(), ttl_ms, ..AcquireLock::default() })
+}
+
 /// Acquires a key without waiting, and prints its token.
 async fn acquire(client: &Client, name: String, ttl_s: &str) -> Result<Lease, Box<dyn Error>> {
-    let ttl_ms = Some(ttl_s.parse::<u64>()? * 1_000);
-    let request = AcquireLock { name, holder: "rust".to_owned(), ttl_ms, ..AcquireLock::default() };
-    let lease = Lease::acquire(client, &request).await?;
+    let lease = Lease::acquire(client, &request_without_wait(name, ttl_s)?).await?;
     println!("{}", lease.token());
     Ok(lease)
 }
@@ -101,6 +105,20 @@ async fn work(client: &Client, name: String, ttl_s: &str) -> Result<(), Box<dyn 
     Ok(())
 }
 
+/// Blocks the thread of its work for ever. The client gets another thread, so that it renews the key until it is lost.
+fn stubborn(client: &Client, name: String, ttl_s: &str) -> Result<(), Box<dyn Error>> {
+    let request = request_without_wait(name, ttl_s)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let work = async |lease: &Lease| {
+        println!("{}", lease.token());
+        std::thread::sleep(Duration::MAX);
+    };
+    let held =
+        std::thread::scope(|scope| scope.spawn(|| runtime.block_on(client.hold(&request, work))).join());
+    runtime.shutdown_background();
+    Ok(held.map_err(|_| "the work has panicked")??)
+}
+
 async fn block_in_steps(step: Duration) {
     loop {
         std::thread::sleep(step);
@@ -130,9 +148,9 @@ fn print_holder(found: Option<Holder>) {
 }
 
 async fn holders(client: &Client, name: &str) -> Result<(), Box<dyn Error>> {
-    let mut values = std::pin::pin!(client.watch_holder(name, ""));
+    let mut values = client.watch_holder(name, "");
     while let Some(found) = values.try_next().await? {
-        print_holder(found);
+        if values.is_known() { print_holder(found) } else { println!("unknown") }
     }
     Err("the holder watch has ended".into())
 }
@@ -166,6 +184,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
         [verb, key, wait_s] if verb == "hold" => hold(&client, key.clone(), wait_s).await,
         [verb, key, ttl_s] if verb == "work" => work(&client, key.clone(), ttl_s).await,
+        [verb, key, ttl_s] if verb == "stubborn" => stubborn(&client, key.clone(), ttl_s),
         [verb, key, ttl_s, step_ms] if verb == "busy" => busy(&client, key.clone(), ttl_s, step_ms).await,
         [verb, key] if verb == "watch" => watch(&client, key.clone()).await,
         [verb, key] if verb == "holder" => client.holder(key, "").await.map(print_holder).map_err(Into::into),

@@ -1,14 +1,19 @@
-//! All clients behind real nginx and HAProxy, configured as `docs/reference/load-balancers.md` shows.
+//! All clients behind real nginx and HAProxy, configured as `docs/reference/load-balancers.md` shows, and behind
+//! a load balancer that responds with its own pages.
 
+use super::checks::{assert_name_holders, assert_print};
 use super::locker::{KINDS, Route, Wait};
-use super::{LEASE, PROMPT, assert_acquire, occupy, plan, release, wait_for_waiters};
+use super::other_clusters::FIRST_PROBE;
+use super::{LEASE, OUTAGE, PROMPT, RETRY_S, assert_acquire, occupy, plan, release, wait_for_waiters};
 use futures::future::join_all;
 use holdfast_tests::harness::{Cluster, SHORT, command, wait_until};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional, sink};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 const PAGE: &str = include_str!("../../../docs/reference/load-balancers.md");
@@ -85,14 +90,9 @@ impl Balancer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waits_watches_and_drones_outlast_the_default_timeouts() {
-    let origin = format!("http://{NAME}");
-    let plan = plan(3).no_elections().controller_flag("--allowed-origin", &origin);
-    let mut cluster = plan.waiting().drones(2).start().await;
-    cluster.drones.iter_mut().for_each(|drone| drone.kill9());
-    // Nothing listens at the advertised URLs, so no client can bypass the load balancers.
-    for index in 0..3 {
+/// Forms a waiting cluster. Nothing listens at its advertised URLs, so no client can bypass a load balancer.
+async fn form_hidden(cluster: &mut Cluster) {
+    for index in 0..cluster.controllers.len() {
         let unreachable = format!("http://{}", cluster.free_addr());
         cluster.controllers[index].kill9();
         cluster.controllers[index].set_flag("--advertise-url", &unreachable);
@@ -100,6 +100,15 @@ async fn waits_watches_and_drones_outlast_the_default_timeouts() {
     }
     cluster.form_again(LEASE).await;
     cluster.wait_controllers().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_watches_and_drones_outlast_the_default_timeouts() {
+    let origin = format!("http://{NAME}");
+    let plan = plan(3).no_elections().controller_flag("--allowed-origin", &origin);
+    let mut cluster = plan.waiting().drones(2).start().await;
+    cluster.drones.iter_mut().for_each(|drone| drone.kill9());
+    form_hidden(&mut cluster).await;
     let dead = (cluster.leader().await + 1) % 3;
     cluster.controllers[dead].kill9();
     let alive = [1, 2].map(|offset| cluster.url((dead + offset) % 3));
@@ -138,4 +147,67 @@ async fn waits_watches_and_drones_outlast_the_default_timeouts() {
         cluster.wait_drone(drone).await;
         balancer.assert_no_timeout();
     }
+}
+
+/// Relays a connection until `own_status` is set. While it is set, responds with a page of that status, as Traefik does
+/// while it has no route.
+async fn relay_or_respond(
+    mut client: TcpStream,
+    controller: String,
+    mut own_status: watch::Receiver<Option<u16>>,
+) -> std::io::Result<()> {
+    let status = *own_status.borrow_and_update();
+    let Some(status) = status else {
+        let mut server = TcpStream::connect(controller).await?;
+        return tokio::select! {
+            copied = copy_bidirectional(&mut client, &mut server) => copied.map(drop),
+            _ = own_status.changed() => Ok(()),
+        };
+    };
+    client.read_u8().await?;
+    let page =
+        format!("HTTP/1.1 {status} No Route\r\ncontent-length: 8\r\nconnection: close\r\n\r\nno route");
+    client.write_all(page.as_bytes()).await?;
+    // An unread request would reset the connection, and the page could be lost.
+    copy(&mut client, &mut sink()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_balancers_own_pages_end_no_wait_or_holder_watch_that_it_has_served() {
+    let mut cluster = plan(1).waiting().start().await;
+    form_hidden(&mut cluster).await;
+    let listener = TcpListener::bind(cluster.free_addr()).await.unwrap();
+    let route = Route::to(vec![format!("http://{}", listener.local_addr().unwrap())]);
+    let route = route.with("HOLDFAST_TIMEOUT", format!("{RETRY_S}s"));
+    let (own_status, statuses) = watch::channel(None);
+    let controller = cluster.url(0).replace("http://", "");
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(relay_or_respond(client, controller.clone(), statuses.clone()));
+        }
+    });
+    let held = occupy(&cluster, "key").await;
+    let waiters = route.hold_all("key", Wait::Forever);
+    let mut watchers = route.watch_holders("key");
+    assert_name_holders(&cluster, &mut watchers).await;
+    wait_for_waiters(&cluster, &cluster.urls(), waiters.len()).await;
+    sleep(FIRST_PROBE).await;
+
+    for status in [200, 500, 404] {
+        own_status.send_replace(Some(status));
+        sleep(OUTAGE).await;
+    }
+    // For a new client, the same page shows a wrong URL.
+    for mut latecomer in route.hold_all("late", Wait::Forever) {
+        let output = latecomer.exit(SHORT).await;
+        let names_status = String::from_utf8_lossy(&output.stderr).contains("404");
+        assert!(names_status && output.status.code() == Some(1), "{latecomer}: {output:?}");
+    }
+    own_status.send_replace(None);
+
+    wait_for_waiters(&cluster, &cluster.urls(), waiters.len()).await;
+    // A watch that has not reconnected yet gets this event from the history.
+    release(&cluster, &held).await;
+    assert_print(&mut watchers, "none").await;
+    assert_acquire(&cluster, waiters).await;
 }

@@ -1,23 +1,22 @@
 //! Another cluster responds at an address that the clients know.
 
 use super::checks::{
-    Cause, RENEWED_OFTEN, TTL_S, assert_exits_after_loss, assert_hand_over, assert_name_holders,
-    assert_print, renewals,
+    Cause, RENEWED_OFTEN, TTL_S, assert_exits_after_loss, assert_hand_over, assert_name_holders, renewals,
 };
 use super::locker::{HOLDERS, Locker, Route, Wait, key_of};
 use super::{LEASE, beginning_with, occupy, plan, tokens, wait_for_waiters};
 use crate::backup::restore;
 use crate::cli::json;
 use crate::support::metric;
-use holdfast_api::http::InitCluster;
+use holdfast_api::http::{CLUSTER_HEADER, InitCluster};
 use holdfast_client::Client;
 use holdfast_tests::harness::{Cluster, LONG, SHORT, wait_until};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A standby learns its cluster's id from its first probe, which it sends after 0.5 s.
-const FIRST_PROBE: Duration = Duration::from_secs(2);
-/// Twice the time after which a client may move to another cluster.
+pub(super) const FIRST_PROBE: Duration = Duration::from_secs(2);
+/// Twice the time after which a client may give up its cluster.
 const LEADERLESS: Duration = Duration::from_secs(4);
 
 /// Forms a cluster of one on the emptied controller at `index`, and returns a client of it.
@@ -90,10 +89,21 @@ async fn assert_leases_stay_behind(cluster: &Cluster, holders: &mut [Locker]) {
     }
 }
 
+async fn cluster_id(cluster: &Cluster) -> String {
+    let request = holdfast_test_support::http::client().get(format!("{}/pub/health", cluster.url(0)));
+    request.send().await.unwrap().headers()[CLUSTER_HEADER].to_str().unwrap().to_owned()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_watch_moves_to_a_fresh_cluster_at_all_its_addresses_and_a_lease_does_not() {
+async fn a_fresh_cluster_at_all_addresses_fails_waits_and_holder_watches_and_grants_them_nothing() {
     let mut cluster = plan(3).start().await;
-    let (mut holders, mut watchers) = hold_and_watch(&cluster, &Route::to(cluster.urls())).await;
+    let old_id = cluster_id(&cluster).await;
+    let route = Route::to(cluster.urls());
+    occupy(&cluster, "awaited").await;
+    let mut standbys = route.hold_all("awaited", Wait::Forever);
+    wait_for_waiters(&cluster, &cluster.urls(), standbys.len()).await;
+    sleep(FIRST_PROBE).await;
+    let (mut holders, mut watchers) = hold_and_watch(&cluster, &route).await;
 
     for index in 0..3 {
         cluster.wipe(index);
@@ -102,12 +112,20 @@ async fn a_holder_watch_moves_to_a_fresh_cluster_at_all_its_addresses_and_a_leas
     cluster.form_again(LEASE).await;
     cluster.wait_controllers().await;
 
-    assert_print(&mut watchers, "none").await;
-    let fresh = occupy(&cluster, "key").await;
-    assert_name_holders(&cluster, &mut watchers).await;
+    let new_id = cluster_id(&cluster).await;
+    for client in standbys.iter_mut().chain(&mut watchers) {
+        let output = client.exit(LONG).await;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let names_both = stderr.contains(&old_id) && stderr.contains(&new_id);
+        assert!(names_both && output.status.code() == Some(1), "{client}: {output:?}");
+        // The outage may have lasted longer than the holder's ttl.
+        assert!(matches!(&output.stdout[..], b"" | b"unknown\n"), "{client}: {output:?}");
+    }
     assert_leases_stay_behind(&cluster, &mut holders).await;
-    for lock in fresh {
-        assert_eq!(cluster.key(&lock.name).await.map(|key| key.token), Some(lock.token), "{}", lock.name);
+    for index in 0..3 {
+        let granted =
+            metric(&cluster.metrics(index).await, "holdfast_acquisitions_total{holder=\"program\"}");
+        assert_eq!(granted, 0);
     }
 }
 
@@ -124,7 +142,13 @@ async fn a_holder_watch_moves_to_a_restore_at_one_of_its_addresses_and_a_lease_d
     restore(&mut cluster, &backup).await;
     cluster.wait_controller(0).await;
 
-    // A restore frees all keys.
-    assert_print(&mut watchers, "none").await;
+    // A restore frees all keys. It may have taken longer than the holder's ttl.
+    for watcher in &mut watchers {
+        let mut line = watcher.line(Instant::now() + SHORT).await;
+        if line == "unknown" {
+            line = watcher.line(Instant::now() + SHORT).await;
+        }
+        assert_eq!(line, "none", "{watcher}");
+    }
     assert_leases_stay_behind(&cluster, &mut holders).await;
 }
