@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   guard ──fork──▶ watchdog: kills the group when the guard has ended, and at the hard deadline
+//!     ├──fork, exec──▶ sh: kills the group when the guard and the watchdog have both ended
 //!     └──fork, enter, exec──▶ command ──▶ what it starts, in the same group
 //! ```
 
@@ -10,11 +11,13 @@ use crate::hunt::Hunt;
 use crate::processes;
 use crate::watchdog;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, setsid};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 /// Where version 2 of the control groups is mounted: alone, or beside version 1.
 pub(crate) const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
@@ -76,7 +79,38 @@ impl ControlGroup {
 
     /// Forks a process that kills the group at the deadline, and as soon as this process has ended.
     pub(crate) fn watch(&self, deadline: &SharedDeadline) -> io::Result<Pid> {
-        watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
+        self.start_shell()
+            .map_err(|e| io::Error::other(format!("cannot start /bin/sh as its watchdog: {e}")))
+            .and_then(|()| {
+                watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
+            })
+            .inspect_err(|_| self.remove())
+    }
+
+    /// Starts a shell that kills the group once this process and its forks have exited.
+    ///
+    /// `kill -9 $(pidof holdfast)` selects by executable, so it kills the guard and the watchdog at once, but misses the shell.
+    fn start_shell(&self) -> io::Result<()> {
+        let (input, kept_open) = io::pipe()?;
+        let output = File::options().write(true).open(self.dir.join("cgroup.kill"))?;
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "read _; echo 1", "lease-watchdog"]).env_clear();
+        shell.stdin(input).stdout(output).stderr(Stdio::null());
+        // SAFETY: only system calls between fork and exec, which set no handler.
+        unsafe {
+            shell.pre_exec(|| {
+                // A service manager signals every process, and a shell may unblock the signals that the guard blocks.
+                for number in 1..=libc::SIGRTMAX() {
+                    libc::signal(number, libc::SIG_IGN);
+                }
+                Ok(setsid().map(drop)?)
+            });
+        }
+        // The guard kills and reaps the shell like any other child, once the group is empty.
+        shell.spawn()?;
+        // Only the exit of this process may close the pipe. The command's exec closes its copy.
+        std::mem::forget(kept_open);
+        Ok(())
     }
 
     /// Kills the group, and removes it if it was empty. Returns whether it was; call again until then.

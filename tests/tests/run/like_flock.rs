@@ -230,6 +230,25 @@ async fn a_command_in_a_cgroup_dies_with_its_watchdog() {
     assert_eq!((rest.as_str(), status.code()), ("", Some(137)));
 }
 
+/// `pidof` selects by executable, as this test does within the processes that it has started.
+#[tokio::test]
+async fn killing_every_process_of_the_executable_leaves_nothing_of_the_command() {
+    let cluster = cluster().await;
+    let text = "setsid sh -c 'echo up; sleep 20; echo survived' & wait";
+    let executable = |pid: Pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+    for containment in containments() {
+        let flags = ["--namespace", containment, "--containment", containment];
+        let job = Started::new(run(&cluster, &flags).args(["sh", "-c", text]));
+        let mut targets = job.tree();
+        targets.retain(|pid| executable(*pid) == executable(job.pid()));
+        // All are stopped first, so that none can react to the death of another.
+        for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+            targets.iter().rev().for_each(|pid| kill(*pid, signal).unwrap());
+        }
+        assert_eq!(job.finish().0, "", "{containment}");
+    }
+}
+
 #[tokio::test]
 async fn a_command_that_finishes_during_an_outage_releases_its_key_after_it() {
     let lease = "renew=1m,soft=4m,hard=5m,expiry=10m";
@@ -244,4 +263,12 @@ async fn a_command_that_finishes_during_an_outage_releases_its_key_after_it() {
     cluster.restart_controller(0);
     assert_eq!(job.finish().1.code(), Some(0));
     assert_eq!(cluster.keys().await, []);
+}
+
+#[tokio::test]
+async fn a_key_shows_the_holder_that_the_command_line_names() {
+    let cluster = cluster().await;
+    let job = Started::new(run(&cluster, &["--holder", "10.0.0.7:80"]).args(["sh", "-c", "echo up; cat"]));
+    assert_eq!(cluster.key("k").await.unwrap().holder.as_deref(), Some("10.0.0.7:80"));
+    assert_eq!(job.finish().1.code(), Some(0));
 }

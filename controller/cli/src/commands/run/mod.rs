@@ -70,6 +70,9 @@ pub(crate) struct RunArgs {
     /// Tag of the key, which is shown
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
+    /// Holder name shown in listings and watches, such as a leader's address; by default this host and process
+    #[arg(long)]
+    holder: Option<String>,
     /// How long the key stays blocked if this machine dies; by default the cluster's expiry. The command survives an outage of
     /// half as long; below 6s, a change of leader may end it
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
@@ -247,7 +250,7 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
         name: args.name.clone(),
         namespace: args.namespace.clone(),
         tag: args.tag.clone(),
-        holder: holder(Pid::this()),
+        holder: args.holder.clone().unwrap_or_else(|| holder(Pid::this())),
         ttl_ms: args.ttl_ms,
         wait_ms: Some(args.wait.ms()),
     };
