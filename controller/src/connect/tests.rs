@@ -93,6 +93,7 @@ fn the_largest_spawn_reaches_the_drone() {
                 incarnation: Some("i".repeat(128)),
             },
             idle_as_of: None,
+            scheduled_token: None,
         });
         let text = serde_json::to_string(&message).unwrap();
         assert!(text.len() <= EXECUTABLE_BYTES_MAX + SPAWN_EXTRA_BYTES_MAX, "{}", text.len());

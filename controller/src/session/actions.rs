@@ -11,7 +11,7 @@ use crate::websocket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
-use holdfast_api::{StartCause, TerminationKind, TerminationReason};
+use holdfast_api::{BackendStatus, StartCause, TerminationKind, TerminationReason};
 use holdfast_link::flow_control::Lane;
 use holdfast_state::backends::{
     ACTIONS_PER_READ_MAX, ActionReads, DroneReads, DueAction, PendingAction, SpawnTarget,
@@ -113,6 +113,7 @@ pub fn end_unheld(drone_id: i32, backend_id: String, number: u64) -> MessageToDr
         drone_id,
         action: Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::KeyExpired },
         idle_as_of: None,
+        scheduled_token: None,
     })
 }
 
@@ -275,6 +276,11 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
+    // Plane's drones have no data id, and cannot prove that they never started a backend.
+    let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
+        && due.backend.state().status() == BackendStatus::Scheduled
+        && due.backend.drone.data_id.is_some();
+    let scheduled_token = ends_scheduled.then_some(due.backend.token);
     let idle_as_of =
         if due.backend.ends_as_idle { due.backend.activity.map(|notice| notice.activity_id) } else { None };
     let action = match due.record.action {
@@ -312,6 +318,7 @@ pub fn message(
         drone_id,
         action,
         idle_as_of,
+        scheduled_token,
     })
 }
 
@@ -435,6 +442,18 @@ mod tests {
         };
         assert_eq!(indexes(tracker.fresh(start, 9, look)), [1, 2]);
         assert_eq!(indexes(tracker.again(start + RESEND_AFTER, 9, look)), [2]);
+    }
+
+    #[test]
+    fn an_end_names_the_token_only_of_a_backend_that_our_drone_has_not_reported() {
+        let token = |due| message(3, due, None).unwrap().scheduled_token;
+        assert_eq!(token(due(1, end())), Some(9));
+        let mut reported = due(1, end());
+        reported.backend.history.push((0, holdfast_api::BackendState::Loading));
+        assert_eq!(token(reported), None);
+        let mut of_plane = due(1, end());
+        of_plane.backend.drone.data_id = None;
+        assert_eq!(token(of_plane), None);
     }
 
     #[test]

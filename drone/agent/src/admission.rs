@@ -105,6 +105,11 @@ impl Admission {
         true
     }
 
+    /// Whether this process or an earlier one has accepted the backend's spawn, as far as that is remembered.
+    pub fn has_accepted(&self, backend: &str) -> bool {
+        self.accepted.contains(backend)
+    }
+
     /// An accepted spawn was given up, and may have left no directory that refuses a repetition.
     pub fn gave_up(&mut self, backend: &str, lease: Option<LeaseConfig>, now_ms: i64) {
         self.accepted.insert(backend.to_owned(), latest_soft_terminate_at(lease, now_ms));

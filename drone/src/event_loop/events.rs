@@ -57,7 +57,7 @@ impl EventLoop {
             }
             Event::RoutedPorts(routed) => return self.ports.rest_routed(routed),
             Event::Stop => {
-                self.is_hurried |= std::mem::replace(&mut self.is_stopping, true);
+                self.is_hurried = std::mem::replace(&mut self.is_stopping, true);
                 Input::Stop
             }
             Event::Leave => {

@@ -196,12 +196,12 @@ impl EventLoop {
         self.holdings.subscribe()
     }
 
-    /// Runs until it was told to stop and has ended its backends, or to leave.
+    /// Runs until it was told to stop and has ended its backends, or to leave. Returns true if it has left backends running.
     pub async fn run(
         mut self,
         mut events: mpsc::Receiver<Event>,
         checks: Checks,
-    ) -> Result<(), EventLoopError> {
+    ) -> Result<bool, EventLoopError> {
         let timer = AsyncBootTimer::new()?;
         let mut tidy = tokio::time::interval(TIDY_INTERVAL);
         tidy.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -215,7 +215,7 @@ impl EventLoop {
             self.step(Input::Tick);
             if self.agent.has_stopped(self.clock.now_ms()) {
                 self.wait_for_saves(&mut events).await;
-                return Ok(());
+                return Ok(self.agent.has_left());
             }
             timer.arm(self.agent.next_wake().map(|at| self.clock.to_boot_ms(at)))?;
             tokio::select! {
@@ -226,7 +226,7 @@ impl EventLoop {
                         }
                         self.take(event);
                     }
-                    None => return Ok(()),
+                    None => return Ok(true),
                 },
                 fired = timer.fired() => fired?,
                 _ = tidy.tick() => self.tidy(),

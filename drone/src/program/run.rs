@@ -420,8 +420,7 @@ async fn run_on(
             .with_files(files)
             .with_addresses(isolation.as_ref().map(Isolation::addresses));
     let stop = CancellationToken::new();
-    let leaving = CancellationToken::new();
-    let signals = tokio::spawn(pass_on_signals(inputs, leaving.clone())?);
+    let signals = tokio::spawn(pass_on_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));
     // Do not wait for a controller: systemd stops a drone that starts slowly, which ends its backends.
     holdfast_logging::notify_started("running");
@@ -438,19 +437,16 @@ async fn run_on(
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }
-    let has_ended_backends = result.is_ok() && !leaving.is_cancelled();
+    let has_ended_backends = matches!(result, Ok(false));
     if has_ended_backends && let Some(isolation) = isolation {
         isolation.close().await;
     }
     info!("drone ends");
-    Ok(result?)
+    Ok(result.map(drop)?)
 }
 
-/// Passes on SIGTERM, SIGINT and SIGHUP. The last also cancels `leaving`.
-fn pass_on_signals(
-    inputs: mpsc::Sender<Event>,
-    leaving: CancellationToken,
-) -> io::Result<impl Future<Output = ()>> {
+/// Passes on SIGTERM, SIGINT and SIGHUP.
+fn pass_on_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
@@ -459,10 +455,7 @@ fn pass_on_signals(
             let event = tokio::select! {
                 _ = terminate.recv() => Event::Stop,
                 _ = interrupt.recv() => Event::Stop,
-                _ = hang_up.recv() => {
-                    leaving.cancel();
-                    Event::Leave
-                }
+                _ = hang_up.recv() => Event::Leave,
             };
             if inputs.send(event).await.is_err() {
                 return;

@@ -514,6 +514,7 @@ impl Conn {
             drone_id: 1,
             action,
             idle_as_of: None,
+            scheduled_token: None,
         }));
     }
 

@@ -72,7 +72,8 @@ pub enum Input {
     ClusterIdKept { durable: bool },
     /// The drone is to stop; the second time, at once.
     Stop,
-    /// The drone is to exit and end nothing: guards hold the deadlines until the next drone adopts them.
+    /// The drone is to exit and end nothing: guards hold the deadlines until the next drone adopts them. It first
+    /// finishes the starts that are under way.
     Leave,
 }
 

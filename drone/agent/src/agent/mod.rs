@@ -44,6 +44,7 @@ mod found;
 mod guards;
 mod interface;
 mod load;
+mod reload;
 mod session;
 mod spawns;
 #[cfg(test)]
@@ -69,6 +70,7 @@ use holdfast_api::{BackendStatus, Deadlines, LeaseConfig, StartCause, Terminatio
 use holdfast_types::planted::{Bug, planted};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use reload::PendingReload;
 use session::Listing;
 use std::collections::BTreeSet;
 use tracing::{error, info, warn};
@@ -149,6 +151,8 @@ pub struct Agent {
     delaying: Table<(String, String), BTreeSet<String>>,
     /// See [`Start::guarded`].
     guarded_at_start: BTreeSet<String>,
+    /// See [`Start::found`]. A backend with a damaged journal leaves `backends` without proof of its end.
+    found_at_start: BTreeSet<String>,
     /// When a backend's phase takes too long.
     timers: Schedule<String>,
     /// The number of backends that are not over.
@@ -166,6 +170,7 @@ pub struct Agent {
     max_ttl_ms: Option<u64>,
     cluster: Cluster,
     stopping: Option<Stopping>,
+    reload: Option<PendingReload>,
     left: bool,
     /// When to tell the controllers again that this drone is draining, in drone time, until they acknowledge.
     say_draining_at: Option<i64>,
@@ -191,6 +196,7 @@ impl Agent {
             digest: BackendsDigest::default(),
             delaying: Table::default(),
             guarded_at_start: guarded,
+            found_at_start: found.iter().cloned().collect(),
             timers: Schedule::default(),
             alive: 0,
             unread: 0,
@@ -201,6 +207,7 @@ impl Agent {
             max_ttl_ms: None,
             cluster: Cluster { known: cluster_id, ..Cluster::default() },
             stopping: None,
+            reload: None,
             left: false,
             say_draining_at: None,
             effects: Vec::new(),
@@ -218,6 +225,7 @@ impl Agent {
         self.due(now);
         self.take(input, now);
         self.poll_drains(now);
+        self.continue_reload(now);
         self.say(now);
         std::mem::take(&mut self.effects)
     }
@@ -244,11 +252,7 @@ impl Agent {
             Input::DrainingPolled { quiet } => self.drains_polled(&quiet, now),
             Input::ClusterIdKept { durable } => self.cluster_id_kept(durable, now),
             Input::Stop => self.stop(now),
-            Input::Leave => {
-                info!(backends = self.alive, "leaving the backends to their guards and the next drone");
-                self.backends.iter().for_each(|(id, _)| self.outbox.release(id, now));
-                self.left = true;
-            }
+            Input::Leave => self.begin_reload(now),
         }
     }
 
@@ -317,8 +321,15 @@ impl Agent {
     pub fn next_wake(&self) -> Option<i64> {
         let stopping = self.stopping.map(|s| s.kill_at.min(s.leave_at));
         let moving = self.cluster.moving_to.as_ref().map(|(_, until)| *until);
-        let always =
-            [self.keeper.next_wake(), self.timers.next(), stopping, self.cluster.keep_again_at, moving];
+        let reload = self.reload.as_ref().map(|reload| reload.check_at);
+        let always = [
+            self.keeper.next_wake(),
+            self.timers.next(),
+            stopping,
+            self.cluster.keep_again_at,
+            moving,
+            reload,
+        ];
         let connected =
             [self.outbox.next_wake(), self.activity.next_wake(), self.say_draining_at, self.listing_wake()];
         let connected = if self.session.is_some() { connected.into_iter().flatten().min() } else { None };
@@ -416,6 +427,7 @@ impl Agent {
             return;
         }
         info!(backends = self.alive, "stopping");
+        self.reload = None;
         // What is started from now on would be ended at once.
         self.say_draining_at = Some(now);
         let kill_at = now.saturating_add(STOP_MS_MAX);

@@ -196,7 +196,7 @@ impl Agent {
     }
 
     fn action(&mut self, message: ActionMessage, now: i64) {
-        let ActionMessage { action_id, backend_id, action, idle_as_of, .. } = message;
+        let ActionMessage { action_id, backend_id, action, idle_as_of, scheduled_token, .. } = message;
         match action {
             Action::Spawn { executable, key, static_token, incarnation } => {
                 let request = Request { executable, key, static_token, incarnation };
@@ -209,7 +209,12 @@ impl Agent {
                 debug!(backend = backend_id, "it is not ended as idle: it was used since");
                 self.acknowledge(action_id);
             }
-            Action::Terminate { kind, reason } => self.terminate(action_id, &backend_id, kind, reason, now),
+            Action::Terminate { kind, reason } => {
+                if let Some(token) = scheduled_token {
+                    self.end_unseen(&backend_id, token, reason, now);
+                }
+                self.terminate(action_id, &backend_id, kind, reason, now);
+            }
         }
     }
 

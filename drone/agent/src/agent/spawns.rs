@@ -16,6 +16,8 @@ pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
 /// Time from the first failure to make a spawn durable to the last attempt, in milliseconds. It allows one more attempt: a request
 /// may be waiting, and another drone can serve it once the failure is reported.
 const CREATE_MS_MAX: i64 = RETRY_MS;
+/// The message of a backend that was terminated before its spawn was accepted.
+const ENDED_FIRST: &str = "its end was asked for before it came";
 
 /// What a controller asks to start.
 pub(super) struct Request {
@@ -56,6 +58,10 @@ impl Agent {
             debug!(backend = id, "not taken: this drone is stopping");
             return;
         }
+        if self.reload.as_ref().is_some_and(|reload| reload.defers(key.deadlines.soft_terminate_at, now)) {
+            debug!(backend = id, "not taken: this drone is about to reload");
+            return;
+        }
         let key_name = (key.key.namespace.clone(), key.key.name.clone());
         if self.delaying.contains(&key_name) {
             debug!(backend = id, "waits for an earlier backend of its key");
@@ -89,7 +95,7 @@ impl Agent {
                 }
                 Some((reason, "its soft deadline has passed".to_owned()))
             }
-            Verdict::Ended(reason) => Some((reason, "its end was asked for before it came".to_owned())),
+            Verdict::Ended(reason) => Some((reason, ENDED_FIRST.to_owned())),
         };
         let parsed = check_name("backend_id", id)
             .and_then(|()| Ok((Executable::parse(&executable)?, RunOptions::of(&executable)?)));
@@ -131,7 +137,27 @@ impl Agent {
         backend.spawn_acks.push(action_id);
         self.add_backend(id.to_owned(), backend);
         self.alive += 1;
+        if let Some(reload) = &mut self.reload {
+            reload.add_start(id, now);
+        }
         self.effects.push(Effect::Create(spawn));
+    }
+
+    /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be sent again. The
+    /// caller knows that no state of the backend was recorded. That rules out one that ran and whose directory was removed.
+    pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
+        let has_trace = self.backends.contains(id)
+            || self.admission.has_accepted(id)
+            || self.found_at_start.contains(id)
+            || self.guarded_at_start.contains(id);
+        if has_trace || self.backends.len() >= KNOWN_MAX {
+            return;
+        }
+        // The spawn may still arrive, and must then be refused.
+        if self.admission.end_first(id, reason, self.longest_lease(), now) {
+            info!(backend = id, "not started: {ENDED_FIRST}");
+            self.refuse(id, token, (reason, ENDED_FIRST), false, now);
+        }
     }
 
     /// Reports a spawn that was not started, which frees its key. So it must never be started later: this process

@@ -459,6 +459,10 @@ pub struct ActionMessage {
     /// has seen a connection since acknowledges the action and does not carry it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_as_of: Option<i64>,
+    /// Ours: the fencing token of a backend that is to end, if no drone has reported a state of it. A drone that has no
+    /// trace of the backend reports it as terminated, which frees its key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled_token: Option<u64>,
 }
 
 /// Something that a drone must do.
@@ -574,6 +578,7 @@ mod tests {
             drone_id: 1,
             action: Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::External },
             idle_as_of: None,
+            scheduled_token: None,
         });
         assert_eq!(
             serde_json::to_value(&message).unwrap(),

@@ -168,6 +168,7 @@ impl Decisions {
             drone_id: 1,
             action,
             idle_as_of: None,
+            scheduled_token: None,
         };
         let effects = agent.step(message(MessageToDrone::Action(action)), now);
         let is_durable = effects.iter().any(|effect| matches!(effect, Effect::Create(_)));

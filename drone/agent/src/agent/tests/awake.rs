@@ -40,6 +40,7 @@ fn end_as_idle(script: &mut Script, notice: i64) -> Option<TerminationKind> {
         drone_id: 1,
         action: terminate_action(TerminationKind::Soft),
         idle_as_of: Some(notice),
+        scheduled_token: None,
     };
     script.step(message(1, MessageToDrone::Action(order))).wanted("ba").and_then(|desired| desired.end)
 }

@@ -7,9 +7,11 @@ mod guards;
 mod liveness;
 mod property;
 mod quick_starts;
+mod reloads;
 mod resume;
 mod script;
 mod scripts;
+mod unseen;
 mod work;
 mod world;
 mod world_io;
@@ -81,8 +83,19 @@ pub(super) fn action(session: u64, action_id: &str, backend: &str, action: Actio
             drone_id: 1,
             action,
             idle_as_of: None,
+            scheduled_token: None,
         }),
     )
+}
+
+/// Marks an order to terminate as a controller does that has recorded no state of the backend.
+pub(super) fn while_scheduled(mut input: Input) -> Input {
+    if let Input::Message { message, .. } = &mut input
+        && let MessageToDrone::Action(action) = &mut **message
+    {
+        action.scheduled_token = Some(7);
+    }
+    input
 }
 
 pub(super) fn address(n: u16) -> SocketAddr {

@@ -98,7 +98,9 @@ fn an_end_takes_the_held_states_with_it() {
 
 #[test]
 fn a_drone_that_leaves_sends_what_it_holds() {
-    assert_eq!(statuses(starting(None).step(Input::Leave)), [Loading, Starting]);
+    let mut script = starting(None);
+    script.observe("ba", Observation::Started).does_nothing();
+    assert_eq!(statuses(script.step(Input::Leave)), [Loading, Starting, Waiting]);
 }
 
 #[test]

@@ -409,7 +409,8 @@ impl World {
         if kind == TerminationKind::Soft && !moving {
             self.expect_drain(backend);
         }
-        self.step(action(session, &action_id, backend, terminate_action(kind)));
+        let order = action(session, &action_id, backend, terminate_action(kind));
+        self.step(if self.delivered.contains(backend) { order } else { while_scheduled(order) });
         // Invariant 7: delivered each time.
         if let Some(guard) = self.guards.get(backend).filter(|_| watched && !moving) {
             let told = guard.wanted.and_then(|desired| desired.end);

@@ -1,0 +1,95 @@
+//! Delays the exit for a reload until every start has reached its guard.
+//!
+//! The next drone can adopt only a backend that has a guard. It cannot finish a start, because the journal lacks the
+//! executable, and the controllers delete a spawn at the backend's first report. The drone serves as usual while it waits.
+
+use super::{Agent, Backend, Phase, RETRY_MS};
+use holdfast_api::BackendStatus;
+use std::collections::BTreeMap;
+use tracing::{info, warn};
+
+/// Longest wait for starts, in milliseconds. `holdfast upgrade` waits five minutes for the next drone.
+pub(super) const RELOAD_MS_MAX: i64 = 240_000;
+/// A start that takes longer than this counts as slow, in milliseconds.
+pub(super) const QUICK_START_MS: i64 = 5_000;
+/// A spawn is left to the next drone only if its soft deadline is further away than this, in milliseconds.
+const DEFERRED_LEASE_MS_MIN: i64 = 3 * QUICK_START_MS;
+
+/// A reload that waits for starts. All times are drone time.
+#[derive(Debug)]
+pub(super) struct PendingReload {
+    /// The backends that are starting, each with the time at which the wait for it began.
+    starts: BTreeMap<String, i64>,
+    /// When to exit in any case.
+    leave_at: i64,
+    /// When to check the timeouts again.
+    pub(super) check_at: i64,
+}
+
+impl PendingReload {
+    /// Whether to leave a spawn unacknowledged, so that the controllers send it again, probably to the next drone. Without
+    /// that a busy drone would always have a start to wait for. Behind a slow start no spawn is deferred.
+    pub(super) fn defers(&self, soft_terminate_at: i64, now: i64) -> bool {
+        soft_terminate_at.saturating_sub(now) > DEFERRED_LEASE_MS_MIN
+            && self.starts.values().all(|since| now - since < QUICK_START_MS)
+    }
+
+    pub(super) fn add_start(&mut self, id: &str, now: i64) {
+        self.starts.insert(id.to_owned(), now);
+    }
+}
+
+/// Whether a reload that has waited `waited_ms` for this backend must wait longer.
+fn delays_reload(backend: &Backend, waited_ms: i64) -> bool {
+    match backend.phase {
+        // The disk may hang. The spawn is not acknowledged, so the next drone gets it unless the write completes.
+        Phase::Preparing { .. } => waited_ms < QUICK_START_MS,
+        Phase::Watched => {
+            backend.latest.as_ref().is_some_and(|state| state.status() < BackendStatus::Waiting)
+        }
+        _ => false,
+    }
+}
+
+impl Agent {
+    /// Handles [`super::Input::Leave`]. A repetition does not shorten the wait, since `holdfast-renew` repeats its reloads.
+    pub(super) fn begin_reload(&mut self, now: i64) {
+        if self.reload.is_some() {
+            return;
+        }
+        let starting = self.backends.iter().filter(|(_, backend)| delays_reload(backend, 0));
+        let starts: BTreeMap<String, i64> = starting.map(|(id, _)| (id.clone(), now)).collect();
+        if !starts.is_empty() {
+            info!(starts = starts.len(), "the reload waits for backends that are starting");
+        }
+        let leave_at = if self.stopping.is_some() { now } else { now.saturating_add(RELOAD_MS_MAX) };
+        self.reload = Some(PendingReload { starts, leave_at, check_at: now });
+    }
+
+    /// Lets the drone exit once a pending reload has no start left to wait for, or has timed out.
+    pub(super) fn continue_reload(&mut self, now: i64) {
+        let Some(reload) = &mut self.reload else { return };
+        reload
+            .starts
+            .retain(|id, since| self.backends.get(id).is_some_and(|it| delays_reload(it, now - *since)));
+        if !reload.starts.is_empty() {
+            if now < reload.leave_at {
+                reload.check_at = now.saturating_add(RETRY_MS);
+                return;
+            }
+            warn!(
+                starts = reload.starts.len(),
+                "the reload has timed out: backends that are still starting are lost"
+            );
+        }
+        info!(backends = self.alive, "leaving the backends to their guards and the next drone");
+        self.backends.iter().for_each(|(id, _)| self.outbox.release(id, now));
+        self.reload = None;
+        self.left = true;
+    }
+
+    /// Whether the drone exits for a reload, and so leaves its backends running.
+    pub fn has_left(&self) -> bool {
+        self.left
+    }
+}
