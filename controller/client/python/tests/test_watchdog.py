@@ -62,6 +62,24 @@ class WatchdogTest(unittest.TestCase):
     def assert_survives(self) -> None:
         self.assertEqual((*self.child.communicate(timeout=20), self.child.returncode), ("exit handlers\n", "", 0))
 
+    def test_a_block_that_the_interpreter_closes_at_its_exit_does_not_delay_it(self) -> None:
+        self.start("""
+            def rows():
+                with client.hold("k"): yield
+            suspended = rows(); next(suspended); begin()
+        """)
+        self.assert_survives()
+
+    def test_an_interrupt_at_the_start_of_a_block_leaves_nothing_armed(self) -> None:
+        self.start("""
+            from holdfast._watchdog import WATCHDOG
+            def add_and_interrupt(block, add=WATCHDOG.add): add(block); raise KeyboardInterrupt
+            WATCHDOG.add = add_and_interrupt
+            with contextlib.suppress(KeyboardInterrupt), client.hold("k"): pass
+            begin(); time.sleep(3)
+        """)
+        self.assert_survives()
+
     @needs_glibc
     def test_a_block_that_keeps_the_gil_is_ended_at_the_hard_deadline_of_its_last_renewal(self) -> None:
         self.start('with client.hold("k"): time.sleep(2.5); begin(); keep_gil(60)')

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import sys
 import threading
 from collections.abc import Callable
 from types import TracebackType
@@ -153,7 +154,12 @@ class Lease:
         if self.why_lost is not None:
             self.close()
             raise self.loss()
-        self._begin_block()
+        try:
+            self._begin_block()
+        except BaseException:
+            # After an interrupt here, Python calls no `__exit__`.
+            self.close()
+            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
@@ -161,7 +167,7 @@ class Lease:
         self.close()
         # An exit or Ctrl-C passes.
         is_replaced = kind is None or (isinstance(error, Exception) and not isinstance(error, LeaseLost))
-        if self.why_lost is not None and is_replaced:
+        if is_replaced and self.why_lost is not None:
             raise self.loss() from error
 
     def _begin_block(self) -> None:
@@ -176,7 +182,8 @@ class Lease:
 
     def _end_block(self) -> bool:
         """The part of `close` that does not wait. Returns whether `_release_within` must follow."""
-        if not self._stop():
+        # An exiting interpreter has frozen our threads, which may hold a mutex. The key then expires.
+        if sys.is_finalizing() or not self._stop():
             return False
         if self.why_lost not in (None, Lost.NOT_HOLDER):
             # Work that the block has started may rely on the key until the hard deadline.
