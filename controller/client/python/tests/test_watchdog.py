@@ -60,7 +60,9 @@ class WatchdogTest(unittest.TestCase):
             self.assertEqual(self.child.stderr.read(), line)
 
     def assert_survives(self) -> None:
-        self.assertEqual((*self.child.communicate(timeout=20), self.child.returncode), ("exit handlers\n", "", 0))
+        # Read from the streams: `communicate` would miss the output that `readline` has buffered.
+        status = self.child.wait(20)
+        self.assertEqual((self.child.stdout.read(), self.child.stderr.read(), status), ("exit handlers\n", "", 0))
 
     def test_a_block_that_the_interpreter_closes_at_its_exit_does_not_delay_it(self) -> None:
         self.start("""
@@ -120,6 +122,43 @@ class WatchdogTest(unittest.TestCase):
             asyncio.run(main())
         """)
         self.assert_ended()
+
+    def test_executor_work_keeps_a_lost_block_open(self) -> None:
+        for body in (
+            "await asyncio.to_thread(time.sleep, 4)",
+            "loop.run_in_executor(ThreadPoolExecutor(), time.sleep, 4); await asyncio.sleep(60)",
+            "with exit_at_end(): await asyncio.to_thread(time.sleep, 4)",
+        ):
+            with self.subTest(body):
+                self.start(f"""
+                    from concurrent.futures import ThreadPoolExecutor
+                    @contextlib.contextmanager
+                    def exit_at_end():
+                        try: yield
+                        finally: sys.exit(3)
+                    async def main():
+                        loop = asyncio.get_running_loop()
+                        async with holdfast.aio.Client(sys.argv[1]).hold("k"):
+                            begin()
+                            {body}
+                    asyncio.run(main())
+                """)
+                self.assert_ended()
+
+    def test_a_lost_block_in_a_collected_generator_spares_the_process_and_its_consumer(self) -> None:
+        self.start("""
+            async def rows():
+                async with holdfast.aio.Client(sys.argv[1]).hold("k"): yield
+            async def main():
+                with contextlib.suppress(asyncio.CancelledError):
+                    async for _ in rows(): begin(); await asyncio.sleep(60)
+                # The block is open until asyncio has closed the generator, a few iterations later.
+                for _ in range(10):
+                    with contextlib.suppress(asyncio.CancelledError): await asyncio.sleep(0)
+                await asyncio.sleep(1.5)
+            asyncio.run(main())
+        """)
+        self.assert_survives()
 
     def test_a_forced_release_gives_the_grace_from_its_notice(self) -> None:
         self.refusal = refused(409, "NotHolder")

@@ -1,7 +1,7 @@
 """Cancels the body of an `async with`, and the tasks created in it, until they have ended.
 
 A single cancellation can be swallowed. A task belongs to the scopes that its context names, which it
-inherits from its creator.
+inherits from its creator. A running executor job cannot be cancelled, so its scopes only wait for it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sys
+import weakref
 from typing import Any
+
+from ._aio_executors import Job, JobTracker
 
 #: In how many consecutive iterations of the event loop the tasks are cancelled. That reaches a busy task at
 #: each phase of a `wait_for`, which takes three, and a new task before its first step.
@@ -32,8 +35,6 @@ if sys.version_info >= (3, 12):
         return task.get_context().get(_SCOPES, ())
 
 else:
-    import weakref
-
     _created_in: weakref.WeakKeyDictionary[Any, tuple[CancelScope, ...]] = weakref.WeakKeyDictionary()
 
     class _TaskFactory:
@@ -57,6 +58,12 @@ else:
         return _created_in.get(task, ())
 
 
+def _track_jobs(loop: asyncio.AbstractEventLoop) -> None:
+    if not isinstance(loop.run_in_executor, JobTracker):
+        tracker = JobTracker(loop.run_in_executor, lambda: [scope._jobs for scope in _SCOPES.get()])
+        loop.run_in_executor = tracker  # type: ignore[method-assign, assignment]
+
+
 class CancelScope:
     """The current task from now until `close`, and the tasks that it creates. Use it only on their event loop."""
 
@@ -69,9 +76,15 @@ class CancelScope:
         self._task: asyncio.Task[Any] | None = task
         self._cancelling_before = task.cancelling()
         self._cancellations = 0
-        #: Set once it is cancelled, and its body and its tasks have ended.
+        #: The tasks that enter and leave the block, which differ if another task closes a generator. They do not
+        #: count as created in the scope, whatever their context names, or `end` would wait for its own caller.
+        self._hosts = weakref.WeakSet([task])
+        #: The unfinished executor jobs. Other threads remove them.
+        self._jobs: set[Job] = set()
+        #: Set once it is cancelled, and its body, its tasks and its jobs have ended.
         self._ended = asyncio.Event()
         _track_tasks(self._loop)
+        _track_jobs(self._loop)
         _SCOPES.set((*_SCOPES.get(), self))
 
     def cancel(self) -> None:
@@ -90,11 +103,13 @@ class CancelScope:
                 task.uncancel()
 
     async def end(self, raised: BaseException | None, within_s: float) -> None:
-        """Closes the scope, cancels its tasks and waits for them. `raised` is what has ended the body.
+        """Closes the scope, cancels its tasks and waits for them and its jobs. `raised` has ended the body.
 
         It raises no cancellation. One from outside is repeated at the task's next `await`.
         """
         self.close()
+        if task := asyncio.current_task():
+            self._hosts.add(task)
         self._ended.clear()
         self.cancel()
         is_cancelled_from_outside = _has_foreign_cancellation(raised)
@@ -105,7 +120,7 @@ class CancelScope:
             except asyncio.CancelledError as error:
                 is_cancelled_from_outside |= _has_foreign_cancellation(error)
         timer.cancel()
-        if is_cancelled_from_outside and (task := asyncio.current_task()):
+        if is_cancelled_from_outside and task:
             self._loop.call_soon(self._cancel_again, task)
 
     def _cancel_again(self, task: asyncio.Task[Any]) -> None:
@@ -133,9 +148,10 @@ def _cancel_all(loop: asyncio.AbstractEventLoop, iteration: int) -> None:
         if scope._task is not None:
             scope._cancellations += scope._task.cancel(_MESSAGE)
     for task in asyncio.all_tasks(loop):
-        if owners := {scope for scope in _scopes_of(task) if scope in scopes and scope._task is not task}:
+        if owners := {scope for scope in _scopes_of(task) if scope in scopes and task not in scope._hosts}:
             task.cancel(_MESSAGE)
             busy |= owners
+    busy |= {scope for scope in scopes if scope._jobs}
     for scope in scopes - busy:
         scope._ended.set()
     scopes &= busy

@@ -27,7 +27,7 @@ from ._transport import Cancellation
 from .errors import LeaseLost
 from .types import Connection, ConnectOptions, Holder, KeyEvent, KeyList, SpawnConfig, Status
 
-#: How long a lost block waits for its tasks beyond the grace, in seconds.
+#: How long a lost block waits for its tasks and executor jobs beyond the grace, in seconds.
 TASKS_AFTER_GRACE_S = 1.0
 
 T = TypeVar("T")
@@ -357,8 +357,9 @@ class Client(AsyncManagement):
         """Holds a key while the body of `async with` runs. The arguments are those of `holdfast.Client.hold`.
 
         If the key is lost, the body and the tasks created in it are cancelled again and again until they have
-        ended, also where they await in `finally`. The block then raises `LeaseLost`. If they have not ended at
-        the hard deadline, the process is ended. A cancellation does not stop the work of `to_thread`.
+        ended, also where they await in `finally`. The block also waits for the work that they gave to `to_thread`
+        or `run_in_executor`, and then raises `LeaseLost`. If any of this still runs at the hard deadline, the
+        process is ended.
         """
         loop = asyncio.get_running_loop()
         wait = Wait(wait_s)
@@ -392,9 +393,10 @@ class Client(AsyncManagement):
                 raised = error
             finally:
                 scope.close()
-            if lease.why_lost is not None:
-                # The block stays open for its tasks, so the watchdog ends the process before this wait is over.
-                await scope.end(raised, lease._holding.grace_s + TASKS_AFTER_GRACE_S)
+                # Wait after `SystemExit` and `GeneratorExit` too: neither stops a thread. The block stays open
+                # for its tasks and jobs, so the watchdog ends the process before this wait is over.
+                if loop.is_running() and lease.why_lost is not None:
+                    await scope.end(raised, lease._holding.grace_s + TASKS_AFTER_GRACE_S)
         finally:
             if lease._end_block():
                 await _finish(lambda: lease._release_within(RELEASE_S_MAX))
