@@ -246,7 +246,7 @@ crash 1
 destroy 1
 new_machine 1
 cp "$work/machine.tar" "$work/shared/holdfast.backup" "$work/1/root/"
-restore_with "--settings machine.tar --backup holdfast.backup --accept-loss" 2 5
+restore_with "--settings machine.tar --quarantine 60s --backup holdfast.backup --accept-loss" 2 5
 key_url=$(new_key_url)
 for m in 1 2 5 6; do await_proxy "$m"; done
 check_ledger 1

@@ -21,7 +21,17 @@ pub(crate) async fn restore(cluster: &mut Cluster, file: &Path) -> Value {
     cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
     let dir = cluster.dir().join(format!("restored-{}", rand::random::<u32>())).display().to_string();
     let (file, addr) = (file.display().to_string(), cluster.peer_addr(0));
-    let restored = json(&["snapshot", "restore", &file, "--data-dir", &dir, "--advertise-peer", &addr]).await;
+    let restored = json(&[
+        "snapshot",
+        "restore",
+        &file,
+        "--quarantine=1s",
+        "--data-dir",
+        &dir,
+        "--advertise-peer",
+        &addr,
+    ])
+    .await;
     cluster.controllers[0].set_flag("--data-dir", &dir);
     cluster.restart_controller(0);
     restored
@@ -61,7 +71,16 @@ async fn a_backup_is_saved_from_any_member_checked_and_refused_when_damaged() {
     let into = dir.join("into").display().to_string();
     for (content, named) in [(flipped, "wrong checksum"), (whole[..whole.len() - 9].to_vec(), "truncated")] {
         std::fs::write(&damaged, content).unwrap();
-        let restore = ["snapshot", "restore", &damaged_name, "--data-dir", &into, "--advertise-peer", "a:1"];
+        let restore = [
+            "snapshot",
+            "restore",
+            &damaged_name,
+            "--quarantine=1s",
+            "--data-dir",
+            &into,
+            "--advertise-peer",
+            "a:1",
+        ];
         for args in [&["snapshot", "inspect", &damaged_name][..], &restore] {
             let output = holdfast(args).await;
             assert_eq!(output.status.code(), Some(1), "{}", said(&output));
@@ -82,12 +101,30 @@ async fn a_backup_is_saved_from_any_member_checked_and_refused_when_damaged() {
     assert_eq!(before.len(), after.len(), "{before:?} {after:?}");
     // The directory of a member is in use, and not empty.
     let used = dir.join("controller-1").display().to_string();
-    let args = ["snapshot", "restore", &file_name, "--data-dir", &used, "--advertise-peer", "a:1"];
+    let args = [
+        "snapshot",
+        "restore",
+        &file_name,
+        "--quarantine=1s",
+        "--data-dir",
+        &used,
+        "--advertise-peer",
+        "a:1",
+    ];
     let output = holdfast(&args).await;
     assert_eq!(output.status.code(), Some(1), "{}", said(&output));
     assert!(said(&output).contains("in use"), "{}", said(&output));
     // Wrong use has its own exit code.
-    let args = ["snapshot", "restore", &file_name, "--data-dir", &into, "--advertise-peer", "nonsense"];
+    let args = [
+        "snapshot",
+        "restore",
+        &file_name,
+        "--quarantine=1s",
+        "--data-dir",
+        &into,
+        "--advertise-peer",
+        "nonsense",
+    ];
     assert_eq!(holdfast(&args).await.status.code(), Some(2));
 }
 
@@ -145,7 +182,16 @@ async fn a_backup_is_saved_checked_and_restored_through_pipes() {
     }
 
     let addr = cluster.peer_addr(0);
-    let restore = ["snapshot", "restore", "-", "--data-dir", "new/data", "--advertise-peer", addr.as_str()];
+    let restore = [
+        "snapshot",
+        "restore",
+        "-",
+        "--quarantine=1s",
+        "--data-dir",
+        "new/data",
+        "--advertise-peer",
+        addr.as_str(),
+    ];
     let cut_off = piped_into(&dir, &restore, &backup[..backup.len() - 9]).await;
     assert_eq!(cut_off.status.code(), Some(1), "{}", said(&cut_off));
     assert!(said(&cut_off).contains("standard input: the backup is truncated"), "{}", said(&cut_off));

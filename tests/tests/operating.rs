@@ -73,7 +73,7 @@ async fn each_program_notifies_systemd_without_waiting_for_a_cluster() {
 async fn progress_is_shown_on_a_terminal_and_only_there() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let commands = "rm -rf restored && holdfast snapshot save b && \
-                    holdfast snapshot restore b --data-dir restored --advertise-peer 127.0.0.1:1";
+                    holdfast snapshot restore b --quarantine 60s --data-dir restored --advertise-peer 127.0.0.1:1";
     // `script` gives its command a terminal.
     for (program, flags, is_shown) in [("script", "-qec", true), ("sh", "-c", false)] {
         let mut shell = Command::from(for_cluster(&cluster, Path::new(program)));

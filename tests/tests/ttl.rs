@@ -104,10 +104,28 @@ async fn a_restore_waits_for_the_ceiling_and_for_what_is_left_of_an_earlier_wait
     cluster.controllers[0].kill9();
     let addr = cluster.peer_addr(0);
     let restore_into = async |dir: &str, flags: &[&str]| {
-        let args = ["--json", "snapshot", "restore", &name, "--data-dir", dir, "--advertise-peer", &addr];
+        let args = [
+            "--json",
+            "snapshot",
+            "restore",
+            &name,
+            "--quarantine=1s",
+            "--data-dir",
+            dir,
+            "--advertise-peer",
+            &addr,
+        ];
         holdfast(&[&args[..], flags].concat()).await
     };
     let [second, third] = ["second", "third"].map(|dir| cluster.dir().join(dir).display().to_string());
+    let asked =
+        holdfast(&["snapshot", "restore", &name, "--data-dir", &second, "--advertise-peer", &addr]).await;
+    assert!(
+        asked.status.code() == Some(2) && said(&asked).contains("--quarantine DURATION"),
+        "{}",
+        said(&asked)
+    );
+    assert!(!std::path::Path::new(&second).exists());
     let refused = restore_into(&second, &["--max-ttl", "59s"]).await;
     assert!(refused.status.code() == Some(2) && said(&refused).contains("max-ttl"), "{}", said(&refused));
     let short =

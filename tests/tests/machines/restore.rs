@@ -147,6 +147,9 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
     let verdict = run(&mut one.local(&rehearsal)).unwrap();
     assert!(verdict.contains("1 would come back, 0 would go back, 0 would be missing"), "{verdict}");
     assert!(verdict.contains("not counted: whatever was written after"), "{verdict}");
+    // The longest ttl may have been raised since the settings were saved.
+    assert!(run(&mut one.local(&restore)).unwrap_err().contains("--quarantine DURATION"));
+    let restore = format!("{restore} --quarantine 60s");
     assert!(run(&mut one.local(&restore)).unwrap_err().contains("--backup FILE"));
     begin(&mut one, &format!("{restore} --backup {elsewhere}/state"), &["controller", "drone"]).await;
     printed(&one, "restore", "holdfast tokens list").await;

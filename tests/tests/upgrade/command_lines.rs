@@ -89,6 +89,7 @@ async fn members_get_the_ids_that_are_chosen_and_keep_them_in_a_restore() {
             "snapshot",
             "restore",
             &backup,
+            "--quarantine=1s",
             "--data-dir",
             &dir,
             "--id",

@@ -64,8 +64,17 @@ pub(super) async fn restore(cluster: &mut Cluster, source: &Path) -> u64 {
 /// Why a restore is refused.
 async fn refusal(source: &Path, into: &Path) -> String {
     let [source, dir] = [source, into].map(|path| path.to_str().unwrap());
-    let output =
-        holdfast(&["snapshot", "restore", source, "--data-dir", dir, "--advertise-peer", "a:1"]).await;
+    let output = holdfast(&[
+        "snapshot",
+        "restore",
+        source,
+        "--quarantine=1s",
+        "--data-dir",
+        dir,
+        "--advertise-peer",
+        "a:1",
+    ])
+    .await;
     assert!(!output.status.success() && !into.exists(), "{}", said(&output));
     said(&output)
 }

@@ -21,6 +21,18 @@ pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Resu
     }
 }
 
+/// Asks for a value, and returns the line. Without a terminal it fails, and names the `flag` that gives the value.
+pub(crate) fn ask_value(question: &str, flag: &str, out: &Out) -> Result<String, CliError> {
+    let stdin = std::io::stdin();
+    if !stdin.is_terminal() {
+        return Err(CliError::Usage(format!("{question}\nPass it as {flag}.")));
+    }
+    out.note(question);
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(|error| CliError::io("reading the answer", error))?;
+    Ok(answer.trim().to_owned())
+}
+
 /// Turns the refusal of a read that looks for a risk into `None`, if there is nothing to read or the caller may not
 /// read it. Any other error must end the command, which would otherwise skip its question.
 pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {

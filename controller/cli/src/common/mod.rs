@@ -19,7 +19,7 @@ pub(crate) mod stores;
 
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};
 pub(crate) use clock::{Clock, cluster_now};
-pub(crate) use confirm::{ask_number, confirm, if_readable};
+pub(crate) use confirm::{ask_number, ask_value, confirm, if_readable};
 pub(crate) use error::{CliError, MACHINE_CONFIG};
 pub(crate) use output::{Cell, Out, fields, table};
 pub(crate) use programs::beside_this;

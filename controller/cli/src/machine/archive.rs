@@ -3,7 +3,7 @@
 
 use super::args::DirArgs;
 use super::layout::{
-    BACKUP_CA, BACKUP_ENV, DRONE_ENV, LEFT_PREFIX, Layout, RECORD, RESTORE_JOURNAL, STORE_CA,
+    BACKUP_CA, BACKUP_ENV, DRONE_ENV, LEFT_PREFIX, Layout, MAX_TTL, RECORD, RESTORE_JOURNAL, STORE_CA,
 };
 use super::record::Machine;
 use super::services::output;
@@ -122,7 +122,10 @@ pub(crate) async fn unpack_elsewhere(
 pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -> Result<(), CliError> {
     let (root, settings) = paths(layout);
     let record = format!("--exclude={settings}/{RECORD}");
-    let unpacked = tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record]).await;
+    // The longest ttl may have been raised since the settings were saved.
+    let max_ttl = format!("--exclude={settings}/{MAX_TTL}");
+    let unpacked =
+        tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record, &max_ttl]).await;
     unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
     File::open(&layout.settings)
         .and_then(|dir| Ok(nix::unistd::syncfs(&dir)?))

@@ -95,8 +95,8 @@ shows the index and the checksums.")]
         /// The correct checksum
         value: String,
     },
-    /// Grant and renew keys again in a cluster that has stopped because another was restored in its place
-    #[command(after_help = "First stop the restored cluster and its backends, or a key can run in both.")]
+    /// Grant and renew keys again in a cluster that has stopped because another goes on in its place after a restore
+    #[command(after_help = "First stop the other cluster and its backends, or a key can run in both.")]
     Resume,
     /// Show the format level, or raise it once every controller runs a version that supports the new one
     #[command(after_help = "\

@@ -80,10 +80,8 @@ pub(crate) async fn run(
         ClusterCommand::MaxTtl { max_ttl_ms } => {
             let updated = client.raise_max_ttl(max_ttl_ms).await?;
             let text = format!(
-                "the longest ttl is {}\nSave a new backup now. A restore of an earlier one needs --quarantine {}s, \
-                 which is the default on controllers' machines that have joined.",
-                duration(max_ttl_ms),
-                max_ttl_ms.div_ceil(1_000)
+                "the longest ttl is {}\nNote it down, since a restore may ask for it.",
+                duration(max_ttl_ms)
             );
             out.result(&DrainResult { updated, remaining: None }, &text)
         }

@@ -44,8 +44,8 @@ pub(crate) struct RestoreArgs {
     /// How long to wait for the other machines
     #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
     pub(super) wait_timeout_ms: u64,
-    /// How long to refuse acquisitions; needed if the longest ttl was raised after both the backup and the
-    /// settings were saved
+    /// The old cluster's longest ttl at its end, for which no key is acquired; asked for unless this machine was one
+    /// of its controllers
     #[arg(long, value_name = "DURATION")]
     pub(super) quarantine: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one

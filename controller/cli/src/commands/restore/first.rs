@@ -69,6 +69,8 @@ async fn begin(
         vec!["A restore makes a new cluster: all backends end, and all key URLs become invalid.".to_owned()];
     risks.extend(risk_of(&off));
     confirm_risk(here, args, &risks.join("\n"))?;
+    let data_dir = layout.data.join(CONTROLLER_DATA);
+    let quarantine = snapshot::longest_ttl(args.quarantine.as_deref(), &data_dir, &here.out)?;
     let restore = async {
         here.stop_controller().await?;
         let state = match given {
@@ -92,10 +94,10 @@ async fn begin(
         here.set_controller_aside()?;
         let flags = snapshot::RestoreArgs {
             file: state.file.clone(),
-            data_dir: layout.data.join(CONTROLLER_DATA),
+            data_dir,
             advertise_peer: Some(machine.peer_addr()),
             above_token: args.above_token,
-            quarantine: args.quarantine.clone(),
+            quarantine: Some(quarantine),
             keep_admin_tokens: true,
             ..snapshot::RestoreArgs::default()
         };

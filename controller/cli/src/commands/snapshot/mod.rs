@@ -8,7 +8,7 @@ pub(crate) mod fetch;
 mod retention;
 
 use crate::common::format::{duration, time};
-use crate::common::{CliError, Out, beside_this, fields, interrupt, progress};
+use crate::common::{CliError, Out, ask_value, beside_this, fields, interrupt, progress};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
@@ -17,6 +17,7 @@ use crate::machine::services::end_with_parent;
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
 use holdfast_api::alarms::AlarmTime;
+use holdfast_api::lease::parse_duration_ms;
 use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
 use holdfast_settings::{checked, number};
@@ -87,7 +88,7 @@ With --auth tokens, provide a file with the new cluster's first access token: ol
 
 Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
-      --bootstrap-token-file /etc/holdfast/bootstrap-token
+      --quarantine 60s --bootstrap-token-file /etc/holdfast/bootstrap-token
 
 {RESTORES}"))]
 pub(crate) struct RestoreArgs {
@@ -108,8 +109,8 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// How long to refuse acquisitions after startup; needed if the longest ttl was raised after the backup.
-    /// On a controller's machine that has joined, by default the longest ttl that it has known
+    /// The old cluster's longest ttl at its end, for which no key is acquired after startup. A controller's machine that
+    /// has joined knows it; elsewhere the command asks
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -330,7 +331,25 @@ fn shown(summary: &Summary) -> String {
     ])
 }
 
-async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+/// The value of `--quarantine`: the `given` one, the one that this machine has noted, or the operator's answer.
+///
+/// A backup cannot know whether the longest ttl was raised later, so its own value is only a lower bound.
+pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Result<String, CliError> {
+    if let Some(known) = given.map(str::to_owned).or_else(|| known_max_ttl(data_dir)) {
+        return Ok(known);
+    }
+    let question = "What was the old cluster's longest ttl at its end? No key is acquired for that long, since a holder may \
+                    still run. It is 60s unless you chose another at `init`, or raised it with `holdfast cluster max-ttl`.";
+    let answer = ask_value(question, "--quarantine DURATION", out)?;
+    parse_duration_ms("the longest ttl", &answer).map_err(|error| CliError::Usage(error.to_string()))?;
+    Ok(answer)
+}
+
+async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    // A directory has format 0, whose lease could not change.
+    if !args.file.is_dir() {
+        args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
+    }
     let printed = make_data_dir(args, out.json.then_some("--json").as_slice()).await?;
     out.bytes(&printed)?;
     if String::from_utf8_lossy(&printed).contains("holdfast files take-over") {
@@ -366,7 +385,7 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str]) -> Result<V
         ("--id", args.id),
         ("--initial-cluster", args.initial_cluster),
         ("--above-token", args.above_token.map(|token| token.to_string())),
-        ("--quarantine", args.quarantine.or_else(|| known_max_ttl(&args.data_dir))),
+        ("--quarantine", args.quarantine),
         ("--lease", args.lease),
         ("--max-ttl", args.max_ttl),
     ] {
