@@ -327,7 +327,10 @@ async fn an_operator_resumes_a_superseded_cluster() {
     }
     let request = json!({"key": {"name": "k"}, "spawn_config": process()});
     let (status, answer) = server.post("/ctrl/connect", &request).await;
-    assert!(status.as_u16() == 503 && answer.to_string().contains("cluster new was restored"), "{answer}");
+    assert!(
+        status.as_u16() == 503 && answer.to_string().contains("cluster new goes on in its place"),
+        "{answer}"
+    );
     let (_, health) = server.get("/ctrl/health").await;
     assert_eq!(health["problems"][0]["kind"], "superseded", "{health}");
     for updated in [true, false] {

@@ -12,7 +12,7 @@ use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
 use crate::transport::wire::{ProposeRefusal, ReadIndexReply, Reply, Request};
 use bytes::Bytes;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_tables::codec::decode;
 use holdfast_types::backoff::Backoff;
@@ -61,16 +61,18 @@ impl LeaderSearch {
 /// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
-    if !command.acquires() {
-        return None;
-    }
+    command.acquires().then(|| refused(replica, refusal))
+}
+
+/// The answer to a proposal that this replica has refused without sending it.
+pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
     let applied = *replica.applied.borrow();
-    Some(Answer {
+    Answer {
         outcome: Outcome::Refused(refusal),
         replayed: false,
         index: applied.index,
         cluster_time_ms: applied.cluster_time_ms,
-    })
+    }
 }
 
 /// Why there is no use in waiting for a leader with a proposal: this replica leads, must not, and no one has taken over in

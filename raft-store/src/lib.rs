@@ -169,7 +169,7 @@ pub mod simulated {
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
     pub use crate::system::disk_fitness::{DiskSample, Judge as DiskJudge, Waits as DiskWaits};
-    pub use crate::tasks::leader_duties::{due_ends, due_tick};
+    pub use crate::tasks::leader_duties::{TICK_AFTER_MS, due_ends};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::early_election::{Follower, run as elect_early};

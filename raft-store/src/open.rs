@@ -109,7 +109,7 @@ impl Store {
         // They read the state, which the raft thread must not.
         replica.life.tasks.spawn(leader_duties::run(replica.clone()));
         replica.life.tasks.spawn(compare::run(replica.clone()));
-        replica.life.tasks.spawn(successors::run(replica.clone()));
+        replica.life.tasks.spawn(successors::run(replica.clone(), in_flight.clone()));
         // Beside the readers, so that a group costs one wakeup from another thread, not one for each read.
         let (reads, read_groups) = read_queue();
         replica.life.tasks.spawn(confirm_read_groups(replica.clone(), read_groups));

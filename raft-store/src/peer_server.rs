@@ -121,7 +121,7 @@ impl PeerServer {
             Err(refusal) => {
                 let mut response = Greeting::new(OpeningReply::Refused(refusal.clone()));
                 if hello.cluster_id != endpoint.me.cluster_id {
-                    endpoint.other_clusters.refuse(hello, &mut response);
+                    endpoint.other_clusters.refuse(hello, &greeting.extensions, &mut response);
                 }
                 reply(&mut frames, response).await?;
                 return Err(io::Error::other(refusal));

@@ -13,8 +13,9 @@ use crate::system::raft_thread::RaftThread;
 use crate::transport::client::connect;
 use crate::transport::wire::{Mode, ProposeRefusal, Reply, Request};
 use futures::future::BoxFuture;
-use holdfast_state::entry::Wakeup;
+use holdfast_state::entry::{Refusal, Wakeup};
 use holdfast_state::log::Proposal;
+use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_tables::{StateError, View};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -50,6 +51,14 @@ impl Store {
             return Err(ProposeError::TooLarge(bytes.len(), PROPOSAL_BYTES_MAX));
         }
         let replica = &*self.replica;
+        let level = proposal.command.level();
+        if level > replica.endpoint.membership.format_level().max(FORMAT_LEVEL_MIN) {
+            // This replica may not have applied the raise yet.
+            let point = Box::pin(self.linearizable(deadline)).await.map_err(|_| ProposeError::NoLeader)?;
+            if !point.view.format_level().is_ok_and(|in_force| level <= in_force) {
+                return Ok(forwarding::refused(replica, Refusal::LevelTooLow));
+            }
+        }
         // Held also while it waits for a leader.
         let admitted =
             self.in_flight.enter(Lane::of(&proposal.command), bytes.len()).ok_or(ProposeError::Overloaded)?;

@@ -19,4 +19,5 @@ mod format_level;
 mod hand_over;
 mod reads;
 mod snapshots;
+mod successors;
 mod tls;

@@ -198,20 +198,6 @@ async fn certificates_are_replaced_under_load_and_new_members_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_leader_that_a_restore_could_stop_keeps_writing() {
-    let mut secure = Secure::plan(3);
-    let cluster = &mut secure.cluster;
-    cluster.form().await;
-    let store = cluster.store(cluster.leader().await);
-    let before = store.status().applied;
-    // The ticks that lead to a checksum come only after ten seconds.
-    let began = Instant::now();
-    common::eventually(|| store.status().applied, |applied| *applied >= before + 3).await;
-    assert!(began.elapsed() < Duration::from_secs(9));
-    cluster.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_was_left_without_a_quorum_records_the_outage() {
     let mut secure = Secure::plan(3);
     let cluster = &mut secure.cluster;

@@ -79,7 +79,7 @@ fn why_free<R: ReadState>(
         return Ok("suspended until `holdfast keys allow-renewal`".to_owned());
     }
     if let Some(by) = view.successors()?.superseded_by {
-        return Ok(format!("frozen, because cluster {by} was restored in place of this one"));
+        return Ok(format!("frozen, because cluster {by} goes on in place of this one"));
     }
     if are_frozen(view, now_ms)? {
         return Ok(match view.quarantine_left_ms(now_ms)? {

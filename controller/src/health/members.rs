@@ -28,7 +28,7 @@ impl Members {
             None => self.without_leader(),
         };
         problems.extend(self.views().find_map(|view| disagreement(&view.checksum_agreement)));
-        problems.extend(self.own.superseded_by.as_deref().map(superseded));
+        problems.extend(self.own.superseded_by.as_deref().map(|by| self.superseded(by)));
         problems.extend(self.other_clusters());
         for member in &self.own.members {
             if let Some(mut problem) = self.problem(member) {
@@ -62,6 +62,22 @@ impl Members {
         self.views().any(|view| reaches(view, id))
     }
 
+    /// Explains why cluster `by` goes on, and this one does not.
+    fn superseded(&self, by: &str) -> Finding {
+        let is_parent = self.own.restored_from.as_ref().is_some_and(|from| from.cluster_id == by);
+        let mut others = self.views().flat_map(|view| &view.other_clusters);
+        let why = if is_parent || others.any(|other| other.cluster_id == by && !other.is_successor) {
+            format!("it is a restore, and the old cluster {by} goes on")
+        } else {
+            format!("cluster {by} was restored while it had no leader")
+        };
+        Finding::of(Kind::Superseded, format!("this cluster grants and renews no key, because {why}")).with_advice(
+            "on each machine that is still in this cluster, run `holdfast leave --force`, and then the \
+             `holdfast join` command that `holdfast join-tokens create` prints in the other one. To keep this \
+             cluster instead, stop the other's controllers and backends, then run `holdfast cluster resume`",
+        )
+    }
+
     /// Names each cluster that a restore has left running beside this one.
     fn other_clusters(&self) -> Vec<Finding> {
         // A machine that has just joined this cluster no longer runs its old controller.
@@ -81,14 +97,18 @@ impl Members {
                     if self.own.superseded_by.is_some() {
                         "leave that machine as it is, unless you keep this cluster"
                     } else {
-                        "a key can run in both, so stop the controllers of one of them"
+                        "this cluster goes on, so stop the restored one, and replace the member at that address"
                     },
                 )
             } else {
                 (
                     format!("controllers of the old cluster {id} run beside this restored one, at {at}"),
-                    "a key can run in both, so run `holdfast leave --force` on their machines. To add those \
-                     again, run the `holdfast join` command that `holdfast join-tokens create` prints here",
+                    if self.own.superseded_by.is_some() {
+                        "leave their machines as they are, unless you keep this cluster"
+                    } else {
+                        "run `holdfast leave --force` on their machines. To add those again, run the `holdfast join` \
+                         command that `holdfast join-tokens create` prints here"
+                    },
                 )
             };
             Finding::of(Kind::OtherCluster, message).with_advice(advice)
@@ -200,18 +220,6 @@ fn reaches(from: &ClusterInfo, id: u64) -> bool {
 fn named(ids: &[u64]) -> String {
     let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
     format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
-}
-
-fn superseded(by: &str) -> Finding {
-    let message = format!(
-        "this cluster grants and renews no key, because cluster {by} was restored while it had no leader"
-    );
-    Finding::of(Kind::Superseded, message).with_advice(
-        "on each machine that is still in this cluster, run `holdfast leave --force`, and then the \
-         `holdfast join` command that `holdfast join-tokens create` prints in the restored one. To keep this \
-         cluster instead, stop the restored controllers and their backends, then run \
-         `holdfast cluster resume`",
-    )
 }
 
 /// What to do if the controllers' states differ.
@@ -331,6 +339,9 @@ mod tests {
         assert!(said(&all).starts_with("cluster x was restored in place of this one, and runs at a:1"));
         all.own.superseded_by = Some("x".to_owned());
         assert!(said(&all).lines().next().unwrap().ends_with("`holdfast cluster resume`"));
+        assert!(said(&all).contains("because cluster x was restored while it had no leader"));
+        all.own.other_clusters = vec![other("https://d", false)];
+        assert!(said(&all).contains("because it is a restore, and the old cluster x goes on"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub enum KeyRefusal {
     ChecksumsDiffer {
         index: u64,
     },
-    /// This cluster was restored in the place of ours.
+    /// After a restore, that cluster goes on in place of this one.
     Superseded {
         by: String,
     },

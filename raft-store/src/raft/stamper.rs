@@ -2,8 +2,9 @@
 
 use crate::system::boot_clock::boot_ms;
 use holdfast_tables::clock::{ClusterClock, Stamp};
-use holdfast_tables::{Outage, QuorumGap};
+use holdfast_tables::{OUTAGE_MS_MIN, Outage, QuorumGap};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A new leader adds at most this much of the time since the last entry to cluster time. That covers an
@@ -32,6 +33,8 @@ pub struct Stamper {
     pub last_applied_ms: AtomicU64,
     /// Boot time at which this node last heard of a leader or led a quorum; 0 if never since its start.
     pub leader_heard_boot_ms: AtomicU64,
+    /// The boot times of the last long silence that a leader's message has ended.
+    silence: Mutex<Option<Range<u64>>>,
     /// The last term that this node led, and how long it had heard of no leader when that term began.
     outage: Mutex<Option<(u64, Option<u64>)>>,
     quorum: Mutex<Option<LedQuorum>>,
@@ -53,6 +56,7 @@ impl Stamper {
             logged_boot_ms: AtomicU64::default(),
             last_applied_ms: AtomicU64::default(),
             leader_heard_boot_ms: AtomicU64::default(),
+            silence: Mutex::default(),
             outage: Mutex::default(),
             quorum: Mutex::default(),
         }
@@ -106,8 +110,14 @@ impl Stamper {
 
     /// The cluster time at which `term` began, and what [`Self::term_began`] has measured. `None` unless this
     /// node has stamped an entry in that term, and in no later one.
+    ///
+    /// When a partition heals, the old leader's delayed messages arrive just before the election. So a silence that
+    /// has only just ended still counts. The caller checks it against the time of the last entry.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
+        let now_ms = (self.boot_ms)();
+        let recent = self.silence.lock().clone().filter(|it| now_ms.saturating_sub(it.end) < OUTAGE_MS_MIN);
+        let leaderless_ms = leaderless_ms.max(recent.map(|it| now_ms.saturating_sub(it.start)));
         Some((self.clock.lock().base_ms(term)?, leaderless_ms))
     }
 
@@ -136,7 +146,12 @@ impl Stamper {
     /// Call it after a message of another node that leads.
     pub fn heard_of_leader(&self) {
         *self.quorum.lock() = None;
-        self.leader_heard_boot_ms.store((self.boot_ms)(), Ordering::Release);
+        let now_ms = (self.boot_ms)();
+        let before_ms = self.leader_heard_boot_ms.swap(now_ms, Ordering::AcqRel);
+        // A node that has heard of no leader since its start cannot tell when the silence began.
+        if before_ms == 0 || now_ms.saturating_sub(before_ms) >= OUTAGE_MS_MIN {
+            *self.silence.lock() = Some(before_ms..now_ms);
+        }
     }
 }
 
@@ -177,6 +192,20 @@ mod tests {
         assert_eq!(led(6, 90_000).map(|it| (it.from_wall_ms, it.to_wall_ms)), Some((943_000, 989_000)));
         stamper.heard_of_leader();
         assert_eq!(led(8, 140_000), None);
+    }
+
+    #[test]
+    fn a_delayed_message_of_the_old_leader_does_not_hide_an_outage() {
+        for (elected_ms, leaderless_ms) in [(62_000, 61_000), (75_000, 14_000)] {
+            let stamper = Stamper::with_clock(|| BOOT_MS.get());
+            for boot_ms in [1_000, 61_000] {
+                BOOT_MS.set(boot_ms);
+                stamper.heard_of_leader();
+            }
+            BOOT_MS.set(elected_ms);
+            stamper.stamp(2, 0);
+            assert_eq!(stamper.term_start(2).unwrap().1, Some(leaderless_ms));
+        }
     }
 
     #[test]

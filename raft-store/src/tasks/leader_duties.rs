@@ -1,9 +1,8 @@
-//! What the leader does by itself: it forms a new cluster, keeps cluster time moving while keys are held, sweeps, and
+//! What the leader does by itself: it forms a new cluster, keeps cluster time moving, sweeps, and
 //! ends backends whose time is over.
 
-use super::successors::can_be_superseded;
 use crate::migration::{due_raise, old_level};
-use crate::replica::Replica;
+use crate::replica::{Replica, leads_with_quorum};
 use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::transport::wire::ProposeRefusal;
 use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
@@ -19,9 +18,9 @@ use std::time::Duration;
 
 /// How often the leader checks whether something is due.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// A leader proposes a tick when no entry was applied for this long, if keys are held or a restore can
-/// supersede the cluster. `QUIET_MS_MAX` of the records of successors relies on it.
-const TICK_AFTER_MS: u64 = 1_000;
+/// A leader proposes a tick when no entry was applied for this long. `QUIET_MS_MAX` of the records of successors
+/// relies on it.
+pub const TICK_AFTER_MS: u64 = 1_000;
 /// When no entry was applied for this long, the leader proposes ticks up to the next index at which checksums are published,
 /// so that what was written last is compared too.
 const COMPARE_AFTER_MS: u64 = 10_000;
@@ -114,11 +113,13 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         };
         return Ok(());
     }
-    let quiet_ms = boot_ms().saturating_sub(last_applied.1);
+    // Entries of a leader that is cut off could reach the next leader, and hide the outage from it.
+    if !leads_with_quorum(&replica.metrics(), &replica.election) {
+        return Ok(());
+    }
     // After a restart only the log tells when there was a leader, so idle time would count as an outage.
-    let idle_tick = (quiet_ms >= TICK_AFTER_MS && can_be_superseded(replica)).then_some(Command::Tick);
-    if let Some(tick) = due_tick(&view, quiet_ms)?.or(idle_tick) {
-        propose(replica, tick, None).await;
+    if boot_ms().saturating_sub(last_applied.1) >= TICK_AFTER_MS {
+        propose(replica, Command::Tick, None).await;
     }
     let quiet = boot_ms().saturating_sub(last_applied.1) >= COMPARE_AFTER_MS;
     let awaited = replica.checksums.is_awaited_beyond(applied - applied % CHECKSUM_EVERY);
@@ -181,12 +182,6 @@ async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>)
         let _ = replica.raft.trigger().snapshot().await;
     }
     Ok(())
-}
-
-/// The tick that keeps cluster time moving while keys are held, if no entry was applied for `quiet_ms`. Shared with the
-/// simulation, as the next one.
-pub fn due_tick<R: ReadState>(view: &View<R>, quiet_ms: u64) -> Result<Option<Command>, StateError> {
-    Ok((quiet_ms >= TICK_AFTER_MS && view.progress()?.keys_held > 0).then_some(Command::Tick))
 }
 
 /// The end of backends that have reached a limit or whose drone's drain is due. Which backends those are is decided when the

@@ -1,11 +1,14 @@
-//! Gathers the facts by which the state machine decides whether a restore has superseded this cluster
-//! ([`holdfast_tables::SuccessorsRecord`]), and keeps this cluster's own origin current for others.
+//! Gathers the facts by which the state machine decides whether this cluster or its restore goes on
+//! ([`holdfast_tables::SuccessorsRecord`]), and passes the decision between the two.
 
+use crate::forwarding::{LeaderSearch, propose_at};
+use crate::in_flight::InFlight;
+use crate::raft::lanes::Lane;
 use crate::replica::Replica;
 use crate::system::boot_clock::wall_ms;
 use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::log::{Command, Proposal};
-use holdfast_tables::codec::FORMAT_LEVEL_MIN;
+use holdfast_tables::codec::FORMAT_LEVEL_YIELDS;
 use holdfast_tables::{Outage, ReadState, StateError, TermStart, View};
 use holdfast_types::time::ClusterTime;
 use std::sync::Arc;
@@ -15,18 +18,13 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Deadline of each proposal; what is still due is proposed again.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Whether a restore can stop this cluster. Without TLS, whoever gets a voter's address could do that.
-pub fn can_be_superseded(replica: &Replica) -> bool {
-    let endpoint = &replica.endpoint;
-    endpoint.tls.is_some() && endpoint.membership.format_level() >= FORMAT_LEVEL_MIN
-}
-
 /// Runs until the replica stops.
-pub async fn run(replica: Arc<Replica>) {
+pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     let watch = async {
         let mut examined_term = None;
         loop {
-            if let Err(error) = poll(&replica, &mut examined_term).await {
+            let yielded = yield_if_told(&replica, &in_flight).await;
+            if let Err(error) = yielded.and(poll(&replica, &mut examined_term).await) {
                 replica.life.fail(error.to_string());
                 return;
             }
@@ -34,6 +32,24 @@ pub async fn run(replica: Arc<Replica>) {
         }
     };
     replica.life.cancel.run_until_cancelled(watch).await;
+}
+
+/// Stops this restored cluster if the old one has said so. The member that is told need not be the leader.
+async fn yield_if_told(replica: &Replica, in_flight: &InFlight) -> Result<(), StateError> {
+    let Some(cluster_id) = replica.endpoint.other_clusters.take_order_to_yield() else { return Ok(()) };
+    let view = View(replica.storage.state.clone());
+    if view.successors()?.superseded_by.is_some() || view.format_level()? < FORMAT_LEVEL_YIELDS {
+        return Ok(());
+    }
+    let command = Command::Successor(SuccessorCommand::YieldTo { cluster_id });
+    let lane = Lane::of(&command);
+    let bytes = replica.encode(&Proposal { command, idempotency: None });
+    let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
+    if let Some((leader, admitted)) = leader.zip(in_flight.enter(lane, bytes.len())) {
+        // After a failure, the old cluster's next dial repeats the order.
+        let _ = propose_at(replica, leader, &bytes, &admitted, PROPOSE_DEADLINE).await;
+    }
+    Ok(())
 }
 
 /// `examined_term` is the last term that this replica has led, once any outage before it is recorded.
@@ -45,12 +61,13 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
     let live_ms = replica.stamper.now_ms(term);
     let now_ms = live_ms.unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
     let own = view.restored()?.and_then(|it| it.origin(&replica.naming.cluster_id, now_ms));
-    endpoint.other_clusters.set_own(own);
+    endpoint.other_clusters.set_own(own.map(|origin| origin.aged_by(wall_ms())));
+    endpoint.other_clusters.set_outlasted(view.successors()?.outlasted());
     if !replica.leads(&metrics) || !replica.disk.may_lead() {
         return Ok(());
     }
-    if !can_be_superseded(replica) {
-        // The leader before this term wrote no ticks while idle, so its last entry dates no outage.
+    if replica.awaits_raise().is_some() {
+        // An older release wrote no ticks while idle, so its last entry dates no outage.
         *examined_term = Some(term);
         return Ok(());
     }
@@ -78,9 +95,8 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         }
         return Ok(());
     }
-    for (member, successor) in endpoint.other_clusters.successors() {
-        let is_voter = metrics.membership_config.membership().voter_ids().any(|id| id == member);
-        if is_voter && !view.successors()?.judged.contains(&successor.cluster_id) {
+    for successor in endpoint.other_clusters.successors() {
+        if !view.successors()?.judged.contains(&successor.cluster_id) {
             // One at a time, since the ages of the others would be stale after the wait.
             let judge = SuccessorCommand::Judge { successor, wall_ms: wall_ms() };
             propose(replica, Command::Successor(judge)).await;

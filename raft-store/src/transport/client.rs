@@ -85,7 +85,8 @@ async fn dial_with(
     let addr = &node.peer_addr;
     let dial = endpoint.contacts.begin_dial();
     within_time(addr, async {
-        let hello = endpoint.greeting(Opening::Hello(endpoint.hello(target, node, mode)));
+        let mut hello = endpoint.greeting(Opening::Hello(endpoint.hello(target, node, mode)));
+        endpoint.other_clusters.tell(target, &mut hello);
         let names = certificates::names(&endpoint.me.cluster_id, target, [addr.as_str()]);
         let opened = open_member((addr, hints), node.identity, endpoint.tls.as_ref(), &names, &hello).await;
         let opened = opened.map_err(|error| {

@@ -2,6 +2,7 @@
 //!
 //! The old cluster keeps dialling its member whose address the restored one has taken. That tells the
 //! restored cluster of the old one, and the refusal carries a [`RestoreOrigin`], which tells the old cluster.
+//! If the old cluster decides to go on, its next hellos tell the restored one to yield.
 
 use super::wire::{Greeting, Hello};
 use crate::api::OtherCluster;
@@ -14,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// Number of the greeting's extension with the origin.
 const RESTORE_ORIGIN: u16 = 3;
+/// Number of the greeting's extension with the id of the restored cluster that must yield.
+const MUST_YIELD: u16 = 4;
 /// A controller that runs dials a silent member every second, and a dial takes up to 2.5 s.
 const FORGET_AFTER: Duration = Duration::from_secs(8);
 /// Longer ids and URLs are ignored.
@@ -35,6 +38,10 @@ pub struct OtherClusters {
     callers: Mutex<BTreeMap<(String, String), Instant>>,
     /// By member id.
     responders: Mutex<BTreeMap<u64, Responder>>,
+    /// See [`holdfast_tables::SuccessorsRecord::outlasted`].
+    outlasted: Mutex<Vec<String>>,
+    /// The cluster that has told this one to yield since the last [`Self::take_order_to_yield`].
+    told_by: Mutex<Option<String>>,
 }
 
 impl OtherClusters {
@@ -42,15 +49,37 @@ impl OtherClusters {
         *self.own.lock() = origin;
     }
 
+    pub fn set_outlasted(&self, cluster_ids: &[String]) {
+        cluster_ids.clone_into(&mut self.outlasted.lock());
+    }
+
+    /// Adds the order to yield to a hello, if a successor that must yield has responded at this member's address.
+    pub fn tell<T>(&self, member: u64, hello: &mut Greeting<T>) {
+        let responder = self.responders.lock().get(&member).map(|it| it.origin.cluster_id.clone());
+        if let Some(id) = responder.filter(|id| self.outlasted.lock().contains(id)) {
+            hello.extensions.push((MUST_YIELD, id.into_bytes()));
+        }
+    }
+
+    /// Returns the cluster that has told this one to yield, and forgets it. The order is repeated with every dial.
+    pub fn take_order_to_yield(&self) -> Option<String> {
+        self.told_by.lock().take()
+    }
+
     /// If this cluster was restored, records the hello of another cluster and adds the origin to its refusal.
-    pub fn refuse<T>(&self, hello: &Hello, refusal: &mut Greeting<T>) {
+    pub fn refuse<T>(&self, hello: &Hello, extensions: &[(u16, Vec<u8>)], refusal: &mut Greeting<T>) {
         let Some(own) = self.own.lock().clone() else { return };
         refusal.extensions.push((RESTORE_ORIGIN, encode(&own)));
+        if hello.cluster_id.len().max(hello.url.len()) > TEXT_BYTES_MAX {
+            return;
+        }
+        if extensions.iter().any(|(number, id)| *number == MUST_YIELD && *id == own.cluster_id.as_bytes()) {
+            *self.told_by.lock() = Some(hello.cluster_id.clone());
+        }
         let caller = (hello.cluster_id.clone(), hello.url.clone());
         let mut callers = self.callers.lock();
         callers.retain(|_, seen| seen.elapsed() < FORGET_AFTER);
-        let has_room = callers.len() < MEMBERS_MAX || callers.contains_key(&caller);
-        if has_room && hello.cluster_id.len().max(hello.url.len()) <= TEXT_BYTES_MAX {
+        if callers.len() < MEMBERS_MAX || callers.contains_key(&caller) {
             callers.insert(caller, Instant::now());
         }
     }
@@ -71,11 +100,11 @@ impl OtherClusters {
         }
     }
 
-    /// The successors that have responded lately, each with the member whose address it has.
-    pub fn successors(&self) -> Vec<(u64, RestoreOrigin)> {
-        let aged = |(member, Responder { mut origin, seen, .. }): (u64, Responder)| {
+    /// The successors that have responded lately.
+    pub fn successors(&self) -> Vec<RestoreOrigin> {
+        let aged = |Responder { mut origin, seen, .. }: Responder| {
             origin.ran_ms = origin.ran_ms.saturating_add(seen.elapsed().as_millis() as u64);
-            (member, origin)
+            origin
         };
         self.recent_responders().map(aged).collect()
     }
@@ -89,7 +118,7 @@ impl OtherClusters {
             address,
             is_successor: false,
         });
-        let responders = self.recent_responders().map(|(_, responder)| OtherCluster {
+        let responders = self.recent_responders().map(|responder| OtherCluster {
             cluster_id: responder.origin.cluster_id,
             address: responder.peer_addr,
             is_successor: true,
@@ -97,9 +126,9 @@ impl OtherClusters {
         callers.chain(responders).collect()
     }
 
-    fn recent_responders(&self) -> impl Iterator<Item = (u64, Responder)> {
+    fn recent_responders(&self) -> impl Iterator<Item = Responder> {
         let responders = self.responders.lock().clone();
-        responders.into_iter().filter(|(_, responder)| responder.seen.elapsed() < FORGET_AFTER)
+        responders.into_values().filter(|responder| responder.seen.elapsed() < FORGET_AFTER)
     }
 }
 
@@ -132,8 +161,9 @@ mod tests {
             url: "https://b".to_owned(),
             mode: Mode::Rpc,
         };
-        let mut refusal = Greeting::new(());
-        responder.refuse(&hello, &mut refusal);
+        let (mut greeting, mut refusal) = (Greeting::new(()), Greeting::new(()));
+        caller.tell(1, &mut greeting);
+        responder.refuse(&hello, &greeting.extensions, &mut refusal);
         caller.learn(cluster_id, 1, "a:1", &refusal);
     }
 
@@ -152,6 +182,21 @@ mod tests {
         old.responders.lock().values_mut().for_each(|responder| responder.seen -= FORGET_AFTER);
         new.callers.lock().values_mut().for_each(|seen| *seen -= FORGET_AFTER);
         assert!(old.recent().is_empty() && old.successors().is_empty() && new.recent().is_empty());
+    }
+
+    #[test]
+    fn only_the_restore_that_was_judged_is_told_to_yield() {
+        let old = OtherClusters::default();
+        let (new, newer) = (restored("new", "old", 7), restored("newer", "old", 8));
+        dial(&old, "old", &new);
+        dial(&old, "old", &new);
+        assert_eq!(new.take_order_to_yield(), None);
+        old.set_outlasted(&["new".to_owned()]);
+        dial(&old, "old", &new);
+        assert_eq!([new.take_order_to_yield(), new.take_order_to_yield()], [Some("old".to_owned()), None]);
+        // It has taken the address since the last dial.
+        dial(&old, "old", &newer);
+        assert_eq!(newer.take_order_to_yield(), None);
     }
 
     #[test]

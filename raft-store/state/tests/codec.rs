@@ -894,6 +894,8 @@ fn successors(out: &mut String) {
     ] {
         line_at(out, "proposal", name, &plain(Command::Successor(command)), 6);
     }
+    let order = SuccessorCommand::YieldTo { cluster_id: text("old") };
+    line_at(out, "proposal", "yield_to", &plain(Command::Successor(order)), 7);
     let record = SuccessorsRecord {
         outages: vec![outage],
         judged: vec![text("new")],

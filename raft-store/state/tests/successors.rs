@@ -1,6 +1,8 @@
 //! A cluster that a restore has superseded neither grants nor renews keys until an operator resumes it.
 
-use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp};
+use crate::common::{
+    LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, spawn, stamp, with_level,
+};
 use holdfast_keys::{Lock, LockToken, RenewKey, RenewOutcome, RenewRound};
 use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::drones::{FromDrone, Renew};
@@ -40,6 +42,25 @@ fn judge(cluster_id: &str, made_s: u64) -> Command {
 
 fn lock(name: &str) -> Command {
     Command::Lock(Lock { key: key(name, ""), holder: "cron".to_owned(), expiry_ms: None })
+}
+
+#[test]
+fn a_restore_yields_to_the_old_cluster_from_level_7_on() {
+    let order = |to: &str| Command::Successor(SuccessorCommand::YieldTo { cluster_id: to.to_owned() });
+    let mut replica = Replica::default();
+    run(&mut replica, with_level(form(LEASE, 1000), 6));
+    assert_eq!(run(&mut replica, order("old")), Outcome::Refused(Refusal::LevelTooLow));
+    let mut replica = after_outage();
+    assert_eq!(
+        [order("old"), order("older")].map(|it| run(&mut replica, it)),
+        [true, false].map(Outcome::Updated)
+    );
+    assert_eq!(
+        run(&mut replica, lock("free")),
+        Outcome::Refused(Refusal::Superseded { by: "old".to_owned() })
+    );
+    run(&mut replica, Command::Successor(SuccessorCommand::Resume));
+    assert!(matches!(run(&mut replica, lock("free")), Outcome::Locked { .. }));
 }
 
 #[test]

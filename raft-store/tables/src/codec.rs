@@ -17,8 +17,8 @@
 //!   other, keep the old struct under another name and implement [`Format`]: write the old struct below the new level, and read both.
 //!   Below that level the field must keep the value with which an old record is read. A type that is only a part of others marks its
 //!   new layout itself, as `added_fields.rs` in `holdfast-types` does.
-//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below that level. Proposers check
-//!   the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
+//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below that level. So does
+//!   `Store::propose`, because a leader that cannot decode a proposal leaves its outcome unknown.
 //! - **A table** is appended to [`crate::Table`], and is written only from the new level on.
 //! - **A rule** of `apply` that changes asks for the level in force.
 //! - **A message** between members depends on the *peer protocol* of its connection instead: see `raft-store`'s `transport::wire`.
@@ -38,7 +38,9 @@ pub const FORMAT_LEVEL_FIRST: u32 = 1;
 /// The lowest format level at which a cluster serves. A cluster below it raises itself first.
 pub const FORMAT_LEVEL_MIN: u32 = 6;
 /// The newest format level that this program knows.
-pub const FORMAT_LEVEL_MAX: u32 = 6;
+pub const FORMAT_LEVEL_MAX: u32 = 7;
+/// From this level on, a restored cluster stops when it learns that the old one goes on.
+pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
 /// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.

@@ -28,7 +28,7 @@ pub use meta::{
     AcceptedChecksum, ChecksumSplit, ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord,
 };
 pub use state_error::StateError;
-pub use successors::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
+pub use successors::{OUTAGE_MS_MIN, Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
 pub use txn::{Head, Position, Txn};
 pub use view::View;
 pub use wall_clock::WallClockRecord;

@@ -1,20 +1,18 @@
-//! Decides whether a restore has superseded this cluster, which then neither grants nor renews keys.
+//! Decides which of a cluster and its restore goes on. The other is *superseded*, and neither grants nor renews keys.
 //!
-//! A *successor* is a cluster that a restore has made from this one. It supersedes this cluster only if this
-//! one had no leader with a quorum when the restore was made. Stopping a cluster by mistake is worse than
-//! reporting two, so each wall clock is checked against a monotonic one where there is one, and a doubt
-//! means no.
+//! A *successor* is a cluster that a restore has made from this one. Only the old cluster judges, once and in its log, so
+//! exactly one goes on whatever the clocks say. The successor goes on if the old cluster had no leader with a quorum when
+//! the restore was made. Otherwise the old cluster tells the successor to yield.
 //!
-//! Nothing but wall clocks can measure an outage in which the controllers were restarted. If those are wrong,
-//! a restore from before such an outage can count as made in it. `tests/model/src/successors.rs` has a
-//! counterexample for each rule.
+//! Each wall clock is checked against a monotonic one where there is one, and in doubt the old cluster goes on.
+//! `tests/model/src/successors.rs` has a counterexample for each rule.
 
 use crate::codec::OneVersion;
 use crate::limits::{OUTAGES_KEPT, SUCCESSORS_KEPT};
 use bincode::{Decode, Encode};
 
 /// A shorter time without a leader is an election, in milliseconds.
-const OUTAGE_MS_MIN: u64 = 10_000;
+pub const OUTAGE_MS_MIN: u64 = 10_000;
 /// So is one of fewer election timeouts. Noticing that the leader is gone takes up to four.
 const OUTAGE_TIMEOUTS_MIN: u64 = 5;
 /// How long a leader can have served after the time of its last entry, in milliseconds. An idle one ticks
@@ -32,11 +30,17 @@ pub struct RestoreOrigin {
     pub from_cluster_id: String,
     /// Where its log begins, which is normally the wall clock of the restore in microseconds.
     pub index: u64,
-    /// Its cluster time since it was formed, in milliseconds. The restore is at least that old.
+    /// The age of the restore by its own clocks, in milliseconds.
     pub ran_ms: u64,
 }
 
 impl RestoreOrigin {
+    /// Counts the time in which the restored cluster was down, or not started yet, by its wall clock. A clock that
+    /// differs from the old cluster's does no harm, since only its rate matters here.
+    pub fn aged_by(self, wall_ms: u64) -> Self {
+        Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
+    }
+
     /// Whether this is a successor of `cluster_id`, whose own origin is `own`. A later restore of the same
     /// ancestor is one too, since a cluster can be lost before its first backup.
     pub fn succeeds(&self, cluster_id: &str, own: Option<&Self>) -> bool {
@@ -54,7 +58,7 @@ pub struct TermStart {
     pub wall_ms: u64,
     /// The previous leader's wall clock at that cluster time, which stands still without a leader.
     pub previous_wall_ms: u64,
-    /// For how long this controller had heard of no leader. `None` if it had heard of none since its start.
+    /// For how long this controller had heard of no leader, apart from delayed messages. `None` if it had heard of none since its start.
     pub leaderless_ms: Option<u64>,
 }
 
@@ -128,7 +132,7 @@ pub struct SuccessorsRecord {
     pub outages: Vec<Outage>,
     /// Ids of the successors that were judged, oldest first; at most [`SUCCESSORS_KEPT`].
     pub judged: Vec<String>,
-    /// The id of a successor. While it is set, no key is acquired or renewed.
+    /// The id of the cluster that goes on in place of this one. While it is set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
 }
 
@@ -155,6 +159,16 @@ impl SuccessorsRecord {
         if self.outages.iter().any(|outage| outage.covers(successor, now_ms, wall_ms)) {
             self.superseded_by = Some(successor.cluster_id.clone());
         }
+    }
+
+    /// The successors that must yield. A superseded cluster stops none, or no cluster might be left.
+    pub fn outlasted(&self) -> &[String] {
+        if self.superseded_by.is_none() { &self.judged } else { &[] }
+    }
+
+    /// Stops this restored cluster, unless it is stopped already.
+    pub fn yield_to(&mut self, cluster_id: &str) {
+        self.superseded_by.get_or_insert_with(|| cluster_id.to_owned());
     }
 }
 

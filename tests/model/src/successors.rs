@@ -1,11 +1,10 @@
-//! A model of the stop of a cluster that a restore has superseded, with the real decision of
+//! A model of the choice between a cluster and its restore, with the real decision of
 //! `raft-store/tables/src/successors.rs`.
 //!
 //! The old cluster is idle, and up to twice loses its leader or only its quorum. One restore is made at any
-//! time, and the old leader learns of it at any later time, also repeatedly. One thing may go wrong: a wall
-//! clock is set or differs, or the restored cluster is started late, which looks the same as being down for a
-//! while. Each step takes five seconds. Left out: Raft, and the checks of the transport, which are repeated
-//! here.
+//! time and started at any later one. The old leader learns of it, and tells it the verdict, at any later times and
+//! also repeatedly. One thing may go wrong: a wall clock is set or differs. Each step takes five seconds. Left out: Raft,
+//! and the checks of the transport, which are repeated here.
 
 use holdfast_tables::{Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart, WallClockRecord};
 use holdfast_types::time::{ClusterTime, WallTime};
@@ -26,24 +25,23 @@ const QUIET_MS: u64 = 1_000;
 const ELECTION_TIMEOUT_MS: u64 = 1_000;
 const LOSSES_MAX: u8 = 2;
 const OLD: &str = "old";
+const NEW: &str = "new";
 
 /// The property. Wrong wall clocks around a restart excuse a stop for a restore from before that outage.
-pub const JUSTIFIED: &str = "a cluster stops only once, and for a restore of a voter during its outage";
+pub const JUSTIFIED: &str = "a cluster stops only once, and for its own restore during its outage";
 /// The opposite property.
 pub const STOPS: &str = "with right clocks, a cluster stops when it learns of such a restore";
+/// It holds with any clocks.
+pub const ONE: &str = "once a cluster and its restore have met, exactly one goes on";
 /// Reached when an operator has resumed a stopped cluster.
 pub const RESUMED: &str = "reached: a stopped cluster is resumed";
 
 /// What responds to the old leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
-    /// A restore of the old cluster at a voter's address, over TLS.
-    Voter,
-    /// The same at the address of a learner or a removed member.
-    NoVoter,
-    /// A process without a certificate, which claims to be the first.
-    Plain,
-    /// A restore of an unrelated cluster at a voter's address.
+    /// A restore of the old cluster at a member's address.
+    Own,
+    /// A restore of an unrelated cluster at a member's address.
     Stranger,
 }
 
@@ -56,15 +54,18 @@ pub enum Loss {
     Restart,
     /// Its leader is cut off or paused, and keeps its term.
     Quorum,
+    /// Its members are cut off from each other. The leader's delayed messages arrive just before another is elected.
+    Partition,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Restore {
     source: Source,
     made_ms: u64,
     /// The wall clock of its machine then.
     wall_ms: u64,
     started_ms: Option<u64>,
+    record: SuccessorsRecord,
     is_in_outage: bool,
     is_before_election: bool,
 }
@@ -85,6 +86,8 @@ pub struct State {
     has_fault: bool,
     has_restarted: bool,
     has_learnt: bool,
+    /// Whether the old cluster has dialled the restored one since its last decision.
+    has_told: bool,
     has_resumed: bool,
     has_stopped_wrongly: bool,
     has_missed: bool,
@@ -103,12 +106,14 @@ pub enum SuccessorStep {
     SetClock(i64),
     /// A cluster is restored and started.
     Restore(Source, i64),
-    /// A voter is restored, and not yet started.
+    /// The old cluster is restored, and not yet started.
     RestoreOnly,
     /// That cluster is started.
     Start,
     /// The restored cluster responds to the old leader.
     Learn,
+    /// The old cluster dials the restored one again.
+    Tell,
     /// An operator resumes the old cluster.
     Resume,
 }
@@ -124,7 +129,11 @@ enum Broken {
     IgnoresIndex,
     IgnoresClusterTime,
     ForgetsVerdicts,
-    Believes(Source),
+    BelievesStrangers,
+    ForgetsSilence,
+    CountsOnlyRunTime,
+    TellsNothing,
+    TellsWhileStopped,
 }
 
 /// The model.
@@ -158,7 +167,7 @@ impl State {
     }
 
     fn make_restore(&mut self, source: Source, skew_ms: i64, started_ms: Option<u64>) -> Option<()> {
-        if skew_ms != 0 || started_ms.is_none() {
+        if skew_ms != 0 {
             self.add_fault()?;
         }
         self.restore = Some(Restore {
@@ -166,6 +175,7 @@ impl State {
             made_ms: self.now_ms,
             wall_ms: self.now_ms.saturating_add_signed(skew_ms),
             started_ms,
+            record: SuccessorsRecord::default(),
             is_in_outage: false,
             is_before_election: false,
         });
@@ -208,14 +218,15 @@ impl Successors {
             SuccessorStep::Restore(source, skew_ms) if may_restore => {
                 next.make_restore(source, skew_ms, Some(state.now_ms))?
             }
-            SuccessorStep::RestoreOnly if may_restore => next.make_restore(Source::Voter, 0, None)?,
+            SuccessorStep::RestoreOnly if may_restore => next.make_restore(Source::Own, 0, None)?,
             SuccessorStep::Start => {
                 next.restore.as_mut().filter(|it| it.started_ms.is_none())?.started_ms = Some(state.now_ms)
             }
             SuccessorStep::Learn if leads => self.learn(&mut next)?,
+            SuccessorStep::Tell if state.has_learnt => self.tell(&mut next)?,
             SuccessorStep::Resume if leads => {
                 next.record.superseded_by.take()?;
-                next.has_resumed = true;
+                (next.has_resumed, next.has_told) = (true, false);
             }
             _ => return None,
         }
@@ -241,7 +252,7 @@ impl Successors {
             let gap = QuorumGap { at_ms: state.cluster_ms, wall_ms: state.wall_ms(), length_ms };
             return if self.is(Broken::IgnoresLostQuorum) { None } else { gap.outage(ELECTION_TIMEOUT_MS) };
         }
-        let is_measured = loss == Loss::Leader && !self.is(Broken::MeasuresOutagesByWallClocks);
+        let is_measured = loss != Loss::Restart && !self.is(Broken::MeasuresOutagesByWallClocks);
         let lost_wall_ms = state.wall_clock().time_at(ClusterTime::from_ms(state.cluster_ms))?.wall_ms();
         let is_silent = self.is(Broken::WritesNothingWhileIdle);
         let mut start = TermStart {
@@ -250,6 +261,9 @@ impl Successors {
             previous_wall_ms: if is_silent { START_MS } else { lost_wall_ms - QUIET_MS },
             leaderless_ms: is_measured.then_some(length_ms),
         };
+        if loss == Loss::Partition && self.is(Broken::ForgetsSilence) {
+            start.leaderless_ms = Some(ELECTION_TIMEOUT_MS);
+        }
         if self.is(Broken::CountsElections) {
             start.previous_wall_ms -= OUTAGE_MS;
             start.leaderless_ms = start.leaderless_ms.map(|ms| ms.max(OUTAGE_MS));
@@ -258,15 +272,18 @@ impl Successors {
     }
 
     fn learn(&self, state: &mut State) -> Option<()> {
-        let restore = state.restore?;
+        let restore = state.restore.clone()?;
         let wall_ms = state.wall_ms();
         let is_stranger = restore.source == Source::Stranger;
         let mut origin = RestoreOrigin {
-            cluster_id: "new".to_owned(),
+            cluster_id: NEW.to_owned(),
             from_cluster_id: if is_stranger { "stranger" } else { OLD }.to_owned(),
             index: restore.wall_ms * 1000,
             ran_ms: state.now_ms - restore.started_ms?,
         };
+        if !self.is(Broken::CountsOnlyRunTime) {
+            origin = origin.aged_by(restore.wall_ms + (state.now_ms - restore.made_ms));
+        }
         let mut cluster_ms = state.cluster_ms;
         match self.broken {
             Some(Broken::IgnoresRunTime) => origin.ran_ms = wall_ms.saturating_sub(restore.wall_ms),
@@ -276,17 +293,30 @@ impl Successors {
             _ => {}
         }
         let was_stopped = state.record.superseded_by.is_some();
-        let is_credible = matches!(restore.source, Source::Voter | Source::Stranger);
-        if (is_credible && origin.succeeds(OLD, None)) || self.is(Broken::Believes(restore.source)) {
+        if origin.succeeds(OLD, None) || self.is(Broken::BelievesStrangers) {
             state.record.judge(&origin, cluster_ms, wall_ms);
         }
         let is_stopped = state.record.superseded_by.is_some();
-        let is_news = restore.source == Source::Voter && !state.has_learnt;
+        let is_news = restore.source == Source::Own && !state.has_learnt;
         let is_unknowable = state.skew_ms != 0 && state.has_restarted && restore.is_before_election;
         let may_stop = is_news && (restore.is_in_outage || is_unknowable);
         state.has_stopped_wrongly |= is_stopped && !was_stopped && !may_stop;
         state.has_missed |= is_news && restore.is_in_outage && !state.has_fault && !is_stopped;
         state.has_learnt = true;
+        Some(())
+    }
+
+    fn tell(&self, state: &mut State) -> Option<()> {
+        let named = match self.broken {
+            Some(Broken::TellsNothing) => &[],
+            Some(Broken::TellsWhileStopped) => state.record.judged.as_slice(),
+            _ => state.record.outlasted(),
+        };
+        let restore = state.restore.as_mut().filter(|it| it.source == Source::Own)?;
+        if named.iter().any(|id| id == NEW) {
+            restore.record.yield_to(OLD);
+        }
+        state.has_told = true;
         Some(())
     }
 }
@@ -302,16 +332,15 @@ impl Model for Successors {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<SuccessorStep>) {
-        use SuccessorStep::{Elect, Learn, Lose, RestoreOnly, Resume, SetClock, Start, Wait};
+        use SuccessorStep::{Elect, Learn, Lose, RestoreOnly, Resume, SetClock, Start, Tell, Wait};
         if state.now_ms >= END_MS {
             return;
         }
-        steps.extend([Wait, Elect(0), RestoreOnly, Start, Learn, Resume]);
-        steps.extend([Loss::Leader, Loss::Restart, Loss::Quorum].map(Lose));
-        let sources = [Source::Voter, Source::NoVoter, Source::Plain, Source::Stranger];
-        steps.extend(sources.map(|source| SuccessorStep::Restore(source, 0)));
+        steps.extend([Wait, Elect(0), RestoreOnly, Start, Learn, Tell, Resume]);
+        steps.extend([Loss::Leader, Loss::Restart, Loss::Quorum, Loss::Partition].map(Lose));
+        steps.extend([Source::Own, Source::Stranger].map(|source| SuccessorStep::Restore(source, 0)));
         for skew_ms in [-SKEW_MS, SKEW_MS] {
-            steps.extend([Elect(skew_ms), SetClock(skew_ms), SuccessorStep::Restore(Source::Voter, skew_ms)]);
+            steps.extend([Elect(skew_ms), SetClock(skew_ms), SuccessorStep::Restore(Source::Own, skew_ms)]);
         }
     }
 
@@ -323,6 +352,10 @@ impl Model for Successors {
         vec![
             Property::always(JUSTIFIED, |_, state: &State| !state.has_stopped_wrongly),
             Property::always(STOPS, |_, state: &State| !state.has_missed),
+            Property::always(ONE, |_, state: &State| {
+                let has_yielded = state.restore.as_ref().is_some_and(|it| it.record.superseded_by.is_some());
+                !state.has_told || has_yielded != state.record.superseded_by.is_some()
+            }),
             Property::sometimes(RESUMED, |_, state: &State| state.has_resumed),
         ]
     }
@@ -330,26 +363,26 @@ impl Model for Successors {
 
 /// The rules, and the rules without each one.
 pub fn scenarios() -> Vec<Scenario<Successors>> {
-    let without = |name, broken| Scenario {
+    let violating = |property, name, broken| Scenario {
         name,
         model: Successors { broken: Some(broken) },
-        violates: Some(JUSTIFIED),
+        violates: Some(property),
     };
+    let without = |name, broken| violating(JUSTIFIED, name, broken);
     vec![
         Scenario { name: "successors: stop", model: Successors { broken: None }, violates: None },
         without("successors: outages by wall clocks", Broken::MeasuresOutagesByWallClocks),
         without("successors: an election is an outage", Broken::CountsElections),
         without("successors: an idle leader writes nothing", Broken::WritesNothingWhileIdle),
-        Scenario {
-            violates: Some(STOPS),
-            ..without("successors: a lost quorum is no outage", Broken::IgnoresLostQuorum)
-        },
+        violating(STOPS, "successors: a lost quorum is no outage", Broken::IgnoresLostQuorum),
         without("successors: trusts the restore's clock", Broken::IgnoresRunTime),
         without("successors: ignores the restore's clock", Broken::IgnoresIndex),
         without("successors: trusts the leader's clock", Broken::IgnoresClusterTime),
         without("successors: judges a restore again", Broken::ForgetsVerdicts),
-        without("successors: believes a removed member", Broken::Believes(Source::NoVoter)),
-        without("successors: believes without TLS", Broken::Believes(Source::Plain)),
-        without("successors: believes any restored cluster", Broken::Believes(Source::Stranger)),
+        without("successors: believes any restored cluster", Broken::BelievesStrangers),
+        violating(STOPS, "successors: a delayed message ends the silence", Broken::ForgetsSilence),
+        without("successors: a restore is as old as it has run", Broken::CountsOnlyRunTime),
+        violating(ONE, "successors: the restore is not told", Broken::TellsNothing),
+        violating(ONE, "successors: a stopped cluster stops its restore", Broken::TellsWhileStopped),
     ]
 }

@@ -1,4 +1,4 @@
-//! A cluster stops for a restore only if it had no leader when that was made.
+//! A cluster stops for a restore only if it had no leader when that was made. Otherwise the restore stops.
 
 use crate::run;
 use holdfast_model::successors;

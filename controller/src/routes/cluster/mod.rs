@@ -97,7 +97,9 @@ pub fn routes() -> Vec<Route> {
         )
         .serve(Users::Admins, raise_format_level),
         Operation::post("/ctrl/cluster/max-ttl", "raiseMaxTtl", "Raise the longest ttl of a key")
-            .about("A lower value than the present one is rejected with 400. To restore a backup from before, pass `--quarantine`.")
+            .about(
+                "A lower value than the present one is rejected with 400. A restore may ask for the value.",
+            )
             .body::<MaxTtl>()
             .answers::<DrainResult>(UPDATED)
             .serve(Users::Admins, raise_max_ttl),
@@ -112,7 +114,7 @@ pub fn routes() -> Vec<Route> {
         .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: there is no such choice to make.")
         .serve(Users::Admins, accept_checksum),
         Operation::post("/ctrl/cluster/resume", "resumeCluster", "Resume a superseded cluster")
-            .about("First stop the cluster that was restored in its place, or a key can run in both.")
+            .about("First stop the cluster that goes on in its place, or a key can run in both.")
             .answers::<DrainResult>(UPDATED)
             .serve(Users::Admins, resume),
     ]

@@ -39,7 +39,7 @@ encode_with_mask!(FormCluster);
 pub enum SuccessorCommand {
     /// This outage has ended.
     NoteOutage(Outage),
-    /// A successor has responded to the leader at a voter's address, over TLS.
+    /// A successor has responded to the leader at a member's address.
     Judge {
         successor: RestoreOrigin,
         /// The leader's wall clock.
@@ -47,4 +47,6 @@ pub enum SuccessorCommand {
     },
     /// An operator lets a superseded cluster grant and renew keys again.
     Resume,
+    /// The cluster that this one was to replace has judged the restore, and goes on.
+    YieldTo { cluster_id: String },
 }

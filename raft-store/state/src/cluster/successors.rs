@@ -12,6 +12,7 @@ pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> R
         SuccessorCommand::NoteOutage(outage) => record.note(*outage),
         SuccessorCommand::Judge { successor, wall_ms } => record.judge(successor, cx.now_ms, *wall_ms),
         SuccessorCommand::Resume => record.superseded_by = None,
+        SuccessorCommand::YieldTo { cluster_id } => record.yield_to(cluster_id),
     }
     let changed = record != before;
     if changed {

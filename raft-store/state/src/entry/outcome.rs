@@ -246,7 +246,7 @@ pub enum Refusal {
     Stopped,
     /// `by` is the id of the restored cluster.
     #[error(
-        "this cluster grants and renews no key, because cluster {by} was restored in its place: see \
+        "this cluster grants and renews no key, because cluster {by} goes on in its place: see \
          \"holdfast cluster status\""
     )]
     Superseded { by: String },

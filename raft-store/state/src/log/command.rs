@@ -17,7 +17,7 @@ use crate::starts::{Acquire, Start};
 use crate::templates::Template;
 use bincode::{Decode, Encode};
 use holdfast_keys::{Lock, LockClient, LockToken, RenewStep, SweepKey, Withdrawal};
-use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
+use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_YIELDS};
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
@@ -345,6 +345,7 @@ impl Command {
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::ClaimManaged { .. } | Self::StopLock(_) => FORMAT_LEVEL_STOPPED_LOCKS,
+            Self::Successor(SuccessorCommand::YieldTo { .. }) => FORMAT_LEVEL_YIELDS,
             Self::Successor(_) => FORMAT_LEVEL_SUCCESSORS,
             Self::RollBackSparingKeys { .. } | Self::UnpinKey { .. } => FORMAT_LEVEL_KEY_VERSIONS,
             Self::PutTemplate { template, .. } => template.level().max(FORMAT_LEVEL_TEMPLATES),

@@ -7,7 +7,7 @@ use crate::runtime::{SimRuntime, boot_ms, now_ns};
 use crate::world::Formation;
 use bytes::Bytes;
 use holdfast_raft_store::simulated::{
-    RoleChanges, change_jointly, due_ends, due_tick, has_answered, leads_with_quorum, next_of,
+    RoleChanges, TICK_AFTER_MS, change_jointly, due_ends, has_answered, leads_with_quorum, next_of,
 };
 use holdfast_state::cluster::FormCluster;
 use holdfast_state::log::{Command, Proposal, SweepReads};
@@ -85,7 +85,9 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
         }
         let due = controller.state.read(|view| {
             let sweep = if sweeps { view.due_sweep(now_ms)? } else { None };
-            Ok::<_, StateError>((due_tick(view, quiet_ms)?, sweep, due_ends(view, now_ms)?))
+            // Production also ticks without keys, to date outages for restores. Those never meet here.
+            let tick = (quiet_ms >= TICK_AFTER_MS && view.progress()?.keys_held > 0).then_some(Command::Tick);
+            Ok::<_, StateError>((tick, sweep, due_ends(view, now_ms)?))
         });
         let (tick, sweep, ends) = due.expect("the state can be read");
         write_if_any(&controller, tick).await;

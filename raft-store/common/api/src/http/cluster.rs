@@ -66,7 +66,7 @@ pub struct ClusterInfo {
     /// The state from which this cluster was restored; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The id of the cluster that was restored in place of this one, while this one grants and renews no key.
+    /// The id of the cluster that goes on in place of this one after a restore, while this one grants and renews no key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded_by: Option<String>,
     /// The controllers of other clusters that this controller has met in the last seconds, after a restore.
