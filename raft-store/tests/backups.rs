@@ -18,7 +18,7 @@ use holdfast_state::log::Command;
 use holdfast_state::machines::{Join, MachineCommand, MachineReads};
 use holdfast_state::starts::{Start, Starter};
 use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, VersionReads};
-use holdfast_tables::{CHECKSUM_EVERY, ReadState, Table};
+use holdfast_tables::{ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
@@ -120,20 +120,27 @@ async fn backups_are_of_one_instant_and_the_same_on_every_member() {
     stop.store(true, Ordering::Relaxed);
     let rounds = writer.await.unwrap();
     assert!(rounds > 1 && indexes.first() < indexes.last(), "{indexes:?}");
-    // The leader writes entries by itself while keys are held, and up to the next index at which checksums are compared.
     let written = (1..=rounds).flat_map(|round| (0..20).map(move |n| format!("ba-w{round}-{n}")));
     let backends = (0..2_000).map(|n| format!("ba-k{n}")).chain(written).collect();
     end(cluster.store(1), drone_id, backends).await;
-    while !propose(cluster.store(1), Command::Tick).await.index.is_multiple_of(CHECKSUM_EVERY) {}
-    cluster.agree().await;
-    let mut all = Vec::new();
-    for (id, store) in &cluster.stores {
-        let file = cluster.dir.path().join(format!("still-{id}"));
-        let summary = save(store, &file).await;
-        let progress = store.local().view.progress().unwrap();
-        assert_eq!((summary.state_checksum, summary.keys_held), (progress.checksum, 0));
-        all.push((summary.index, rows(&file)));
-    }
+    // The leader's own ticks can come between the backups, which are then made again.
+    let all = loop {
+        let index = propose(cluster.store(1), Command::Tick).await.index;
+        let back_up = async |(id, store): (&u64, &Store)| {
+            store.wait_applied(index, DEADLINE).await.unwrap();
+            let progress = store.local().view.progress().unwrap();
+            let file = cluster.dir.path().join(format!("still-{id}"));
+            let summary = save(store, &file).await;
+            (summary.index == index).then(|| {
+                assert_eq!((summary.state_checksum, summary.keys_held), (progress.checksum, 0));
+                rows(&file)
+            })
+        };
+        let made = futures::future::join_all(cluster.stores.iter().map(back_up)).await;
+        if let Some(all) = made.into_iter().collect::<Option<Vec<_>>>() {
+            break all;
+        }
+    };
     assert!(all.windows(2).all(|pair| pair[0] == pair[1]), "two members' backups of one index differ");
     cluster.stop_all().await;
 }

@@ -6,7 +6,7 @@ use crate::common::replicas::{Cluster, change_members};
 use holdfast_raft_store::restore::{RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store, StoreConfig};
 use holdfast_state::log::{self, Proposal};
-use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN};
 use holdfast_types::LeaseConfig;
 use std::process::Command;
 use std::time::Duration;
@@ -80,7 +80,7 @@ async fn a_backup_of_level_1_is_raised_at_its_first_start_and_a_new_member_gets_
     let store = cluster.store(1).clone();
     store.propose(Proposal { command: log::Command::Tick, idempotency: None }, DEADLINE).await.unwrap();
     let view = store.linearizable(DEADLINE).await.unwrap().view;
-    assert_eq!(view.format_level().unwrap(), FORMAT_LEVEL_MAX);
+    assert_eq!(view.format_level().unwrap(), FORMAT_LEVEL_MIN);
     assert_eq!(view.cluster().unwrap().unwrap().ceiling_ms(), 3_600_000);
     let since = view.format_since().unwrap();
     assert!(since > 0);
@@ -91,7 +91,7 @@ async fn a_backup_of_level_1_is_raised_at_its_first_start_and_a_new_member_gets_
     change_members(&store, MemberChange::Add { peer_addr }).await.unwrap();
     let added = waiting.into_member().await.unwrap();
     added.linearizable(DEADLINE).await.unwrap();
-    assert_eq!(added.status().format_level, FORMAT_LEVEL_MAX);
+    assert_eq!(added.status().format_level, FORMAT_LEVEL_MIN);
     for store in [store, added] {
         store.stop().await;
     }

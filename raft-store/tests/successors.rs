@@ -45,8 +45,12 @@ async fn a_restore_beside_a_cluster_that_kept_serving_stops_until_that_one_is_go
     old.stop_all().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     propose(new.store(1), resume).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // A member without a quorum stops nothing.
+    old.open(2).await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(superseded_by(new.store(1)), None);
+    assert!(!new.store(1).other_clusters().is_empty());
+    old.stop_all().await;
     new.stop_all().await;
 }
 
@@ -71,8 +75,8 @@ async fn old_members_stop_for_a_restore_of_their_outage_that_starts_only_after_t
     tokio::time::sleep(Duration::from_secs(2)).await;
     new.open(1).await;
     common::eventually(|| superseded_by(old.store(2)), |by| by.as_ref() == Some(&new_id)).await;
-    // The old leader dials every second.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Long enough for an order to yield.
+    tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(superseded_by(new.store(1)), None);
     old.stop_all().await;
     new.stop_all().await;

@@ -72,9 +72,9 @@ impl Members {
             format!("cluster {by} was restored while it had no leader")
         };
         Finding::of(Kind::Superseded, format!("this cluster grants and renews no key, because {why}")).with_advice(
-            "on each machine that is still in this cluster, run `holdfast leave --force`, and then the \
-             `holdfast join` command that `holdfast join-tokens create` prints in the other one. To keep this \
-             cluster instead, stop the other's controllers and backends, then run `holdfast cluster resume`",
+            "on each machine that is still in this cluster, run `holdfast leave --force`, and join it to the other one with a \
+             token of `holdfast join-tokens create --roles controller,drone,proxy`. To keep this cluster instead, stop the \
+             other's controllers and backends, then run `holdfast cluster resume`",
         )
     }
 
@@ -97,7 +97,7 @@ impl Members {
                     if self.own.superseded_by.is_some() {
                         "leave that machine as it is, unless you keep this cluster"
                     } else {
-                        "this cluster goes on, so stop the restored one, and replace the member at that address"
+                        "unless this cluster stops in a few seconds, shut the restored one down, and replace the member at that address"
                     },
                 )
             } else {
@@ -106,8 +106,8 @@ impl Members {
                     if self.own.superseded_by.is_some() {
                         "leave their machines as they are, unless you keep this cluster"
                     } else {
-                        "run `holdfast leave --force` on their machines. To add those again, run the `holdfast join` \
-                         command that `holdfast join-tokens create` prints here"
+                        "unless this cluster stops in a few seconds, run `holdfast leave --force` on their machines. Join them \
+                         again with tokens of `holdfast join-tokens create --roles controller,drone,proxy`"
                     },
                 )
             };
@@ -335,6 +335,7 @@ mod tests {
         all.own.members[1].url = Some("https://b".to_owned());
         all.own.members[2].url = Some("https://c".to_owned());
         assert_eq!(said(&all), "", "both have joined");
+        all.others[0].other_clusters.clear();
         all.own.other_clusters = vec![other("a:1", true)];
         assert!(said(&all).starts_with("cluster x was restored in place of this one, and runs at a:1"));
         all.own.superseded_by = Some("x".to_owned());

@@ -52,10 +52,10 @@ mod tests {
         note(dir.path(), 1).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some((FORMAT_LEVEL_MAX, PROGRAM.to_owned())), "it never falls");
         check(dir.path()).unwrap();
-        std::fs::write(dir.path().join(NAME), "7\n0.9.0\n").unwrap();
+        std::fs::write(dir.path().join(NAME), "99\n0.9.0\n").unwrap();
         let refused = check(dir.path()).unwrap_err().to_string();
         let wanted = format!(
-            "written at format level 7 by holdfast 0.9.0; this is holdfast {PROGRAM}, which reads up to {FORMAT_LEVEL_MAX}"
+            "written at format level 99 by holdfast 0.9.0; this is holdfast {PROGRAM}, which reads up to {FORMAT_LEVEL_MAX}"
         );
         assert!(refused.ends_with(&wanted), "{refused}");
     }

@@ -9,22 +9,55 @@ use crate::system::boot_clock::wall_ms;
 use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::log::{Command, Proposal};
 use holdfast_tables::codec::FORMAT_LEVEL_YIELDS;
-use holdfast_tables::{Outage, ReadState, StateError, TermStart, View};
+use holdfast_tables::{Outage, ReadState, StateError, SuccessorsRecord, TermStart, View};
 use holdfast_types::time::ClusterTime;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Deadline of each proposal; what is still due is proposed again.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
+/// An idle leader ticks every second, so a longer pause between entries may mean that it has no quorum.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// A member tells a restore to yield only if its own cluster has served for this long.
+const TELL_AFTER: Duration = Duration::from_secs(4);
+/// A follower judges a restore only if the leader has had this long to record the last outage.
+const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
+
+/// Measures for how long entries have been committed under one leader, which proves that the cluster serves.
+struct Serving {
+    leadership: Option<(u64, u64)>,
+    applied: u64,
+    applied_at: Instant,
+    since: Instant,
+}
+
+impl Serving {
+    fn new(now: Instant) -> Self {
+        Self { leadership: None, applied: 0, applied_at: now, since: now }
+    }
+
+    /// Takes the term and the leader, if one is known, and the applied index. Returns the time so far.
+    fn observe(&mut self, leadership: Option<(u64, u64)>, applied: u64, now: Instant) -> Duration {
+        if leadership.is_none() || leadership != self.leadership || now - self.applied_at > PAUSE_MAX {
+            (self.leadership, self.since) = (leadership, now);
+        }
+        if applied != self.applied {
+            (self.applied, self.applied_at) = (applied, now);
+        }
+        now - self.since
+    }
+}
+
 /// Runs until the replica stops.
 pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     let watch = async {
         let mut examined_term = None;
+        let mut serving = Serving::new(Instant::now());
         loop {
-            let yielded = yield_if_told(&replica, &in_flight).await;
-            if let Err(error) = yielded.and(poll(&replica, &mut examined_term).await) {
+            let met = meet(&replica, &in_flight, &mut serving).await;
+            if let Err(error) = met.and(poll(&replica, &mut examined_term).await) {
                 replica.life.fail(error.to_string());
                 return;
             }
@@ -34,22 +67,37 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     replica.life.cancel.run_until_cancelled(watch).await;
 }
 
-/// Stops this restored cluster if the old one has said so. The member that is told need not be the leader.
-async fn yield_if_told(replica: &Replica, in_flight: &InFlight) -> Result<(), StateError> {
-    let Some(cluster_id) = replica.endpoint.other_clusters.take_order_to_yield() else { return Ok(()) };
-    let view = View(replica.storage.state.clone());
-    if view.successors()?.superseded_by.is_some() || view.format_level()? < FORMAT_LEVEL_YIELDS {
-        return Ok(());
-    }
-    let command = Command::Successor(SuccessorCommand::YieldTo { cluster_id });
+/// Does what any member does when it meets the other cluster, which the leader may not reach.
+async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
+    let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
+    let record = view.successors()?;
+    let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
+    let leadership = leader.map(|id| (replica.metrics().current_term, id));
+    let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
+    // A member that returns alone must not stop the only cluster that is left.
+    others.set_outlasted(if served >= TELL_AFTER { record.outlasted() } else { &[] });
+
+    let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
+    let order = others.take_order_to_yield().filter(|_| may_yield);
+    let may_judge = served >= FOLLOWER_JUDGES_AFTER && leader != Some(replica.id());
+    let command = order
+        .map(|cluster_id| SuccessorCommand::YieldTo { cluster_id })
+        .or_else(|| due_judgement(replica, &record).filter(|_| may_judge));
+    let Some((leader, command)) = leader.zip(command.map(Command::Successor)) else { return Ok(()) };
     let lane = Lane::of(&command);
     let bytes = replica.encode(&Proposal { command, idempotency: None });
-    let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
-    if let Some((leader, admitted)) = leader.zip(in_flight.enter(lane, bytes.len())) {
-        // After a failure, the old cluster's next dial repeats the order.
+    if let Some(admitted) = in_flight.enter(lane, bytes.len()) {
+        // After a failure, the next dial makes the command due again.
         let _ = propose_at(replica, leader, &bytes, &admitted, PROPOSE_DEADLINE).await;
     }
     Ok(())
+}
+
+/// Judges one successor at a time, since the ages of the others would be stale after the wait.
+fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
+    let mut successors = replica.endpoint.other_clusters.successors().into_iter();
+    let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
+    Some(SuccessorCommand::Judge { successor, wall_ms: wall_ms() })
 }
 
 /// `examined_term` is the last term that this replica has led, once any outage before it is recorded.
@@ -62,7 +110,6 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
     let now_ms = live_ms.unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
     let own = view.restored()?.and_then(|it| it.origin(&replica.naming.cluster_id, now_ms));
     endpoint.other_clusters.set_own(own.map(|origin| origin.aged_by(wall_ms())));
-    endpoint.other_clusters.set_outlasted(view.successors()?.outlasted());
     if !replica.leads(&metrics) || !replica.disk.may_lead() {
         return Ok(());
     }
@@ -95,13 +142,8 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         }
         return Ok(());
     }
-    for successor in endpoint.other_clusters.successors() {
-        if !view.successors()?.judged.contains(&successor.cluster_id) {
-            // One at a time, since the ages of the others would be stale after the wait.
-            let judge = SuccessorCommand::Judge { successor, wall_ms: wall_ms() };
-            propose(replica, Command::Successor(judge)).await;
-            break;
-        }
+    if let Some(judge) = due_judgement(replica, &view.successors()?) {
+        propose(replica, Command::Successor(judge)).await;
     }
     Ok(())
 }
@@ -125,4 +167,22 @@ fn outage_before<R: ReadState>(
 async fn propose(replica: &Replica, command: Command) -> bool {
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     replica.write_entry(bytes, None, PROPOSE_DEADLINE).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_serves_only_while_entries_are_committed_under_one_leader() {
+        let start = Instant::now();
+        let mut serving = Serving::new(start);
+        let mut at = |s, leadership, applied| {
+            serving.observe(leadership, applied, start + Duration::from_secs(s)).as_secs()
+        };
+        let (first, second) = (Some((1, 1)), Some((2, 3)));
+        assert_eq!([at(1, None, 5), at(2, first, 6), at(4, first, 7), at(6, first, 8)], [0, 0, 2, 4]);
+        assert_eq!([at(9, first, 8), at(10, first, 8), at(11, first, 9), at(12, first, 10)], [7, 0, 0, 1]);
+        assert_eq!([at(13, second, 11), at(14, second, 12), at(15, None, 12)], [0, 1, 0]);
+    }
 }

@@ -27,7 +27,7 @@ pub(crate) fn ask_value(question: &str, flag: &str, out: &Out) -> Result<String,
     if !stdin.is_terminal() {
         return Err(CliError::Usage(format!("{question}\nPass it as {flag}.")));
     }
-    out.note(question);
+    out.note(&format!("{question}\nType it:"));
     let mut answer = String::new();
     stdin.read_line(&mut answer).map_err(|error| CliError::io("reading the answer", error))?;
     Ok(answer.trim().to_owned())

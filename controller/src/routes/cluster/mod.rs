@@ -116,6 +116,10 @@ pub fn routes() -> Vec<Route> {
         Operation::post("/ctrl/cluster/resume", "resumeCluster", "Resume a superseded cluster")
             .about("First stop the cluster that goes on in its place, or a key can run in both.")
             .answers::<DrainResult>(UPDATED)
+            .refuses(
+                409,
+                "`ChangeUnsafe`: this controller has heard from that cluster in the last ten seconds.",
+            )
             .serve(Users::Admins, resume),
     ]
 }
@@ -212,6 +216,14 @@ async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json
 
 async fn resume(State(app): State<App>, write: Write) -> Updated {
     write.no_body()?;
+    let by = app.store.local().view.successors()?.superseded_by;
+    if let Some(other) = app.store.other_clusters().iter().find(|it| Some(&it.cluster_id) == by.as_ref()) {
+        let OtherCluster { cluster_id, address, .. } = other;
+        let message = format!(
+            "cluster {cluster_id} still runs at {address}. Stop its controllers and backends, and try again after ten seconds"
+        );
+        return Err(Failure::new(ApiErrorKind::ChangeUnsafe, message));
+    }
     update(&app, Command::Successor(SuccessorCommand::Resume), write).await
 }
 

@@ -341,7 +341,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
     let question = "What was the old cluster's longest ttl at its end? No key is acquired for that long, since a holder may \
                     still run. It is 60s unless you chose another at `init`, or raised it with `holdfast cluster max-ttl`.";
     let answer = ask_value(question, "--quarantine DURATION", out)?;
-    parse_duration_ms("the longest ttl", &answer).map_err(|error| CliError::Usage(error.to_string()))?;
+    parse_duration_ms("your answer", &answer).map_err(|error| CliError::Usage(error.to_string()))?;
     Ok(answer)
 }
 
