@@ -531,6 +531,7 @@ function refusal({ statusCode, headers }, text, url) {
     error = parse(text, ERROR_FIELDS, url);
   } catch (garbled) {
     garbled.status = statusCode;
+    garbled.message += `, with the status ${statusCode}`;
     return new Failure(GATEWAY_STATUSES.includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);
   }
   const code = error.code ?? error.kind;
