@@ -100,7 +100,7 @@ async fn close_dialogs(page: &mut Page) {
 
 async fn stops_the_holder_of_a_lock(cluster: &Cluster, page: &mut Page) {
     let request = serde_json::from_value(json!({"name": "nightly", "holder": "cron"})).unwrap();
-    cluster.client().acquire_lock(&request).await.unwrap();
+    let token = cluster.client().acquire_lock(&request).await.unwrap().token;
     page.choose("nightly").await;
     page.choose("Stop…").await;
     page.wait_text("a standby then takes over").await;
@@ -108,6 +108,8 @@ async fn stops_the_holder_of_a_lock(cluster: &Cluster, page: &mut Page) {
     page.wait_text("its holder was told to stop").await;
     assert!(cluster.key("nightly").await.unwrap().stopping);
     close_dialogs(page).await;
+    let held = serde_json::from_value(json!({"name": "nightly", "token": token})).unwrap();
+    assert!(cluster.client().release_lock(&held).await.unwrap());
 }
 
 /// The name of the key is HTML, which must be shown as text.

@@ -226,7 +226,8 @@ async fn a_cluster_without_drones_is_restored_from_its_first_backup_and_knows_of
     one.kill();
     fs::remove_dir_all(one.dir.join("lib")).unwrap();
 
-    begin(&mut one, "restore --yes --accept-loss", &["controller"]).await;
+    // Only `holdfast-renew` notes the longest ttl, and it has never run here.
+    begin(&mut one, "restore --yes --accept-loss --quarantine 60s", &["controller"]).await;
     printed(&one, "restore", "holdfast tokens list").await;
     let backups = one.client().backups().await.unwrap();
     assert!(backups[0].has_succeeded && backups[0].keep_ms.is_some(), "{backups:?}");

@@ -133,6 +133,8 @@ async fn the_last_release_mixes_with_todays_programs_in_every_role_and_no_reques
     // Drones of both versions register and get backends.
     served.replace(&mut cluster, released).await;
     served.replace(&mut cluster, binary).await;
+    assert!(cluster.client().raise_format_level(holdfast_tables::codec::FORMAT_LEVEL_MAX).await.unwrap());
+    served.check(&cluster).await;
 
     assert_no_failure(&load.stop().await);
     assert_equal_checksums(&cluster).await;

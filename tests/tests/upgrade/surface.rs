@@ -89,7 +89,9 @@ fn the_python_and_javascript_clients_export_all_that_they_did() {
         let exported = String::from_utf8(output.stdout).unwrap();
         let exported: BTreeSet<_> = exported.lines().collect();
         let released = std::fs::read_to_string(fixture(LAST_RELEASE, list)).unwrap();
-        let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
+        // Python passes the arguments of `__exit__` by position, so their names are private.
+        let is_missing = |line: &&str| !exported.contains(line) && !line.contains(".__exit__(_");
+        let missing: Vec<_> = released.lines().filter(is_missing).collect();
         assert!(missing.is_empty(), "{LAST_RELEASE} had {missing:#?}");
     }
 }
