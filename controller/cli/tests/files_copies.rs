@@ -19,6 +19,7 @@ const CLUSTER: &str = r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,
 struct Facts {
     state: &'static str,
     is_draining: bool,
+    /// Whether another command holds the backup's lock during the first two attempts to acquire it.
     is_locked: bool,
     /// Whether a checkpoint names a save that the store lacks.
     has_lost_checkpoint: bool,
@@ -31,6 +32,7 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
     let url = site.store.url().to_owned();
     let head = site.store.key("", "k").largest().await.unwrap();
     let epoch = site.store.owner().await.unwrap().epoch();
+    let attempts = AtomicUsize::new(0);
     Fake::start(move |_, asked| {
         let body = match asked.line.split('?').next().unwrap() {
             "GET /ctrl/cluster" => return json(CLUSTER),
@@ -51,7 +53,9 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
                 value!({"drones": [{"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true,
                 "draining": facts.is_draining, "backend_count": 0, "unsaved_files": 0, "version": "0.8.0"}]})
             }
-            "POST /ctrl/key/acquire" if facts.is_locked => return refusal(KeyHeld),
+            "POST /ctrl/key/acquire" if facts.is_locked && attempts.fetch_add(1, Ordering::SeqCst) < 2 => {
+                return refusal(KeyHeld);
+            }
             "POST /ctrl/key/acquire" => {
                 value!({"token": 9, "renew_in_ms": 600_000, "soft_in_ms": 700_000, "hard_in_ms": 800_000})
             }
@@ -82,23 +86,25 @@ async fn saves(store: &Store, name: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_backup_copies_what_has_changed_and_follows_a_deletion() {
+async fn a_backup_copies_what_has_changed_and_keeps_a_deleted_key_unless_told_otherwise() {
     let site = Site::new().await;
     let target = target_of(&site);
     let backup = format!("files backup {}", target.url());
     let first = site.run(&controller(&site, IDLE).await, &backup).await;
-    assert!(stdout(&first).ends_with(" of 1 changed key\n"), "{first:?}");
+    assert!(stdout(&first).ends_with(" of 1 changed key; it has 1 generation, kept for 7d\n"), "{first:?}");
     assert_eq!(target.claims().await.unwrap(), [("c".to_owned(), 1)]);
     let exported = site.alone(&format!("files export k --files-store {}", target.url())).await;
     assert!(exported.status.success() && exported.stdout == site.alone("files export k").await.stdout);
     let second = site.run(&controller(&site, IDLE).await, &backup).await;
-    assert!(stdout(&second).ends_with(" of 0 changed keys\n"), "{second:?}");
+    assert!(stdout(&second).contains(" of 0 changed keys;"), "{second:?}");
 
     save(&site, "k", "1-6-1", SaveKind::Delete, "1-5-1").await;
     let cluster = controller(&site, IDLE).await;
     assert!(site.run(&cluster, &backup).await.status.success());
-    assert_eq!(saves(&target, "k").await, ["1-6-1"]);
+    assert_eq!(saves(&target, "k").await, ["1-6-1", "1-5-1"]);
     assert_eq!(posts(&cluster), ["files/backups", "key/acquire", "key/release", "files/backups"]);
+    assert!(site.run(&cluster, &format!("{backup} --keep 0")).await.status.success());
+    assert_eq!(saves(&target, "k").await, ["1-6-1"]);
 
     let fetched = site.alone(&format!("snapshot fetch {} -o backup", target.url())).await;
     assert_fails(&fetched, 1, "no usable backup of the controllers");
@@ -116,8 +122,8 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
     assert_fails(&site.alone(&verify).await, 1, "is empty");
     save(&site, "other", "1-2-1", SaveKind::End, "").await;
     let cluster = controller(&site, IDLE).await;
-    let first = site.run(&cluster, &format!("files backup {url} --keep 7d")).await;
-    assert!(stdout(&first).ends_with("1 generation, kept for 7d\n"), "{first:?}");
+    let first = site.run(&cluster, &format!("files backup {url} --keep 9d")).await;
+    assert!(stdout(&first).ends_with("1 generation, kept for 9d\n"), "{first:?}");
 
     let folder = Folder::Key { namespace: String::new(), name: "k".to_owned() };
     std::fs::remove_dir_all(target.directory().unwrap().join(folder.path())).unwrap();
@@ -131,21 +137,28 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
     assert_fails(&site.run(&cluster, &format!("files erase k --from {url}")).await, 2, "Add --yes");
     assert_fails(&site.run(&cluster, &erase.replace(url, site.store.url())).await, 1, "of its own");
     let busy = controller(&site, Facts { is_locked: true, ..IDLE }).await;
-    assert_fails(&site.run(&busy, &erase).await, 1, "nothing was done");
-    assert!(site.run(&cluster, &erase).await.status.success());
+    assert!(site.run(&busy, &erase).await.status.success());
     assert_eq!(saves(&target, "k").await, [""; 0]);
     assert!(stdout(&site.alone(&verify).await).ends_with(" of 1 key\n"));
     assert_fails(&site.run(&cluster, &format!("files restore k --from {url}")).await, 1, "--namespace");
 }
 
 #[tokio::test]
-async fn a_backup_yields_to_another_and_neither_it_nor_a_move_writes_to_a_foreign_store() {
+async fn a_backup_waits_for_another_and_then_makes_its_own() {
+    let site = Site::new().await;
+    let target = target_of(&site);
+    let busy = controller(&site, Facts { is_locked: true, ..IDLE }).await;
+    let waited = site.run(&busy, &format!("files backup {}", target.url())).await;
+    assert!(waited.status.success() && stdout(&waited).starts_with("backed up"), "{waited:?}");
+    assert!(String::from_utf8_lossy(&waited.stderr).contains("waiting up to 30m"), "{waited:?}");
+    assert_eq!(saves(&target, "k").await, ["1-5-1"]);
+}
+
+#[tokio::test]
+async fn neither_a_backup_nor_a_move_writes_to_a_foreign_store() {
     let site = Site::new().await;
     let target = target_of(&site);
     let backup = format!("files backup {}", target.url());
-    let skipped = site.run(&controller(&site, Facts { is_locked: true, ..IDLE }).await, &backup).await;
-    assert!(skipped.status.success() && stdout(&skipped).starts_with("another backup"), "{skipped:?}");
-
     let cluster = controller(&site, IDLE).await;
     assert_fails(&site.run(&cluster, &format!("files backup {}", site.store.url())).await, 1, "of its own");
     target.claim("other", 1).await.unwrap();

@@ -32,8 +32,8 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     all
 }
 
-/// A single run by hand, or a mistyped target, yields only a note. So unless the machines' timers have the
-/// target, a failure is a problem only after an earlier success, and its age only if it keeps generations.
+/// A single copy with `--keep 0`, or a mistyped target, yields only a note. So unless the machines' timers have
+/// the target, a failure is a problem only after an earlier success, and its age only if it keeps generations.
 pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
     let mut problems = Vec::new();
     let mut notes = Vec::new();

@@ -96,7 +96,7 @@ impl Store {
         Ok(claims)
     }
 
-    /// The retention in milliseconds, if this store is a backup that keeps generations.
+    /// The retention in milliseconds, if this store is a backup that has recorded one.
     pub async fn backup_retention(&self) -> Result<Option<u64>> {
         if self.bucket.is_none() {
             return Ok(None);
@@ -109,8 +109,8 @@ impl Store {
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;
-        if keep_ms > 0 && listing.iter().all(|(name, _)| *name != wanted) {
-            let text = "This Holdfast backup keeps generations. Do not delete this object.\n";
+        if listing.iter().all(|(name, _)| *name != wanted) {
+            let text = "This name records the retention of a Holdfast backup. Do not delete this object.\n";
             self.write(&Folder::Owners, &wanted, vec![text.into()]).await?;
         }
         for (name, _) in listing.iter().filter(|(name, _)| *name != wanted && parse_retention(name).is_some())

@@ -15,7 +15,6 @@ struct BackedUpKey {
     target: Bench,
     /// Only the next run is given this.
     keep_ms: Option<u64>,
-    initial_keep_ms: u64,
     reads_all: bool,
     epoch: u64,
     checkpoints: BTreeMap<String, Save>,
@@ -23,12 +22,10 @@ struct BackedUpKey {
 
 impl BackedUpKey {
     async fn keeping(hours: u64) -> Self {
-        let keep_ms = (hours > 0).then_some(hours * HOUR_MS);
         Self {
             source: Bench::new().await,
             target: Bench::new().await,
-            keep_ms,
-            initial_keep_ms: 0,
+            keep_ms: Some(hours * HOUR_MS),
             reads_all: false,
             epoch: 1,
             checkpoints: BTreeMap::new(),
@@ -64,7 +61,6 @@ impl BackedUpKey {
     async fn begin(&self, hour: u64, head: Option<Save>) -> BackupRun<'_> {
         let settings = BackupSettings {
             keep_ms: self.keep_ms,
-            initial_keep_ms: self.initial_keep_ms,
             reads_all: self.reads_all,
             cluster_id: self.epoch.to_string(),
             cluster_ms: hour * HOUR_MS,
@@ -97,6 +93,11 @@ impl BackedUpKey {
         self.target.key.complete(head.id, None, self.reader()).await.unwrap();
         let garbage = self.target.key.garbage(head.id, &[], u64::MAX, 0).await.unwrap();
         self.target.key.delete_objects(garbage.objects).await.unwrap();
+    }
+
+    /// Version 0.7 writes no such object for a backup without generations.
+    fn remove_retention(&self) {
+        fs::remove_file(&self.files_in("owners")[0]).unwrap();
     }
 
     async fn backup(&self) -> Backup {
@@ -251,26 +252,25 @@ async fn a_head_that_is_lost_everywhere_fails_every_run_and_keeps_the_save_befor
 }
 
 #[tokio::test]
-async fn a_target_that_version_0_5_has_written_to_is_continued_and_can_get_a_retention() {
+async fn a_target_of_an_earlier_release_without_a_retention_is_continued_and_keeps_a_week() {
     let mut key = BackedUpKey::keeping(0).await;
     let first = key.save(None).await;
     key.run(1, first).await;
+    key.remove_retention();
     let second = key.save(Some(first)).await;
     key.run_as_version_0_5(second).await;
     assert!(key.is_whole().await);
     assert_eq!(key.files_in("owners").len(), 1);
 
     let deletion = key.delete(second).await;
-    key.keep_ms = Some(HOUR_MS);
     key.run(2, deletion).await;
+    key.run(1 + WEEK_HOURS, deletion).await;
     key.assert_has_only(&[deletion, second]).await;
     assert_eq!(key.files_in("owners").len(), 2);
     assert_eq!(key.target.store.claims().await.unwrap().len(), 1);
 
-    key.keep_ms = Some(0);
-    key.run(2, deletion).await;
+    key.run(2 + WEEK_HOURS, deletion).await;
     key.assert_has_only(&[deletion]).await;
-    assert_eq!(key.files_in("owners").len(), 1);
 }
 
 #[tokio::test]
@@ -326,17 +326,19 @@ async fn reading_everything_removes_the_damaged_backups_of_the_controllers() {
 }
 
 #[tokio::test]
-async fn only_a_new_backup_gets_the_initial_retention() {
+async fn a_backup_keeps_a_week_until_a_run_chooses_otherwise_and_then_keeps_that_choice() {
     let mut key = BackedUpKey::keeping(0).await;
-    key.initial_keep_ms = WEEK_HOURS * HOUR_MS;
     let head = key.save(None).await;
-    let runs = [(None, WEEK_HOURS), (Some(2), 2), (None, 2), (Some(0), 0), (None, 0)];
+    let runs =
+        [(None, WEEK_HOURS), (Some(2), 2), (None, 2), (Some(0), 0), (None, 0), (Some(900), 900), (None, 900)];
     for (hour, (given_hours, kept_hours)) in (1..).zip(runs) {
         key.keep_ms = given_hours.map(|hours: u64| hours * HOUR_MS);
         let run = key.begin(hour, Some(head)).await;
         assert_eq!(run.keep_ms(), kept_hours * HOUR_MS, "in hour {hour}");
         run.finish(None).await.unwrap();
     }
+    key.remove_retention();
+    assert_eq!(key.begin(9, Some(head)).await.keep_ms(), 900 * HOUR_MS, "the index has it too");
 }
 
 #[tokio::test]

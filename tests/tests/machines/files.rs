@@ -102,7 +102,7 @@ async fn the_hourly_command_puts_the_controllers_backup_into_the_files_backup() 
 }
 
 #[tokio::test]
-async fn a_backup_that_begins_afresh_keeps_a_week_without_the_first_machines_setting() {
+async fn the_hourly_command_shortens_no_retention_and_a_backup_that_begins_afresh_keeps_a_week() {
     let site = Site::new();
     let backup = directory_store(&site, "backup");
     let mut one = site.machine("one", 1);
@@ -110,8 +110,9 @@ async fn a_backup_that_begins_afresh_keeps_a_week_without_the_first_machines_set
     one.start();
     wait_status(&one, "files status", &backup).await;
     // The drone claims the store first.
-    wait_status(&one, &format!("files backup {backup} --keep 2d"), "kept for 2d").await;
-    assert!(one.cli(&format!("files backup {backup}")).contains("kept for 2d"));
+    wait_status(&one, &format!("files backup {backup} --keep 9d"), "kept for 9d").await;
+    let hourly = run(&mut one.unit("backup").unwrap()).unwrap();
+    assert!(hourly.contains("kept for 9d"), "{hourly}");
 
     fs::remove_dir_all(site.dir.path().join("backup")).unwrap();
     let forgotten = one.cli_command(&format!("files status --forget-backup {backup}")).output().unwrap();

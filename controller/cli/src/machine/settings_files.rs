@@ -119,11 +119,6 @@ impl Plan<'_> {
 
     fn backup(&self) -> String {
         let mut text = self.access(ProgramToken::Backups) + "KEEP=48\n";
-        // A machine that joins follows what the target records, which may be a backup without generations.
-        if self.machine.unfinished.as_ref().is_some_and(|it| it.joins_ca.is_none()) {
-            text += "# As `holdfast files backup --keep 7d`. The other machines' backups follow it.\n";
-            text += &lines([("FILES_BACKUP_KEEP", "7d".to_owned())]);
-        }
         if let Some(store) = &self.shared.files_backup {
             text += &format!("FILES_BACKUP={}\n", shell_word(&store.url));
             text += &variable_lines(&store.variables);

@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::xxh3_64;
 
 const KEYS_AT_ONCE: usize = 8;
+const DEFAULT_KEEP_MS: u64 = 7 * DAY_MS;
 /// Each key is due once in this time, which leaves a day of the week for runs that are late.
 const READ_PERIOD_MS: u64 = 6 * DAY_MS;
 const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
-/// A run begins to read no further key after this long, because its systemd unit has 30 minutes.
+/// A run begins to read no further key after this long, because other runs may be waiting for it.
 const READ_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 /// What a run reads besides the keys that are due, so that a small backup is read whole every time.
 const EXTRA_BYTES_MAX: u64 = 16 << 20;
@@ -30,10 +31,8 @@ const KEY_BYTES_MIN: u64 = 256 << 10;
 /// What a run knows before it begins.
 #[derive(Debug, Clone)]
 pub struct BackupSettings {
-    /// The retention to record. Without one, the recorded one applies.
+    /// The retention to record. Without one, the recorded one applies, or else seven days.
     pub keep_ms: Option<u64>,
-    /// The retention of a backup that this run begins without `keep_ms`, or 0.
-    pub initial_keep_ms: u64,
     /// Whether to read everything instead of a share.
     pub reads_all: bool,
     pub cluster_id: String,
@@ -70,6 +69,7 @@ pub struct BackupRun<'a> {
     backup: Backup,
     source: Source<'a>,
     settings: BackupSettings,
+    keep_ms: u64,
     now: RunStamp,
     report: Mutex<BackupReport>,
 }
@@ -78,11 +78,7 @@ impl<'a> BackupRun<'a> {
     /// Records the retention in a target that has the source's claims.
     pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
         let mut backup = Backup::open(target).await?;
-        let keep_ms = match settings.keep_ms {
-            Some(keep_ms) => keep_ms,
-            None if settings.initial_keep_ms > 0 && backup.is_new().await? => settings.initial_keep_ms,
-            None => backup.keep_ms(),
-        };
+        let keep_ms = settings.keep_ms.or(backup.retention_ms).unwrap_or(DEFAULT_KEEP_MS);
         let index = backup.index.get_mut();
         index.advance_clock(&settings.cluster_id, settings.cluster_ms);
         let now = index.next_stamp();
@@ -90,18 +86,12 @@ impl<'a> BackupRun<'a> {
         let notices =
             backup.index_damage.iter().map(|why| format!("{why}; this run writes it again")).collect();
         let report = Mutex::new(BackupReport { notices, ..BackupReport::default() });
-        Ok(Self {
-            backup,
-            source,
-            settings: BackupSettings { keep_ms: Some(keep_ms), ..settings },
-            now,
-            report,
-        })
+        Ok(Self { backup, source, settings, keep_ms, now, report })
     }
 
     /// The retention that applies, or 0 if there is none.
     pub fn keep_ms(&self) -> u64 {
-        self.settings.keep_ms.unwrap_or(0)
+        self.keep_ms
     }
 
     /// Copies a key's head and checkpoints to the target. Returns the bytes, or `None` if nothing changed.

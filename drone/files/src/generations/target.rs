@@ -42,6 +42,8 @@ pub struct Backup {
     pub(super) store: Store,
     pub(super) index: Mutex<GenerationIndex>,
     stored: Vec<IndexName>,
+    /// The recorded retention. `Some(0)` is a choice, and `None` leaves it to the default.
+    pub(super) retention_ms: Option<u64>,
     pub(super) index_damage: Option<String>,
 }
 
@@ -73,7 +75,9 @@ impl Backup {
                 newest.map_or(Ok(GenerationIndex::default()), |it| GenerationIndex::decode(&it))
             })
             .await?;
-            index.keep_ms = store.backup_retention().await?.unwrap_or(index.keep_ms);
+            // Version 0.7 writes 0 into the index also if nobody has chosen a retention.
+            let retention_ms = store.backup_retention().await?.or(Some(index.keep_ms).filter(|ms| *ms > 0));
+            index.keep_ms = retention_ms.unwrap_or(0);
             let is_expected = !stored.is_empty() || index.keep_ms > 0;
             let index_damage = (is_expected && intact < INDEX_COPIES.len()).then(|| {
                 format!(
@@ -81,19 +85,14 @@ impl Backup {
                     INDEX_COPIES.len()
                 )
             });
-            return Ok(Self { store: store.clone(), index: Mutex::new(index), stored, index_damage });
+            let index = Mutex::new(index);
+            return Ok(Self { store: store.clone(), index, stored, retention_ms, index_damage });
         }
     }
 
     /// The recorded retention, or 0 if there is none.
     pub fn keep_ms(&self) -> u64 {
         self.index.lock().keep_ms
-    }
-
-    /// Whether it has nothing but claims, which a failed run may have left. A backup of version 0.5 has keys
-    /// without an index.
-    pub(super) async fn is_new(&self) -> Result<bool> {
-        Ok(self.stored.is_empty() && self.keep_ms() == 0 && self.keys().await?.is_empty())
     }
 
     /// The oldest first.

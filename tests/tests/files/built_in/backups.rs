@@ -41,10 +41,23 @@ async fn a_second_backup_copies_only_what_has_changed_and_carries_a_deletion() {
     let args = ["files", "export", "deleted", "--files-store", &s3.url(), "-o", archive.to_str().unwrap()];
     let refusal = holdfast(&args, &s3.variables(), 1).await;
     assert!(refusal.contains("were deleted"), "{refusal}");
-    let objects = s3.objects().await;
-    let left: u64 =
-        objects.iter().filter(|(name, _)| name.contains("deleted-")).map(|(_, bytes)| bytes).sum();
-    assert!(left < LARGE_BYTES as u64, "{objects:?}");
+    let bytes_left = async || -> u64 {
+        s3.objects().await.iter().filter(|(name, _)| name.contains("deleted-")).map(|(_, bytes)| bytes).sum()
+    };
+    assert!(bytes_left().await >= LARGE_BYTES as u64);
+    let args = ["--controller", &site.url(), "files", "backup", &s3.url(), "--keep", "0"];
+    holdfast(&args, &s3.variables(), 0).await;
+    assert!(bytes_left().await < LARGE_BYTES as u64);
+}
+
+#[tokio::test]
+async fn three_backups_that_start_at_once_each_make_a_generation() {
+    let site = Site::start(plan().controllers(1).drones(1)).await;
+    site.visit(0, &mut Key::large(&site.cluster, "k")).await;
+    let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
+    let args = ["files", "backup", &url, "--with-controllers"];
+    let said = futures::future::join_all([(); 3].map(|()| site.holdfast(&args, 0))).await;
+    assert!(said.iter().any(|it| it.contains("it has 3 generations")), "{said:?}");
 }
 
 #[tokio::test]
@@ -148,7 +161,7 @@ async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_n
     let earlier = key.clone();
     site.holdfast(&["files", "save", "k", "--name", "good"], 0).await;
     site.visit(0, &mut key).await;
-    site.holdfast(&["files", "backup", &url, "--keep", "7d", "--with-controllers"], 0).await;
+    site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;
     site.holdfast(&["keys", "delete", "k", "--yes"], 0).await;
     site.holdfast(&["files", "backup", &url], 0).await;
     site.holdfast(&["files", "verify", &url], 0).await;

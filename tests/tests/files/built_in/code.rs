@@ -126,7 +126,7 @@ async fn a_restore_that_undoes_the_deletion_of_a_template_takes_its_code_from_an
     let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
     put(&site, "one").await;
     let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
-    site.holdfast(&["files", "backup", &url, "--keep", "7d", "--with-controllers"], 0).await;
+    site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;
     site.holdfast(&["templates", "delete", TEMPLATE], 0).await;
     wait_slowly("the code is deleted", LONG, async || {
         let records = site.cluster.client().list_files_and_code().await.unwrap();

@@ -136,11 +136,11 @@ pub(crate) struct TakeOverArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A target that was never given --keep has only the last run's saves, so files that were deleted in the cluster are deleted there
-too. If another backup to the same URL is running, this one does nothing and exits with 0.
+If another backup to the same URL is running, this one waits for it, and then makes its own. It fails if it has waited for 30
+minutes.
 
 Example:
-  holdfast files backup s3://backups/holdfast --with-controllers --keep 7d")]
+  holdfast files backup s3://backups/holdfast --with-controllers")]
 pub(crate) struct BackupArgs {
     /// The target, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
     pub(super) url: String,
@@ -151,8 +151,8 @@ pub(crate) struct BackupArgs {
     /// those of the generations
     #[arg(long)]
     pub(super) with_controllers: bool,
-    /// Keep hourly generations for a day, and daily ones for this long. The target records it for later runs;
-    /// 0 ends it
+    /// Keep hourly generations for a day, and daily ones for this long; 0 keeps only the last. The target
+    /// records it for later runs. A target without a record keeps 7d
     #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", 0..=u64::MAX))]
     pub(super) keep_ms: Option<u64>,
     /// Read and repair everything in the target, and not only this run's share

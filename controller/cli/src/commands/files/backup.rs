@@ -4,7 +4,7 @@
 //! later epoch than any of its saves has.
 
 use super::args::BackupArgs;
-use super::backup_target::{Locked, check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
+use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
 use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
 use super::status;
@@ -24,8 +24,6 @@ use std::collections::{BTreeMap, HashMap};
 
 /// If this machine's clock differs from the cluster's by more, the cluster's labels the generation.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-/// The retention that `holdfast init` sets up, and writes only into its own machine's settings.
-const SCHEDULED_KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 /// What a run that has succeeded prints.
 struct BackupSummary {
@@ -49,13 +47,13 @@ pub(super) async fn run(
     }
     let target = target?;
     status::report(client, target.url(), status::BackupRun::Started, out).await;
-    match attempt(client, access, &target, &args, out).await {
-        Ok(Locked::Done(BackupSummary { keep_ms, json, text })) => {
+    let work = Box::pin(back_up(client, access, &target, &args, out));
+    match while_locked(client, &target, work, out).await {
+        Ok(BackupSummary { keep_ms, json, text }) => {
             let keep_ms = (keep_ms > 0).then_some(keep_ms);
             status::report(client, target.url(), status::BackupRun::Succeeded { keep_ms }, out).await;
             out.result(&json, &text)
         }
-        Ok(Locked::Busy { url, why }) => out.result(&json!({ "target": url, "skipped": true }), &why),
         Err(error) => {
             status::report(client, target.url(), status::BackupRun::Failed(&error), out).await;
             Err(error)
@@ -63,28 +61,18 @@ pub(super) async fn run(
     }
 }
 
-async fn attempt(
+async fn back_up(
     client: &Client,
     access: Access<'_>,
     target: &Store,
     args: &BackupArgs,
     out: &Out,
-) -> Result<Locked<BackupSummary>, CliError> {
+) -> Result<BackupSummary, CliError> {
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
     refuse_store_in_use(target, &stores)?;
     let source =
-        SourceStore::open(client, access, source::choose(&stores, named.as_deref(), target.url())?).await?;
-    while_locked(client, target, Box::pin(back_up(client, &source, target, args, out)), out).await
-}
-
-async fn back_up(
-    client: &Client,
-    source: &SourceStore<'_>,
-    target: &Store,
-    args: &BackupArgs,
-    out: &Out,
-) -> Result<BackupSummary, CliError> {
+        &SourceStore::open(client, access, source::choose(&stores, named.as_deref(), target.url())?).await?;
     refuse_vanished_backup(client, target).await?;
     let claims = source.store.claims().await?;
     check_claims(target, source, &claims).await?;
@@ -96,7 +84,7 @@ async fn back_up(
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;
     let keys = source.keys(&records).await?;
-    let settings = settings(client, source, target, args).await?;
+    let settings = settings(client, source, args).await?;
     let run = BackupRun::begin(target, verified(&source.store), settings).await?;
     let changed = copy_keys(&run, source, &keys, &records, target).await;
     // A failure must not stop the controllers' backup, or the collection that a full target needs.
@@ -133,6 +121,7 @@ async fn back_up(
             duration(keep_ms)
         );
     }
+    // Scripts that were written for version 0.7 read `skipped`.
     let json = json!({
         "source": source.store.url(), "target": url, "skipped": false, "keys": keys.len(),
         "copied_keys": changed.len(), "copied_bytes": bytes, "with_controllers": args.with_controllers,
@@ -144,7 +133,6 @@ async fn back_up(
 async fn settings(
     client: &Client,
     source: &SourceStore<'_>,
-    target: &Store,
     args: &BackupArgs,
 ) -> Result<BackupSettings, CliError> {
     let cluster_ms = client.get_cluster().await?.cluster_time;
@@ -152,20 +140,12 @@ async fn settings(
     let leaders_ms = client.clock_offsets().await.map_or(own_ms, |offsets| offsets.time_of_day(cluster_ms));
     Ok(BackupSettings {
         keep_ms: args.keep_ms,
-        initial_keep_ms: initial_keep_ms(client, target).await?,
         reads_all: args.read_all,
         cluster_id: source.cluster_id.clone(),
         cluster_ms,
         epoch: source.epoch,
         wall_ms: if own_ms.abs_diff(leaders_ms) > CLOCK_SKEW_MS_MAX { leaders_ms } else { own_ms },
     })
-}
-
-/// Any machine's timer may be the one that begins the backup of `holdfast init --files-backup`.
-async fn initial_keep_ms(client: &Client, target: &Store) -> Result<u64, CliError> {
-    let url = target.url().trim_end_matches('/');
-    let backups = client.backups().await?;
-    Ok(if backups.iter().any(|it| it.target == url && it.scheduled) { SCHEDULED_KEEP_MS } else { 0 })
 }
 
 /// Returns the bytes copied for each changed key. Keys that fail are reported to the run.

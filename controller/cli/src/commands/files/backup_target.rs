@@ -2,7 +2,7 @@
 
 use super::source::SourceStore;
 use crate::commands::run::holder;
-use crate::common::format::clean;
+use crate::common::format::{clean, duration, shell_word};
 use crate::common::stores::refuse_copy;
 use crate::common::{CliError, Out, interrupt};
 use holdfast_api::ApiErrorKind;
@@ -14,15 +14,8 @@ use nix::unistd::getpid;
 
 /// The namespace of the lock, whose name ends with the target's URL.
 const LOCK_NAMESPACE: &str = "holdfast";
-
-pub(super) enum Locked<T> {
-    Done(T),
-    /// Another command holds the lock of this target.
-    Busy {
-        url: String,
-        why: String,
-    },
-}
+/// How long a command waits for the lock. `holdfast-backup.service` allows for this wait and the run after it.
+const LOCK_WAIT_MS: u64 = 30 * 60_000;
 
 pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> Result<(), CliError> {
     let url = target.url();
@@ -92,35 +85,47 @@ pub(super) async fn check_claims(
     )))
 }
 
-/// A backup deletes what its saves do not need, and so could delete what another one has just found present.
-pub(super) async fn while_locked<T>(
-    client: &Client,
-    target: &Store,
-    work: impl Future<Output = Result<T, CliError>>,
-    out: &Out,
-) -> Result<Locked<T>, CliError> {
-    let url = target.url();
-    let lock = AcquireLock {
+/// Acquires the lock of the backup at `url`, and waits up to `wait_ms` while other commands hold it.
+async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<Lease, CliError> {
+    let mut lock = AcquireLock {
         name: format!("files-backup:{url}"),
         namespace: LOCK_NAMESPACE.to_owned(),
         holder: holder(getpid()),
         ..AcquireLock::default()
     };
-    let interrupted = interrupt::catch()?;
-    let lease = match Lease::acquire(client, &lock).await {
-        Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
-            let why = format!(
-                "another backup to {url} is running, so nothing was done: {}",
+    loop {
+        let held = match Lease::acquire(client, &lock).await {
+            Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
                 clean(&refusal.message)
-            );
-            return Ok(Locked::Busy { url: url.to_owned(), why });
+            }
+            lease => return Ok(lease?),
+        };
+        let wait = duration(wait_ms);
+        if lock.wait_ms.replace(wait_ms).is_some() {
+            return Err(CliError::Failed(format!(
+                "another backup to {url} is still running after {wait}, so nothing was done. If it hangs, end \
+                 it with `holdfast keys stop {} --namespace {LOCK_NAMESPACE}`: {held}",
+                shell_word(&lock.name)
+            )));
         }
-        lease => lease?,
-    };
+        out.note(&format!("waiting up to {wait} for another backup to {url}: {held}"));
+    }
+}
+
+/// Runs `work` while it holds the lock of `target`. A backup deletes what its saves do not need, and so could
+/// delete what another one has just found present.
+pub(super) async fn while_locked<T>(
+    client: &Client,
+    target: &Store,
+    work: impl Future<Output = Result<T, CliError>>,
+    out: &Out,
+) -> Result<T, CliError> {
+    let lease = acquire(client, target.url(), LOCK_WAIT_MS, out).await?;
+    let interrupted = interrupt::catch()?;
     let done = tokio::select! {
         biased;
         _ = lease.lost() => Err(CliError::Failed(
-            "stopped midway, because the backup's lock could not be renewed; see `holdfast cluster status`".to_owned(),
+            "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`".to_owned(),
         )),
         () = interrupted => Err(CliError::Failed("interrupted: the next run does the rest".to_owned())),
         done = work => done,
@@ -128,5 +133,20 @@ pub(super) async fn while_locked<T>(
     if lease.release().await.is_err() {
         out.note("the backup's lock stays held until its lease expires");
     }
-    done.map(Locked::Done)
+    done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_fake_controller::{Fake, refusal};
+
+    #[tokio::test]
+    async fn the_wait_behind_a_run_that_hangs_ends_with_an_error_that_says_how_to_stop_that_run() {
+        let controller = Fake::start(|_, _| refusal(ApiErrorKind::KeyHeld)).await;
+        let client = Client::new(vec![controller.url.clone()]).unwrap();
+        let error = acquire(&client, "s3://b/p", 50, &Out { json: false }).await.unwrap_err().to_string();
+        assert!(error.contains("nothing was done") && error.contains("holdfast keys stop"), "{error}");
+        assert!(controller.asked().len() > 1, "it has not waited");
+    }
 }

@@ -44,7 +44,7 @@ pub(super) async fn run(
         let earlier = if store.url() == CLUSTER_STORE {
             "The built-in store removes the earlier saves at once; `holdfast files generations URL KEY` shows what a backup still has"
         } else {
-            "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a controller's directory or a backup without --keep"
+            "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a controller's directory or a backup with --keep 0"
         };
         return Err(CliError::Failed(format!(
             "the files of {named} were deleted at {}. {earlier}",

@@ -1,7 +1,7 @@
 //! `holdfast files generations` and `erase`: what a backup has, and how a key leaves it early.
 
 use super::args::{EraseArgs, GenerationsArgs};
-use super::backup_target::{Locked, refuse_store_in_use, while_locked};
+use super::backup_target::{refuse_store_in_use, while_locked};
 use crate::common::format::{clean, count, duration, key, time, word, yes_no};
 use crate::common::stores::open_external;
 use crate::common::{Cell, CliError, Out, confirm, listing, progress};
@@ -33,8 +33,7 @@ pub(super) async fn list(args: GenerationsArgs, out: &Out) -> Result<(), CliErro
         return listing::print(&saves, out, "no saves", save_row);
     }
     out.note(&match backup.keep_ms() {
-        0 => "this backup keeps only its last generation; `holdfast files backup --keep 7d` keeps more"
-            .to_owned(),
+        0 => "this backup has only its last generation".to_owned(),
         keep_ms => format!("this backup keeps generations for {}", duration(keep_ms)),
     });
     let mut generations = backup.generations();
@@ -111,14 +110,10 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
         }
         Ok(progress::until("erasing", backup.erase(&target.key(&of.namespace, &of.name))).await?)
     };
-    match while_locked(client, &target, erase, out).await? {
-        Locked::Busy { why, .. } => return Err(CliError::Failed(why)),
-        Locked::Done(false) => {
-            return Err(CliError::Failed(format!(
-                "{url} has nothing of {named}; check the name and --namespace"
-            )));
-        }
-        Locked::Done(true) => {}
+    if !while_locked(client, &target, erase, out).await? {
+        return Err(CliError::Failed(format!(
+            "{url} has nothing of {named}; check the name and --namespace"
+        )));
     }
     if client.files(&of.name, &of.namespace).await.is_ok_and(|info| info.state != FilesState::Deleted) {
         out.note("The cluster still has the key's files, so the next backup copies them again. `holdfast keys delete` removes them.");
