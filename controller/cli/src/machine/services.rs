@@ -82,9 +82,11 @@ impl Service {
             }
             Self::Drone => (DRONE_ENV, None, format!(" --data-dir {}", data(DRONE_DATA))),
             Self::Proxy => (PROXY_ENV, Some(PROXY_USER), String::new()),
-            Self::Backups => {
-                (BACKUP_ENV, Some(CONTROLLER_USER), format!(" snapshot save {} --keep $KEEP", data(BACKUPS)))
-            }
+            Self::Backups => (
+                BACKUP_ENV,
+                Some(CONTROLLER_USER),
+                format!(" snapshot save {} ${{KEEP:+--keep $KEEP}}", data(BACKUPS)),
+            ),
             Self::Renew => {
                 let dir = layout
                     .trial_dir

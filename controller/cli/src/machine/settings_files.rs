@@ -118,7 +118,7 @@ impl Plan<'_> {
     }
 
     fn backup(&self) -> String {
-        let mut text = self.access(ProgramToken::Backups) + "KEEP=48\n";
+        let mut text = self.access(ProgramToken::Backups);
         if let Some(store) = &self.shared.files_backup {
             text += &format!("FILES_BACKUP={}\n", shell_word(&store.url));
             text += &variable_lines(&store.variables);

@@ -47,13 +47,12 @@ pub(crate) enum SnapshotCommand {
     #[command(after_help = "\
 Examples:
   holdfast snapshot save cluster.backup
-  holdfast snapshot save /var/backups/holdfast --keep 48")]
+  holdfast snapshot save /var/backups/holdfast")]
     Save {
         /// File to write, or - for standard output; an existing file is replaced only after the new backup is complete and
-        /// verified
+        /// verified. For a timer, name a directory, which keeps the newest 48 backups and one a day for a week
         file: PathBuf,
-        /// Treat FILE as a directory: name the backup by cluster and time, and keep only this many of the cluster's newest
-        /// backups
+        /// Keep only this many of the cluster's newest backups in the directory FILE
         #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
         keep: Option<usize>,
     },
@@ -215,14 +214,15 @@ fn saved(target: impl Display, summary: &Summary) -> String {
 
 /// Writes, verifies and renames a temporary file. Old backups are deleted only once the new one is durable.
 async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
+    let is_rotated = keep.is_some() || target.is_dir();
     let dir = match target.parent() {
-        _ if keep.is_some() => target,
+        _ if is_rotated => target,
         Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
     // The rename would replace a device or a pipe instead of writing to it, and `/dev/stdout` is a link.
     let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
-    if keep.is_none() && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
+    if !is_rotated && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
         return Err(CliError::Usage(format!(
             "{} is not a regular file; - writes to standard output",
             target.display()
@@ -238,10 +238,10 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
     };
     let name = retention::name(&summary.cluster_id, summary.made_at);
-    let file = if keep.is_some() { dir.join(&name) } else { target.to_owned() };
+    let file = if is_rotated { dir.join(&name) } else { target.to_owned() };
     partial.persist(&file).map_err(|error| failed(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    if let Some(keep) = keep {
+    if is_rotated {
         let deleted = retention::prune(dir, &name, keep).map_err(|error| {
             CliError::io(format!("{} is saved; deleting older ones", file.display()), error)
         })?;

@@ -1,4 +1,4 @@
-//! `snapshot save --keep`: a directory of backups that are named by their cluster and time.
+//! `snapshot save DIR`: a directory of backups that are named by their cluster and time.
 
 use crate::common::format::time;
 use std::path::Path;
@@ -6,6 +6,11 @@ use std::{fs, io};
 
 /// The end of a name, with 0 for each digit. Files with other names are never deleted.
 const TIME_FORM: &str = "00000000T000000Z.backup";
+/// Without `--keep`, this many of the newest backups stay: two days of hourly ones.
+const NEWEST: usize = 48;
+/// Without `--keep`, the last backup of each of this many days stays: today, and the week before it. Only days with a backup
+/// count, so that a pause or a clock that jumps expires nothing.
+const DAYS: usize = 8;
 
 /// The name of a backup made at this Unix time. The names of one cluster sort chronologically.
 pub(crate) fn name(cluster_id: &str, made_at_ms: u64) -> String {
@@ -20,9 +25,14 @@ fn cluster_of(name: &str) -> Option<&str> {
     (end.replace(|c: char| c.is_ascii_digit(), "0") == TIME_FORM).then_some(cluster)
 }
 
-/// Deletes the oldest backups of the cluster of `saved` until `keep` are left, and returns their names. Those of other
+/// The part of a backup's name before the time of day.
+fn day_of(name: &str) -> Option<&str> {
+    name.rsplit_once('T').map(|(day, _)| day)
+}
+
+/// Deletes the outdated backups of the cluster of `saved`, and returns their names. Backups of other
 /// clusters stay: an empty cluster at the same addresses must not displace the last backups of a lost one.
-pub(crate) fn prune(dir: &Path, saved: &str, keep: usize) -> io::Result<Vec<String>> {
+pub(crate) fn prune(dir: &Path, saved: &str, keep: Option<usize>) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         names.extend(entry?.file_name().into_string());
@@ -35,11 +45,15 @@ pub(crate) fn prune(dir: &Path, saved: &str, keep: usize) -> io::Result<Vec<Stri
 }
 
 /// The backup that was just `saved` always stays, even if a wrong clock makes it look old.
-fn outdated(mut names: Vec<String>, saved: &str, keep: usize) -> Vec<String> {
+fn outdated(mut names: Vec<String>, saved: &str, keep: Option<usize>) -> Vec<String> {
     let Some(cluster) = cluster_of(saved) else { return Vec::new() };
-    names.retain(|name| name != saved && cluster_of(name) == Some(cluster));
+    names.retain(|name| cluster_of(name) == Some(cluster));
     names.sort_unstable();
-    names.truncate((names.len() + 1).saturating_sub(keep));
+    let days = names.chunk_by(|one, next| day_of(one) == day_of(next)).rev();
+    let daily: Vec<String> = days.take(DAYS).filter_map(|day| day.last().cloned()).collect();
+    names.retain(|name| name != saved);
+    names.truncate((names.len() + 1).saturating_sub(keep.unwrap_or(NEWEST)));
+    names.retain(|name| keep.is_some() || !daily.contains(name));
     names
 }
 
@@ -59,8 +73,20 @@ mod tests {
                 second.clone(),
             ]
         };
-        assert!(outdated(names(), &third, 3).is_empty());
-        assert_eq!(outdated(names(), &third, 2), [first.as_str()]);
-        assert_eq!(outdated(names(), &first, 1), [second.as_str(), third.as_str()]);
+        assert!(outdated(names(), &third, Some(3)).is_empty());
+        assert_eq!(outdated(names(), &third, Some(2)), [first.as_str()]);
+        assert_eq!(outdated(names(), &first, Some(1)), [second.as_str(), third.as_str()]);
+    }
+
+    #[test]
+    fn by_default_hourly_backups_stay_for_two_days_and_daily_ones_for_a_week() {
+        let at_hour = |hour: u64| name("c1", hour * 3_600_000);
+        let mut names = Vec::new();
+        for saved in (0..=300).map(at_hour) {
+            names.push(saved.clone());
+            let outdated = outdated(names.clone(), &saved, None);
+            names.retain(|name| !outdated.contains(name));
+        }
+        assert_eq!(names, Vec::from_iter((143..253).step_by(24).chain(253..=300).map(at_hour)));
     }
 }
