@@ -15,7 +15,7 @@ readonly VERSION=1.34 NODES=(1 2 3) START_TIMEOUT_S=300
 # The control plane is 10.80.0.254. Node N is 10.80.0.N, and its pods are in 10.81.N.0/24.
 readonly CONTROL=10.80.0.254
 # Nothing provisions volumes, so each node has this many. Each serves one claim.
-readonly VOLUMES_PER_NODE=4
+readonly VOLUMES_PER_NODE=5
 # A kubelet writes these machine-wide sysctls unless they have these values, so the nodes see private files in their place.
 readonly SYSCTLS=(vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1
     kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000)

@@ -128,11 +128,13 @@ check_still_held
 
 in_cluster tokens create before-backup --role proxy >/dev/null
 follow operating/containers "Back up on Kubernetes"
-check "only its owner can read the backup" "$(stat -c %a "$work/holdfast.backup")" 600
+follow operating/containers "Back up on Kubernetes" 3
+check "only its owner can read the backup" "$(stat -Lc %a "$work/holdfast.backup")" 600
 in_cluster tokens create after-backup --role proxy >/dev/null
 old_cluster=$(in_cluster cluster status --json | jq -r .cluster_id)
 
 follow reference/containers "Restore on Kubernetes"
+check "the restore has left the volume of the backups" "$(kubectl get pvc holdfast-backups -o 'jsonpath={.status.phase}')" Bound
 eventually "three controllers vote" has_voters "1 2 3"
 [ "$(in_cluster cluster status --json | jq -r .cluster_id)" != "$old_cluster" ] || fail "the old cluster is back"
 check "the state is that of the backup" "$(in_cluster tokens list | grep -oE '(before|after)-backup')" before-backup

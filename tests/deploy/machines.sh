@@ -99,6 +99,19 @@ for m in 2 3; do lose_disk "$m"; done
 follow 1 reference/backups "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +[1-9][0-9]{15}"'
+
+# This comes after the restores, which would otherwise need a take-over. Machine 1 is the only member by now.
+: >"$work/s3.env"
+env -u HOLDFAST_TEST_S3 TMPDIR="$work" target/debug/test-s3 --listen 10.0.0.254:9000 >>"$work/s3.env" &
+wait_until "$WAIT_S" grep -q ^HOLDFAST_FILES_STORE= "$work/s3.env" || fail "test-s3 has not started"
+sed -n 's/^HOLDFAST_FILES_STORE=/FILES_BACKUP=/p; /^AWS_/p' "$work/s3.env" >"$work/bucket.env"
+follow 1 operating/by-hand "7. Keep files, and back them up"
+follow 5 operating/by-hand "7. Keep files, and back them up" 2
+eventually 1 "the built-in store works" 'holdfast files status | grep "each save has"'
+EDIT="/^cat /r $work/bucket.env
+/^FILES_BACKUP=/d; /^AWS_/d" follow 1 operating/by-hand "7. Keep files, and back them up" 3
+said 's3://.* 7d +ok'
+
 follow 1 operating/drones "Drain a drone"
 on 5 'systemctl stop holdfast-drone'
 on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'

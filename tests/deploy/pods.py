@@ -1,5 +1,5 @@
 """Runs the containers of deploy/kubernetes/ on Docker, with the names, variables, secrets and volumes that Kubernetes would give
-them. This checks what a schema can't: commands, probes, the init Job, and the return of a pod with an empty volume."""
+them. This checks what a schema can't: commands, probes, the Jobs, and the return of a pod with an empty volume."""
 
 import contextlib
 import itertools
@@ -43,13 +43,15 @@ class Pod:
     def __init__(self, cleanup, workload, name):
         self.name, self.id, self.env = name, f"{PREFIX}-{next(NUMBERS)}", {}
         self.workload = OBJECTS[workload]["spec"]
+        if "jobTemplate" in self.workload:
+            self.workload = self.workload["jobTemplate"]["spec"]
         (self.container,) = self.workload["template"]["spec"]["containers"]
         for variable in self.container["env"]:
             self.env[variable["name"]] = self.value(variable)
         flags = [f"--name={self.id}", f"--network={PREFIX}", "--read-only", "--cap-drop=ALL", "--no-healthcheck"]
         flags += [f"--env={name}={value}" for name, value in self.env.items()]
         flags += [f"--network-alias={host}" for host in self.hosts()]
-        flags += [f"--volume={self.volume(cleanup, mount)}" for mount in self.container.get("volumeMounts", [])]
+        flags += [self.volume(cleanup, mount) for mount in self.container.get("volumeMounts", [])]
         docker("run", "--detach", *flags, self.container["image"], *map(self.expand, self.container["command"]))
         cleanup.push(self.remove)
 
@@ -84,14 +86,16 @@ class Pod:
                     yield name
 
     def volume(self, cleanup, mount):
-        if any(claim["metadata"]["name"] == mount["name"] for claim in self.workload["volumeClaimTemplates"]):
-            return mount["mountPath"]
+        if any(claim["metadata"]["name"] == mount["name"] for claim in self.workload.get("volumeClaimTemplates", [])):
+            return f"--volume={mount['mountPath']}"
         (volume,) = (it for it in self.workload["template"]["spec"]["volumes"] if it["name"] == mount["name"])
+        if "secret" not in volume:
+            return f"--tmpfs={mount['mountPath']}:mode=1777"
         folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "secret")
         folder.mkdir()
         for key, value in SECRETS[volume["secret"]["secretName"]].items():
             (folder / key).write_text(value)
-        return f"{folder}:{mount['mountPath']}:ro"
+        return f"--volume={folder}:{mount['mountPath']}:ro"
 
     def passes(self, probe):
         get = self.container[f"{probe}Probe"]["httpGet"]
@@ -124,6 +128,10 @@ def check(cleanup):
     SECRETS["holdfast-proxy"] = {"token": first.holdfast("tokens create proxies --role proxy")}
     proxy = Pod(cleanup, ("Deployment", "holdfast-proxy"), "holdfast-proxy")
     wait("the proxy is ready", lambda: proxy.passes("liveness") and proxy.passes("startup"))
+
+    backup = Pod(cleanup, ("CronJob", "holdfast-backup"), "holdfast-backup")
+    assert docker("wait", backup.id) == "0"
+    assert "/backups/holdfast-" in docker("logs", backup.id)
 
     docker("kill", first.id)
     # The fourth takes the address of the first, whose name must then be resolved again.
