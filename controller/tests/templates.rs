@@ -191,7 +191,9 @@ async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key
     let broken = site.ok(ADMIN, "PUT /ctrl/templates/app", version(1)).await["version"].take();
     assert_eq!(site.ask(ADMIN, ROLLBACK, json!({"from": 1})).await.0, 409);
     let back = site.ok(ADMIN, ROLLBACK, json!({"from": broken, "cause": "payroll fails"})).await;
-    assert_eq!(back["spawn_config"], template());
+    let mut first = template();
+    first["probe_as_visitor"] = json!(true);
+    assert_eq!(back["spawn_config"], first);
     let trial = json!({"spawn_config": version(2), "key": {"name": "payroll"}});
     assert_eq!(site.ok(ADMIN, "POST /ctrl/templates/app/trial", trial).await["watch_ms"], 10_000);
     let tenant = create(&site.server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;

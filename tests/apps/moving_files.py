@@ -36,7 +36,7 @@ def notebook(source: str) -> dict[str, Any]:
 def release(cluster: Cluster, command: str, version: int) -> None:
     executable = {"command": ["sh", "-c", COMMAND], "env": {"JUPYTER_TOKEN": PASSWORD, "VERSION": str(version)}}
     file = cluster.folder / f"{TEMPLATE}.json"
-    file.write_text(json.dumps({"executable": executable, "files": {"home": True}}))
+    file.write_text(json.dumps({"executable": executable, "files": True}))
     run("holdfast", "templates", command, TEMPLATE, file, env=cluster.env)
 
 

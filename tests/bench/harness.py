@@ -383,6 +383,9 @@ class Backend:
         self.api, self.key, self.drone, self.files = api, key, drone, bool(files)
         if first:
             command = ["/bin/sh", "-c", f'{first} && exec "$@"', "sh", *command]
+        if files:
+            # The figures are those of `response`, and compare releases whose defaults differ.
+            files = {"save": "response", "home": False} | (files if isinstance(files, dict) else {})
         config = {"executable": {"command": command}, "labels": {"name": drone.name}} | ({"files": files} if files else {})
         self.request = {"key": {"name": key}, "spawn_config": config | settings}
         watcher = api.another()

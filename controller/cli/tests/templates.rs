@@ -75,8 +75,7 @@ async fn what_templates_new_prints_is_read_however_it_was_saved() {
     let printed = run(&closed_url().await, &[&["templates", "new", "--"], &words[..]].concat()).await;
     let text = stdout(&printed);
     let expected = value!({"executable": {"command": words}, "ttl_ms": 10_000, "max_idle_seconds": 600,
-        "probe_as_visitor": true,
-        "files": {"save": "always", "home": true, "max_bytes": 1_000_000_000, "max_files": 100_000}});
+        "files": {"max_bytes": 1_000_000_000, "max_files": 100_000}});
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
     let as_json =

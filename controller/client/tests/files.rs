@@ -30,14 +30,18 @@ async fn a_connect_fails_unless_the_response_repeats_files() {
     assert!(held.to_string().contains("ba-1, which was started without files"), "{held}");
 
     let repeated = connect_with_files(CONNECTED.replacen('{', r#"{"files":{"on_loss":"resume"},"#, 1)).await;
-    assert_eq!(repeated.unwrap().files, Some(FilesConfig::default()));
+    // In a response, absent fields have the values of stored data.
+    assert_eq!(
+        repeated.unwrap().files,
+        Some(FilesConfig::default().with_save(SaveMode::Response).with_home(false))
+    );
 }
 
 #[tokio::test]
 async fn patterns_are_sent_and_repeated() {
     let files = r#"{"files":{"save":"always","exclude":["*.log"]},"#;
     let controller = Fake::start(move |_, _| json(&CONNECTED.replacen('{', files, 1))).await;
-    let files = FilesConfig::default().with_save(SaveMode::Always).with_exclude(["*.log"]);
+    let files = FilesConfig::default().with_home(false).with_exclude(["*.log"]);
     let config = SpawnConfig::new(serde_json::json!({"image": "app"})).with_files(files.clone());
     let request = ConnectRequest::new("k").with_spawn_config(config);
     assert_eq!(serde_json::json!(request)["spawn_config"]["files"]["exclude"], serde_json::json!(["*.log"]));

@@ -30,6 +30,7 @@ use crate::secrets::ids;
 use crate::settings::shared_settings::connect_origin;
 use crate::wakeups::{Subscription, Topic};
 use held::FoundBackend;
+use holdfast_api::defaults::choose_home;
 use holdfast_api::files::FilesConfig;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
@@ -89,7 +90,7 @@ pub struct PlannedSpawn {
 
 impl PlannedSpawn {
     pub fn new(
-        config: SpawnConfig,
+        mut config: SpawnConfig,
         default_cluster: Option<&str>,
         request_id: Option<&str>,
     ) -> Result<Self, Failure> {
@@ -100,6 +101,7 @@ impl PlannedSpawn {
                     "spawn_config.cluster is missing, and this controller has no --default-cluster",
                 )
             })?;
+        choose_home(&mut config);
         config.files.iter().try_for_each(|files| check_patterns(&files.exclude))?;
         let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
         check_executable(&config.executable)?;

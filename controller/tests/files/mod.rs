@@ -1,6 +1,7 @@
 //! Keys with files, with scripted drones that have no store but say what one would.
 
 mod code;
+mod defaults;
 mod formats;
 mod placement;
 mod routes;
@@ -83,7 +84,7 @@ impl FilesDrone {
     async fn connect_as(server: &Server, token: &str, name: &'static str, store: Option<&str>) -> Self {
         let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name, "incarnation": "one",
             "exec": true, "exec_options": true,
-            "data_id": format!("disk-{name}"), "condition": {"files": store.map(|store| json!({"store": store}))}});
+            "data_id": format!("disk-{name}"), "condition": {"files": store.map(|store| json!({"store": store, "format": "V2"}))}});
         let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
         let mut client = Client::open_with_token(server, &path, token, Some(handshake)).await.unwrap();
         assert_eq!(client.read().await["files"], true);
@@ -169,16 +170,24 @@ impl FilesDrone {
         token
     }
 
+    /// Reports a state of the backend that holds the key.
+    async fn report_state(&mut self, name: &str, state: Value) {
+        let (id, token) = holder(&self.server, name).unwrap();
+        self.last_id += 1;
+        self.send(json!({"BackendEvent": {"event_id": self.last_id, "backend_id": id, "state": state,
+            "timestamp": LOCAL_TIME_MS, "token": token}}));
+        self.next("AckEvent").await;
+    }
+
+    async fn ready(&mut self, name: &str) {
+        self.report_state(name, json!({"status": "ready", "address": "127.0.0.1:4000"})).await;
+    }
+
     /// Ends the backend that holds the key, as an operator's request does, so that its drone is not blamed.
     async fn end(&mut self, name: &str) {
-        let (id, token) = holder(&self.server, name).unwrap();
+        self.ready(name).await;
         let terminated = json!({"status": "terminated", "last_status": "ready", "termination": "soft", "reason": "external"});
-        for state in [json!({"status": "ready", "address": "127.0.0.1:4000"}), terminated] {
-            self.last_id += 1;
-            self.send(json!({"BackendEvent": {"event_id": self.last_id, "backend_id": id, "state": state,
-                "timestamp": LOCAL_TIME_MS, "token": token}}));
-            self.next("AckEvent").await;
-        }
+        self.report_state(name, terminated).await;
     }
 
     /// Starts a new key, which only this drone can take, and ends it without a save. Returns its token.
@@ -207,7 +216,13 @@ impl FilesDrone {
         ok(&self.server, &format!("POST /ctrl/c/{CLUSTER}/d/{}/drain", self.name), json!({})).await["remaining"].take()
     }
 
-    async fn report(&self, files: Value) {
+    /// Reports the condition of a drone that reads format 2 of saves.
+    async fn report(&self, mut files: Value) {
+        files["format"] = json!("V2");
+        self.report_exactly(files).await;
+    }
+
+    async fn report_exactly(&self, files: Value) {
         self.send(json!({"Condition": {"files": files}}));
         wait_until("the condition", || {
             let (_, drone) =

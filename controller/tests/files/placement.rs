@@ -3,6 +3,7 @@
 use super::*;
 use crate::common::TOKENS;
 use crate::watch::Watch;
+use holdfast_state::kept::KeptReads;
 use holdfast_tests::harness::wait_slowly;
 
 #[tokio::test]
@@ -26,7 +27,8 @@ async fn a_key_starts_only_on_drones_of_its_store_and_at_home_if_it_can() {
 
     assert_eq!(start(&server, "k", json!({"on_loss": "wait"})).await, "dr-a");
     let found = ok(&server, "POST /ctrl/connect", json!({"key": key("k")})).await;
-    assert_eq!(found["files"], json!({"on_loss": "wait", "save": "response", "every_seconds": 10}));
+    let files = json!({"on_loss": "wait", "save": "always", "every_seconds": 10, "home": true, "exclude": ["/.cache"]});
+    assert_eq!(found["files"], files);
     let token = home.open("k", Value::Null, true).await;
     home.end("k").await;
     home.close("k", token).await;
@@ -67,6 +69,39 @@ async fn a_key_leaves_a_crowded_home_only_with_saved_files_and_is_never_refused_
         assert_eq!(connected["drone"], "dr-a", "{connected}");
         home.end("unsaved").await;
     }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_key_with_files_starts_only_with_them_and_its_template_cannot_drop_them() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    home.leave_unsaved("k", json!(true)).await;
+    assert_refused(connect(&server, "k", json!(false), 0).await, 409, "ChangeUnsafe", "files delete");
+
+    ok(&server, "PUT /ctrl/templates/app", with_files(json!(false))).await;
+    for name in ["k", "other"] {
+        ok(&server, "POST /ctrl/key/keep", json!({"name": name, "template": "app"})).await;
+    }
+    wait_until("no kept key is due", || server.store.local().view.awaited_keys("app", 1).unwrap() == 0).await;
+    assert!(holder(&server, "k").is_none() && holder(&server, "other").is_some());
+    let reason = get(&server, "/ctrl/key/status?name=k").await["reason"].take();
+    assert!(reason.as_str().unwrap().starts_with("not started, because the key has files"), "{reason}");
+
+    ok(&server, "PUT /ctrl/templates/app", with_files(json!(true))).await;
+    wait_until("the key is started", || holder(&server, "k").is_some()).await;
+    home.open("k", Value::Null, true).await;
+    home.end("k").await;
+    for (line, body) in [
+        ("PUT /ctrl/templates/app", with_files(json!(false))),
+        ("POST /ctrl/templates/app/trial", json!({"spawn_config": with_files(json!(false))})),
+        ("POST /ctrl/templates/app/rollback", json!({})),
+    ] {
+        assert_refused(server.call(ADMIN, line, body).await, 400, "InvalidRequest", r#"such as "k""#);
+    }
+    ok(&server, "POST /ctrl/templates/app/rollback", json!({"spare_keys": true})).await;
+    let unpinned = server.call(ADMIN, "POST /ctrl/templates/app/unpin", json!({"key": key("k")})).await;
+    assert_refused(unpinned, 400, "InvalidRequest", r#"such as "k""#);
     server.stop().await;
 }
 

@@ -5,7 +5,7 @@ use crate::probes::prober::{ProbeStyle, Prober, failure_text};
 use holdfast_agent::{Observation, ScanTarget};
 use holdfast_api::StartCause;
 use holdfast_api::backoff::Backoff;
-use holdfast_api::http::ReadyCheck;
+use holdfast_api::http::{ReadyCheck, RunOptions};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
@@ -162,8 +162,19 @@ pub fn only_errors(prober: &Prober) -> Observation {
     let seconds = ERRORS_WAIT.as_secs();
     let last = prober.last().map(|last| last.text).unwrap_or_default();
     Observation::StartupTimeout(format!(
-        "its probes got only errors for {seconds} s (set ready_timeout_seconds to wait longer): {last}"
+        "its probes got only errors for {seconds} s (set ready_timeout_seconds to wait longer): {last}{}",
+        other_checks(&prober.options)
     ))
+}
+
+/// A clause to append that names the `ready` checks for a program that cannot pass the default one.
+fn other_checks(options: &RunOptions) -> &'static str {
+    match options.ready {
+        Some(_) => "",
+        None => {
+            r#"; if the program speaks only WebSocket, set "ready": "tcp", and if it serves no HTTP, set "ready": "none""#
+        }
+    }
 }
 
 /// What is reported of a backend that did not get ready: what it responded, or where it listens instead.
@@ -182,11 +193,8 @@ pub async fn timed_out(prober: &Prober, target: ScanTarget) -> Observation {
         Some(response) => format!("; the last probe got {}", response.text),
         None => tokio::task::spawn_blocking(move || listener_hint(address, target)).await.unwrap_or_default(),
     };
-    let mut problem = format!("nothing {what} at {address} within {seconds} s{hint}");
-    if options.ready.is_none() && !options.probe_as_visitor {
-        problem.push_str(r#"; if the program serves no HTTP, set "ready": "none""#);
-    }
-    Observation::StartupTimeout(problem)
+    let remedy = other_checks(options);
+    Observation::StartupTimeout(format!("nothing {what} at {address} within {seconds} s{hint}{remedy}"))
 }
 
 /// One line about the backend's last probe of either kind, if it has had one. It blocks.
@@ -219,7 +227,6 @@ fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::http::RunOptions;
     use std::sync::atomic::{AtomicU32, Ordering};
     use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpSocket};
@@ -297,6 +304,11 @@ mod tests {
         let prober = Prober::new("ba".into(), address, options);
         let target = ScanTarget { pid: None, port: address.port() };
         assert_eq!(super::gets_ready(&prober, target).await, Err(NeverReady::OnlyErrors));
+        // A server that speaks only WebSocket responds with an error too, or hangs up.
+        for observed in [only_errors(&prober), super::timed_out(&prober, target).await] {
+            let Observation::StartupTimeout(problem) = observed else { unreachable!("it was never ready") };
+            assert!(problem.contains(r#"speaks only WebSocket, set "ready": "tcp""#), "{problem}");
+        }
     }
 
     #[tokio::test]
@@ -337,7 +349,7 @@ mod tests {
             problem,
             format!(
                 "nothing answered HTTP at {address} within 7 s; it listens on 127.0.0.2 only: use the variable HOST; \
-                 if the program serves no HTTP, set \"ready\": \"none\""
+                 if the program speaks only WebSocket, set \"ready\": \"tcp\", and if it serves no HTTP, set \"ready\": \"none\""
             )
         );
         drop(elsewhere);

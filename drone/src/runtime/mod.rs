@@ -141,7 +141,8 @@ impl BackendSpec {
 
     /// The default `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`.
     fn home(&self, seen_at: &str) -> Option<(String, String)> {
-        let is_home = self.files.is_some() && self.files_config.as_ref().is_some_and(|config| config.home);
+        let is_home = self.files.is_some()
+            && self.files_config.as_ref().is_some_and(|config| config.home == Some(true));
         is_home.then(|| ("HOME".to_owned(), seen_at.to_owned()))
     }
 

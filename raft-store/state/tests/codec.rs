@@ -477,6 +477,11 @@ fn alarms_of_level_4(out: &mut String) {
     }
 }
 
+/// The settings of stored `files` that name none.
+fn plain_files() -> FilesConfig {
+    FilesConfig::default().with_save(SaveMode::Response).with_home(false)
+}
+
 /// Every option that a controller stores.
 pub fn launch() -> Launch {
     let options = RunOptions {
@@ -485,7 +490,7 @@ pub fn launch() -> Launch {
         ready: Some(ReadyCheck::Http("/up".to_owned())),
         request_id: Some("r1".to_owned()),
         live: Some(LiveCheck::new("/live").with_failures(2)),
-        files: Some(FilesConfig::default().with_on_loss(OnLoss::Wait)),
+        files: Some(plain_files().with_on_loss(OnLoss::Wait)),
         allow: vec![Permission::Awake, Permission::Alarm],
         ..RunOptions::default()
     };
@@ -542,14 +547,11 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
             "drone_lacks_room",
             Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: full },
         ),
-        (
-            "acquire_with_limits",
-            starting(FilesConfig::default().with_max_bytes(1 << 30).with_max_files(1_000)),
-        ),
-        ("acquire_with_always", starting(FilesConfig::default().with_save(SaveMode::Always))),
+        ("acquire_with_limits", starting(plain_files().with_max_bytes(1 << 30).with_max_files(1_000))),
+        ("acquire_with_always", starting(plain_files().with_save(SaveMode::Always))),
         (
             "acquire_with_exclude",
-            starting(FilesConfig::default().with_on_loss(OnLoss::Wait).with_exclude(["*.log", "c/"])),
+            starting(plain_files().with_on_loss(OnLoss::Wait).with_exclude(["*.log", "c/"])),
         ),
         ("register_with_format", Command::RegisterDrone(RegisterDrone { condition: reader, ..drone })),
         (
@@ -615,7 +617,7 @@ fn key_settings(out: &mut String) {
     part(out, "outcome", "too_much_for_key", &Outcome::Refused(Refusal::TooMuchForKey(text("64 variables"))));
 
     let launch_with = |options| Launch::new(json!({"image": "i"}), options);
-    let home = RunOptions { files: Some(FilesConfig::default().with_home(true)), ..RunOptions::default() };
+    let home = RunOptions { files: Some(plain_files().with_home(true)), ..RunOptions::default() };
     for (name, launch) in [
         ("acquire_with_home", launch_with(home)),
         ("acquire_with_key_env", launch_with(RunOptions::default()).with_key_env(settings.env)),
@@ -694,7 +696,7 @@ fn an_executable_of_an_earlier_level_is_written_again_as_it_was() {
     let text = r#"{"run_options": {"new": 1, "files": {}}, "command": ["a"], "size": 1e21}"#;
     let bytes = encode(&Part(text.to_owned()));
     let read = decode::<Part<Launch>>(&bytes).unwrap();
-    assert_eq!(read.0.options().files, Some(FilesConfig::default()));
+    assert_eq!(read.0.options().files, Some(plain_files()));
     assert_eq!(encode_at(&read, 4), bytes);
 }
 
@@ -903,6 +905,7 @@ fn successors(out: &mut String) {
     };
     line(out, "record", "successors", &record);
     part(out, "outcome", "superseded", &Outcome::Refused(Refusal::Superseded { by: text("new") }));
+    part(out, "outcome", "files_not_asked", &Outcome::Refused(Refusal::FilesNotAsked));
 }
 
 fn key_versions(out: &mut String) {
@@ -1336,7 +1339,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
-        files: Some(FilesConfig::default().with_on_loss(OnLoss::Wait).with_save(SaveMode::Interval)),
+        files: Some(plain_files().with_on_loss(OnLoss::Wait).with_save(SaveMode::Interval)),
         cause: StartCause::Alarm,
     };
     line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });

@@ -12,7 +12,7 @@ const client = new Client();
 
 async function addRow() {
   const backend = await client.connect(key, config, { namespace });
-  assert.deepEqual([backend.spawned, backend.files], [true, { save: "response", every_seconds: 10, on_loss: "resume" }]);
+  assert.deepEqual([backend.spawned, backend.files], [true, { save: "always", every_seconds: 10, on_loss: "resume", home: true, exclude: ["/.cache"] }]);
   for await (const { status, exit_code: exitCode } of client.followStatus(backend.backend_id)) {
     if (status === "terminated") assert.equal(exitCode, 0);
   }

@@ -8,7 +8,7 @@ import holdfast
 
 KEY, NAMESPACE = "a/b ?&#%+é", "py &x"
 SCRIPT = 'echo row >> "$HOLDFAST_FILES_DIR/rows"'
-FILES = {"save": "interval", "every_seconds": 3600, "on_loss": "wait"}
+FILES = {"save": "interval", "every_seconds": 3600, "on_loss": "wait", "home": False}
 CONFIG = {"executable": {"command": ["sh", "-c", SCRIPT]}, "ready": "none", "files": FILES}
 check = unittest.TestCase()
 client, aio = holdfast.Client(), holdfast.aio.Client()

@@ -10,7 +10,7 @@ const config = {
   executable: { command: ["sleep", "600"] },
   ready: "none",
   grace_seconds: 1,
-  files: { home: true },
+  files: true,
   key_env: ["SECRET"],
   hosts: true,
   checkpoints: true,

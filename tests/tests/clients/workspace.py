@@ -8,7 +8,7 @@ import holdfast
 KEY, NAMESPACE, HOST = "a/b ?&#%+é", "py &x", "py.example.net"
 CONFIG = {
     "executable": {"command": ["sleep", "600"]}, "ready": "none", "grace_seconds": 1,
-    "files": {"home": True}, "key_env": ["SECRET"], "hosts": True, "checkpoints": True,
+    "files": True, "key_env": ["SECRET"], "hosts": True, "checkpoints": True,
 }
 # More than the buffers on the way hold, so `cat` ends only if its output is read while its input is written.
 INPUT = bytes(range(256)) * 2048

@@ -1,5 +1,5 @@
-//! Under `save: always` no client sees anything that is not saved, by a read or on a WebSocket, and reading
-//! costs no save.
+//! Under `save: always`, the default, no client sees anything that is not saved, by a read or on a WebSocket,
+//! and reading costs no save.
 
 use super::database::Engine;
 use super::image::Image;
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(40);
 async fn setup(plan: ClusterBuilder, image: Option<&Image>) -> Setup {
     let mut setup = Setup::new(plan, Engine::Plain).await;
     setup.key = image.map_or_else(|| Key::plain(&setup.site.cluster, "k"), |it| Key::container(&it.tag()));
-    setup.env("ROW_BYTES", 100).files(json!({"save": "always", "every_seconds": 86_400}))
+    setup.env("ROW_BYTES", 100).files(json!({"every_seconds": 86_400}))
 }
 
 async fn open_socket(service: &Service) -> KeySocket {

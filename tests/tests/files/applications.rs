@@ -38,8 +38,7 @@ async fn a_move_looks_like_a_restart_on_one_machine_and_an_import_belongs_to_the
         .await;
 
     let script = r#"echo $$ "$(pwd -P)" "$HOME" "$HOLDFAST_FILES_DIR" "$(uname -n)" >"$SESSION_BACKEND_ID""#;
-    let mut key = sleeper(script, Some("nobody"));
-    key.config["files"]["home"] = json!(true);
+    let key = sleeper(script, Some("nobody"));
     let mut pids = BTreeSet::new();
     for drone in [0, 1, 0] {
         site.steer(drone).await;

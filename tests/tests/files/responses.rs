@@ -13,9 +13,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A write that cannot be saved fails after a second.
+/// Only writes wait, and one that cannot be saved fails after a second.
 async fn with_short_save_timeout(plan: ClusterBuilder) -> Service {
-    let mut setup = Setup::new(plan, Engine::SqliteWal).await;
+    let mut setup = Setup::new(plan, Engine::SqliteWal).await.files(json!({"save": "response"}));
     setup.proxy.set_flag("--save-timeout", "1s");
     let service = setup.start().await;
     service.visitor.write().await;
@@ -128,7 +128,7 @@ async fn an_event_in_a_stream_reaches_the_client_only_when_its_write_is_saved() 
     let (_proxy, address) = site.cluster.start_proxy();
     let server = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/events_server.py");
     let mut key = Key::new("events", json!({"command": ["python3", "-I", "-S", server]}));
-    key.config["files"] = json!(true);
+    key.config["files"] = json!({"save": "response"});
     site.cluster.assert_ready(&site.connect(&key).await).await;
     let connected: ConnectResponse = site.try_connect(&key).await.ok();
     let host = &site.cluster.name;

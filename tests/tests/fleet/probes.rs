@@ -31,15 +31,15 @@ async fn probes_get_what_a_visitor_gets_and_the_last_one_is_shown() {
         let host = json!({"host": host, "name": "shop", "template": TEMPLATE});
         site.send(Method::POST, "/ctrl/hosts", Some(host)).await;
     }
-    let backend = begin_start(&site, json!({"executable": app, "ready": {"http": "/up"}})).await;
+    let direct = json!({"executable": app, "probe_as_visitor": false, "ready": {"http": "/up"}});
+    let backend = begin_start(&site, direct).await;
     assert_eq!(site.cluster.wait_status(&backend, BackendStatus::Ready).await.status, BackendStatus::Ready);
     wait_shown("200 OK for GET https://shop.example/up").await;
     site.terminate(&backend).await;
 
     fs::write(&status_file, "503").unwrap();
     let live = json!({"http": "/live", "every_seconds": 1});
-    let backend =
-        begin_start(&site, json!({"executable": app, "probe_as_visitor": true, "live": live})).await;
+    let backend = begin_start(&site, json!({"executable": app, "live": live})).await;
     wait_shown("503 Service Unavailable for GET https://shop.example/,").await;
     wait_shown("is waiting on").await;
     fs::write(&status_file, "200").unwrap();

@@ -87,15 +87,15 @@ const OF_PROCESSES: [(&str, &str); 5] = [
     ),
     (
         "HOLDFAST_MOUNT_DIR",
-        "The [directory that outlives the backend](../operating/drones.md#files-that-outlive-a-backend). Set only with a `mount`, \
-         on a drone with `--mount-base`. A container finds that directory at `/plane-data`.",
+        "The [directory that outlives the backend](../operating/drones.md#files-that-outlive-a-backend). Set only with a `mount`. \
+         A container finds that directory at `/plane-data`.",
     ),
     ("PATH", "The drone's `PATH`, or the standard directories if it has none."),
     (
         "HOME",
         "The drone's `HOME`. It is `HOLDFAST_BACKEND_DIR` if the drone has none or isolates backends, or if a \
-         [user](../operating/drones.md#the-user-of-backends) is named for the backend. With `files.home` it is \
-         `HOLDFAST_FILES_DIR`, in a container too.",
+         [user](../operating/drones.md#the-user-of-backends) is named for the backend. With `files` it is \
+         `HOLDFAST_FILES_DIR` unless `files.home` is false, and in a container if that is true.",
     ),
     ("LANG", "The drone's `LANG`, if it has one."),
 ];

@@ -156,8 +156,16 @@ async fn get(cluster: &Cluster, path: &str) -> Value {
     cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.ok()
 }
 
+/// The first template was stored without `probe_as_visitor`, and so keeps `false`.
+async fn assert_has_templates(cluster: &Cluster, holds: &Value) {
+    let mut expected = holds["templates"].clone();
+    expected["templates"][0]["spawn_config"]["probe_as_visitor"] = false.into();
+    expected["templates"][0]["old_defaults"] = vec!["probe_as_visitor"].into();
+    assert_eq!(get(cluster, "templates").await, expected);
+}
+
 async fn assert_has_alarm_versions_and_files(cluster: &Cluster, holds: &Value, saves: &ReleasedSaves) {
-    assert_eq!(get(cluster, "templates").await, holds["templates"]);
+    assert_has_templates(cluster, holds).await;
     let holds = &holds["files"];
     let versions = get(cluster, "templates/job/versions").await;
     let versions: Vec<_> =
@@ -322,7 +330,7 @@ async fn the_data_directories_of_9b460cc2_continue_with_their_alarm_versions_and
 
 async fn assert_has_keys_and_key_urls(cluster: &mut Cluster, holds: &Value) {
     assert_eq!(lasting(cluster.keys().await), lasting(held(holds)));
-    assert_eq!(get(cluster, "templates").await, holds["templates"]);
+    assert_has_templates(cluster, holds).await;
     let kept = get(cluster, "keys/kept").await;
     for field in ["name", "namespace", "template", "suspended"] {
         assert_eq!(kept["keys"][0][field], holds["keys/kept"]["keys"][0][field], "{kept}");

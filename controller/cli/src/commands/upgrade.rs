@@ -10,14 +10,17 @@ use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::shared::drone_start;
 use backon::Retryable;
 use clap::Args;
+use futures::TryStreamExt;
 use holdfast_api::health::FindingKind;
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::lock::AcquireLock;
 use holdfast_api::machine::MachineRole;
-use holdfast_api::{ApiErrorKind, Build};
+use holdfast_api::templates::TemplateInfo;
+use holdfast_api::{ApiErrorKind, Build, defaults};
 use holdfast_client::{Client, Lease};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The lock by which controllers' machines take turns, if the command is run on all at once.
@@ -94,9 +97,36 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     }
     upgraded?;
     let version = Build::current().version;
-    let text =
-        format!("{} runs version {version}{}", machine.name, level_advice(client).await.unwrap_or_default());
-    out.result(&json!({"version": version, "restarted": replaced}), &text)
+    let (level, old_defaults) = tokio::join!(level_advice(client), old_defaults(client));
+    let advice = level.unwrap_or_default() + &defaults_advice(&old_defaults);
+    let text = format!("{} runs version {version}{advice}", machine.name);
+    out.result(&json!({"version": version, "restarted": replaced, "old_defaults": old_defaults}), &text)
+}
+
+/// Returns the settings for which each template relies on a default of 0.7. It is empty if this machine cannot list
+/// the templates.
+async fn old_defaults(client: &Client) -> BTreeMap<String, Vec<String>> {
+    let templates: Vec<TemplateInfo> = client.templates(None).try_collect().await.unwrap_or_default();
+    let settings =
+        templates.into_iter().map(|TemplateInfo { name, spawn_config, mut old_defaults, .. }| {
+            // A controller of 0.7 names none, and shows the template without them.
+            old_defaults.extend(defaults::unset(&spawn_config).into_iter().map(str::to_owned));
+            (name, old_defaults)
+        });
+    settings.filter(|(_, names)| !names.is_empty()).collect()
+}
+
+fn defaults_advice(old_defaults: &BTreeMap<String, Vec<String>>) -> String {
+    if old_defaults.is_empty() {
+        return String::new();
+    }
+    let lines =
+        old_defaults.iter().map(|(name, settings)| clean(&format!("  {name}: {}", settings.join(", "))));
+    format!(
+        "\nThese templates keep defaults of 0.7, which can lose writes or release a broken version:\n{}\n\
+         Once all controllers are upgraded, run `holdfast templates deploy NAME FILE` for each, with its unchanged file.",
+        Vec::from_iter(lines).join("\n")
+    )
 }
 
 /// Refuses a cluster below [`FORMAT_LEVEL_MIN`], in which the installed programs do not serve. Without a leader,
@@ -252,6 +282,20 @@ mod tests {
                 assert_eq!(check(FORMAT_LEVEL_MIN, has_leader, is_controller, force).await, Ok(()));
             }
         }
+    }
+
+    #[tokio::test]
+    async fn the_templates_with_old_defaults_are_listed_whichever_release_responds() {
+        let page = json!({"templates": [
+            {"name": "chosen", "version": 1, "spawn_config": {"probe_as_visitor": false}},
+            {"name": "from-0-7", "version": 1, "spawn_config": {"files": true, "ready": "tcp"}},
+            {"name": "today", "version": 1, "spawn_config": {"probe_as_visitor": false},
+                "old_defaults": ["probe_as_visitor"]}]});
+        let controller = Fake::start(move |_, _| fake::json(&page.to_string())).await;
+        let client = Client::new(vec![controller.url.clone()]).unwrap();
+        let advice = defaults_advice(&old_defaults(&client).await);
+        assert!(advice.contains(":\n  from-0-7: files.save\n  today: probe_as_visitor\nOnce"), "{advice}");
+        assert!(advice.contains("`holdfast templates deploy NAME FILE`"), "{advice}");
     }
 
     #[tokio::test]

@@ -672,8 +672,8 @@ export interface FilesStore {
 /** Gives a key a directory that follows it from drone to drone. */
 export interface FilesConfig {
   /**
-   * What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
-   * or every byte, also of reads, streams and WebSockets.
+   * What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS, nothing,
+   * or every byte, also of reads, streams and WebSockets (the default).
    */
   save?: "response" | "interval" | "always";
   /** What has changed is saved this often while the backend runs: 1 to 86,400, by default 10. */
@@ -686,7 +686,7 @@ export interface FilesConfig {
   max_bytes?: number;
   /** The same for the number of files, directories and links. */
   max_files?: number;
-  /** Makes the directory the backend's `HOME`, unless `env` sets that. */
+  /** Makes the directory the backend's `HOME`, unless `env` sets that. By default true for a process, with `/.cache` excluded. */
   home?: boolean;
 }
 
@@ -704,6 +704,7 @@ export interface SpawnConfig {
   grace_seconds?: number;
   drain_seconds?: number;
   ready_timeout_seconds?: number;
+  /** By default true in a template, and otherwise false. */
   probe_as_visitor?: boolean;
   ready?: "tcp" | "none" | { http: string };
   /** A ready backend is ended when `GET` of the path `http` fails `failures` times in a row. */

@@ -20,6 +20,7 @@ use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
 use code::WantedCode;
+use holdfast_api::defaults::{self, PROBE};
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::message;
@@ -30,7 +31,8 @@ use holdfast_state::backends::{DroneReads, DroneRecord};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::CodeReads;
 use holdfast_state::log::Command;
-use holdfast_state::templates::{Template, TemplateReads, TemplateRecord};
+use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord, VersionReads};
+use holdfast_tables::codec::FORMAT_LEVEL_REQUIRED_FILES;
 use holdfast_tables::{ReadState, View};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -75,19 +77,21 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     let unset_code = if fields.contains_key("code") { WantedCode::Removed } else { WantedCode::Current };
     let mut source = Value::Object(fields);
     spawn_fields::check_template_fields(&source)?;
-    let config = TemplateConfig::deserialize(&source).map_err(|error| {
+    let mut config = TemplateConfig::deserialize(&source).map_err(|error| {
         // Serde names no field inside a flattened struct.
         let named = first_error::<SpawnConfig>(body).or_else(|| first_error::<TemplateConfig>(body));
         named.unwrap_or_else(|| Failure::invalid("the template", message::without_string(&error)))
     })?;
     if let Some(fields) = source.as_object_mut() {
-        fields.retain(|_, value| is_set(value));
+        fields.retain(|name, value| is_set(value) || (name == PROBE && value.is_boolean()));
     }
     config.check()?;
+    config.spawn.probe_as_visitor.get_or_insert(defaults::unset(&source).contains(&PROBE));
     let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts, code } =
         config;
     let spawn = PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
     let launch = spawn.launch().clone();
+    defaults::write_out(&mut source, launch.options());
     let PlannedSpawn { config, cluster, .. } = spawn;
     source["cluster"] = cluster.clone().into();
     let key_domain = key_domain.or_else(|| settings.default_key_domain.clone());
@@ -185,6 +189,26 @@ fn check_hosts<R: ReadState>(
     clusters.iter().try_for_each(|cluster| origins::check_cluster(name, template, cluster))
 }
 
+/// Refuses a version without `files` while keys of the template have files, because none of them could start with it.
+fn check_files_remain<R: ReadState>(view: &View<R>, name: &str, template: &Template) -> Result<(), Failure> {
+    if template.launch.options().files.is_some() || view.format_level()? < FORMAT_LEVEL_REQUIRED_FILES {
+        return Ok(());
+    }
+    for (version, _) in view.template_versions(name)? {
+        for has_setback in [false, true] {
+            if let Some(key) = view.keys_of_version(name, version, has_setback, 1)?.pop() {
+                let problem = format!(
+                    "would have no `files`, and its keys that have files could not start, such as {:?}; store a version \
+                     with `files`, or delete theirs with `holdfast files delete`",
+                    key.name
+                );
+                return Err(Failure::invalid("the template", problem));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// A valid template that is not stored yet.
 pub struct Draft {
     pub template: Template,
@@ -203,6 +227,7 @@ impl Draft {
         let (template, code) = parse(body, &app.settings)?;
         let view = app.read(Consistency::Linearizable).await?.view;
         let template = code.add_to(template, &view, name)?;
+        check_files_remain(&view, name, &template)?;
         let code_store = view.code_store(&template.launch)?;
         let ceiling_ms = view.cluster()?.map_or(u64::MAX, |cluster| cluster.ceiling_ms());
         let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
@@ -216,6 +241,7 @@ impl Draft {
 
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(drones::mount_warning(&self.template, &self.drones));
+        warnings.extend(drones::lacks_support(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(code::missing_code(&self.template));
@@ -237,9 +263,22 @@ impl Draft {
     }
 }
 
+/// The configuration of a template, as a request that stores the same again.
+fn content(template: &Template) -> Value {
+    let mut source: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+    defaults::write_out(&mut source, template.launch.options());
+    source
+}
+
+/// The value of [`TemplateInfo::old_defaults`].
+fn old_defaults(template: &Template) -> Vec<String> {
+    let source: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+    defaults::unset(&source).into_iter().map(str::to_owned).collect()
+}
+
 /// The configuration of a template, as far as the caller may see it.
 pub fn shown(caller: &Caller, template: &Template) -> Value {
-    let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+    let mut spawn_config = content(template);
     if caller.hides_secrets {
         spawn_fields::hide_secrets(&mut spawn_config);
     }
@@ -258,7 +297,8 @@ fn info(
     TemplateRecord { template, version, kept_keys, .. }: TemplateRecord,
 ) -> TemplateInfo {
     let spawn_config = shown(caller, &template);
-    TemplateInfo { name, version, kept_keys: caller.namespace().is_none().then_some(kept_keys), spawn_config }
+    let kept_keys = caller.namespace().is_none().then_some(kept_keys);
+    TemplateInfo { name, version, kept_keys, spawn_config, old_defaults: old_defaults(&template) }
 }
 
 pub fn routes() -> Vec<Route> {
@@ -306,7 +346,8 @@ async fn put(
     let Outcome::Stored { version, kept_keys } = answer.outcome else {
         return Err(Failure::unexpected(&answer.outcome));
     };
-    let template = TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config };
+    let template =
+        TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config, old_defaults: Vec::new() };
     Ok(Replayable { body: Json(StoredTemplate { template, warnings }), replayed: answer.replayed })
 }
 

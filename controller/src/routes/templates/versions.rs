@@ -1,6 +1,6 @@
 //! A template's versions: its history, trials and rollbacks.
 
-use super::drones::never_fits;
+use super::drones::{lacks_support, never_fits};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::key_status::shown_pin;
@@ -9,7 +9,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, Updated, update};
-use crate::routes::templates::{Draft, shown};
+use crate::routes::templates::{Draft, check_files_remain, content, old_defaults, shown};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::backend::message;
@@ -26,6 +26,7 @@ use holdfast_state::log::Command;
 use holdfast_state::templates::{
     KeyVersionReads, TemplateReads, TemplateVersion, VersionReads, VersionState,
 };
+use serde_json::Value;
 
 pub fn routes() -> Vec<Route> {
     const TRIAL: &str = "/ctrl/templates/{name}/trial";
@@ -115,6 +116,7 @@ async fn history(
     // Keys, backends and causes may be those of another tenant.
     let sees_keys = caller.namespace().is_none();
     let all = view.template_versions(&name)?;
+    let proven = proven_contents(&all);
     let info = |(version, stored): &(u64, TemplateVersion)| {
         let state = match stored.state {
             VersionState::Released => TemplateVersionState::Released,
@@ -122,7 +124,7 @@ async fn history(
             VersionState::Withdrawn => TemplateVersionState::Withdrawn,
             VersionState::Failed { .. } => TemplateVersionState::Failed,
         };
-        let unproven = is_unproven(stored, &all);
+        let unproven = stored.state == VersionState::Released && !proven.contains(&content(&stored.template));
         let (backend, cause) = stored.failure().filter(|_| sees_keys).unzip();
         let (backend, cause) = (backend.flatten().map(str::to_owned), cause.map(str::to_owned));
         let stored_at_ms = stored.stored_at_ms;
@@ -158,7 +160,9 @@ async fn start_trial(
     let TrialRequest { spawn_config, key, .. } = write.json()?;
     key.iter().try_for_each(|key| key.check())?;
     let draft = Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?;
-    if let Some(reason) = never_fits(&draft.template, &draft.drones).or_else(|| draft.lacks_code_store()) {
+    let reason = never_fits(&draft.template, &draft.drones).or_else(|| draft.lacks_code_store());
+    if let Some(reason) = reason.map(str::to_owned).or_else(|| lacks_support(&draft.template, &draft.drones))
+    {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
     }
     let watch_ms = watch_ms(draft.template.launch.options().live.as_ref());
@@ -187,25 +191,24 @@ async fn unpin(State(app): State<App>, PathArgs(name): PathArgs<String>, write: 
     check_name("name", &name)?;
     let UnpinRequest { key, .. } = write.json()?;
     key.check()?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    view.template(&name)?.map_or(Ok(()), |current| check_files_remain(&view, &name, &current.template))?;
     update(&app, Command::UnpinKey { template: name, key }, write).await
 }
 
-/// Whether a released version has not worked yet, and no other with the same content is known to have.
-fn is_unproven(stored: &TemplateVersion, versions: &[(u64, TemplateVersion)]) -> bool {
-    let proves = |other: &TemplateVersion| {
-        other.state == VersionState::Released
-            && other.unproven.is_none()
-            && other.template.source_json == stored.template.source_json
-    };
-    stored.state == VersionState::Released && !versions.iter().any(|(_, other)| proves(other))
+/// The contents of the released versions that have worked.
+fn proven_contents(versions: &[(u64, TemplateVersion)]) -> Vec<Value> {
+    let proven =
+        versions.iter().filter(|(_, it)| it.state == VersionState::Released && it.unproven.is_none());
+    proven.map(|(_, stored)| content(&stored.template)).collect()
 }
 
 /// The newest released version whose content is not that of `current`, nor of a later version that was rolled back.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
-    let mut left = vec![&current.template.source_json];
+    let mut left = vec![content(&current.template)];
     for (number, stored) in versions {
-        let content = &stored.template.source_json;
+        let content = content(&stored.template);
         match stored.state {
             VersionState::Released if !left.contains(&content) => return Some(*number),
             VersionState::Failed { backend_id: None, .. } => left.push(content),
@@ -226,6 +229,10 @@ async fn roll_back(
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
+    // With `spare_keys`, the keys that have files stay pinned to their versions.
+    if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
+        check_files_remain(&view, &name, &target.template)?;
+    }
     // It is proposed without a target too, so that a retry gets the recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
@@ -244,9 +251,10 @@ async fn roll_back(
     };
     // After a retry, `to` need not be the version that was stored again.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
-    let stored =
+    let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;
+    let spawn_config = shown(&caller, template);
     let body =
-        Json(TemplateInfo { name, version, kept_keys, spawn_config: shown(&caller, &stored.1.template) });
+        Json(TemplateInfo { name, version, kept_keys, spawn_config, old_defaults: old_defaults(template) });
     Ok(Replayable { body, replayed: answer.replayed })
 }

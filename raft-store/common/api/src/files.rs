@@ -7,7 +7,7 @@ pub use holdfast_types::files::{FilesConfig, OnLoss, Save, SaveId, SaveKind, Sav
 use holdfast_types::{FieldError, LeaseConfig};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
@@ -17,16 +17,23 @@ pub const STORE_URL_BYTES_MAX: usize = 512;
 const CONFIG_FIELDS: [&str; 7] =
     ["save", "every_seconds", "on_loss", "exclude", "home", "max_bytes", "max_files"];
 
-/// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
+/// Reads `files` of a request: `true`, `false`, `null` or an object. An unknown field is refused, since it may
+/// ask for a guarantee.
 pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
     match Value::deserialize(from)? {
         Value::Null | Value::Bool(false) => Ok(None),
         Value::Bool(true) => Ok(Some(FilesConfig::default())),
-        Value::Object(fields) => match fields.keys().find(|name| !CONFIG_FIELDS.contains(&name.as_str())) {
+        Value::Object(mut fields) => match fields.keys().find(|name| !CONFIG_FIELDS.contains(&name.as_str()))
+        {
             Some(name) => {
                 Err(D::Error::custom(format!("files has no field {name:?}, only {CONFIG_FIELDS:?}")))
             }
-            None => FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom),
+            None => {
+                // `FilesConfig` would give these the meaning that their absence has in stored data.
+                fields.entry("save").or_insert(json!(SaveMode::default()));
+                fields.entry("home").or_insert(Value::Null);
+                FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom)
+            }
         },
         _ => Err(D::Error::custom("files must be true, false or an object")),
     }

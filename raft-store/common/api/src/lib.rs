@@ -22,6 +22,7 @@ pub mod certificates;
 pub mod certificates_socket;
 pub mod code;
 pub mod credentials;
+pub mod defaults;
 pub mod delivery;
 pub mod drone;
 pub mod error;

@@ -138,10 +138,15 @@ pub struct TemplateInfo {
     /// Number of kept keys that reference it. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
-    /// The stored configuration, with `cluster` and any `key_domain` filled in. Only administrators see the values of `env` and
+    /// The stored configuration, with `cluster`, any `key_domain`, and `probe_as_visitor`, `files.save` and `files.home`
+    /// filled in where they apply. Only administrators see the values of `env` and
     /// `credentials`; others get `null` for each. A token that is restricted to one namespace does not see `namespaces`.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
+    /// The settings, such as `files.save`, that have an unsafe value because 0.7 or an earlier release stored the
+    /// template without them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_defaults: Vec<String>,
 }
 
 /// One page of a listing.

@@ -50,7 +50,9 @@ impl Connect {
     }
 
     fn files(&self) -> Option<FilesConfig> {
-        FILES_KEYS.contains(&self.key.as_str()).then(|| FilesConfig::default().with_every_seconds(1))
+        FILES_KEYS
+            .contains(&self.key.as_str())
+            .then(|| FilesConfig::default().with_home(true).with_every_seconds(1))
     }
 
     /// The program and the memory limit that a command names.

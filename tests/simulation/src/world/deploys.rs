@@ -113,7 +113,7 @@ impl World {
         let name = FILES_TEMPLATE.to_owned();
         let mut template = Box::new(Template {
             cluster: DRONE_CLUSTER.to_owned(),
-            launch: launch(Some(FilesConfig::default().with_every_seconds(1))),
+            launch: launch(Some(FilesConfig::default().with_home(true).with_every_seconds(1))),
             ..Template::default()
         });
         let Some(current) = current else { return self.order(host, Command::PutTemplate { name, template }) };

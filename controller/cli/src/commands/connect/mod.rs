@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(files(&["--", "sh"]), json!(null));
         assert_eq!(
             files(&["--files", "--", "sh"]),
-            json!({"save": "response", "every_seconds": 10, "on_loss": "resume"})
+            json!({"save": "always", "every_seconds": 10, "on_loss": "resume"})
         );
         assert_eq!(
             files(&[
@@ -339,7 +339,7 @@ mod tests {
             files(&[
                 "--files",
                 "--save",
-                "always",
+                "response",
                 "--exclude",
                 "*.log",
                 "--exclude",
@@ -347,7 +347,7 @@ mod tests {
                 "--",
                 "sh"
             ]),
-            json!({"save": "always", "every_seconds": 10, "on_loss": "resume", "exclude": ["*.log", "!a,b.log"]})
+            json!({"save": "response", "every_seconds": 10, "on_loss": "resume", "exclude": ["*.log", "!a,b.log"]})
         );
     }
 

@@ -54,12 +54,13 @@ struct How {
     /// PATH, even "true", and keys with the same PATH share it
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     mount: Option<String>,
-    /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones
+    /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones.
+    /// It is also a command's HOME, unless --env sets that
     #[arg(long, conflicts_with = "mount")]
     files: bool,
-    /// What waits until --files are saved: responses to methods other than GET, HEAD and OPTIONS (response,
-    /// the default), nothing (interval), or every byte for a client, also of reads, streams and WebSockets
-    /// (always)
+    /// What waits until --files are saved: every byte for a client, also of reads, streams and WebSockets
+    /// (always, the default), responses to methods other than GET, HEAD and OPTIONS (response), or nothing
+    /// (interval)
     #[arg(long, value_name = "response|interval|always", value_parser = save_mode, requires = "files")]
     save: Option<SaveMode>,
     /// Save what has changed in --files this often, with any --save; by default 10
@@ -199,7 +200,7 @@ impl SpawnArgs {
         config.grace_seconds = how.grace_seconds.map(i32::unsigned_abs);
         config.ready_timeout_seconds = how.ready_timeout_seconds.map(i32::unsigned_abs);
         config.ttl_ms = how.ttl_ms;
-        config.probe_as_visitor = how.probe_as_visitor;
+        config.probe_as_visitor = how.probe_as_visitor.then_some(true);
         config.files = how.files.then(|| how.files_config());
         config.live = how.live.as_deref().map(|path| {
             let mut live = LiveCheck::new(path);

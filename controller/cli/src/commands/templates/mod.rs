@@ -29,7 +29,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TemplatesCommand {
-    /// Print a commented template with the recommended settings, as TOML; needs no cluster
+    /// Print a commented template to start from, as TOML; needs no cluster
     #[command(after_help = "Examples:
   holdfast templates new > app.toml
   holdfast templates new -- node /run/holdfast-code/server.js > app.toml

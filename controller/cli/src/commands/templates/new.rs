@@ -1,4 +1,4 @@
-//! `holdfast templates new`: prints a commented template with the recommended settings.
+//! `holdfast templates new`: prints a commented template to start from.
 
 use super::file::TemplateFile;
 use crate::common::{CliError, Out};

@@ -49,8 +49,8 @@ class Key(_Json):
 class FilesConfig(TypedDict, total=False):
     """Gives a key a directory that follows it from drone to drone."""
 
-    #: What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
-    #: or every byte, also of reads, streams and WebSockets.
+    #: What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS, nothing,
+    #: or every byte, also of reads, streams and WebSockets (the default).
     save: Literal["response", "interval", "always"]
     #: What has changed is saved this often while the backend runs: 1 to 86,400, by default 10.
     every_seconds: int
@@ -62,7 +62,7 @@ class FilesConfig(TypedDict, total=False):
     max_bytes: int
     #: The same for the number of files, directories and links.
     max_files: int
-    #: Makes the directory the backend's `HOME`, unless `env` sets that.
+    #: Makes the directory the backend's `HOME`, unless `env` sets that. By default true for a process, with `/.cache` excluded.
     home: bool
 
 
@@ -242,6 +242,7 @@ class SpawnConfig(TypedDict, total=False):
     grace_seconds: int
     drain_seconds: int
     ready_timeout_seconds: int
+    #: By default true in a template, and otherwise false.
     probe_as_visitor: bool
     #: The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster.
     ttl_ms: int

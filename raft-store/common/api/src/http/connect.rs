@@ -161,7 +161,7 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Ours: the readiness check; by default the backend is ready once `HEAD /` returns any HTTP response.
+    /// Ours: the readiness check; by default that of `probe_as_visitor`, or else any HTTP response to `HEAD /`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
     /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A TTL above the cluster's
@@ -173,9 +173,10 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
     /// Ours: HTTP probes have a host name of the key and the proxy's headers, and without `ready` the backend
-    /// is ready once `GET /` returns a status below 500 other than 400 and 421.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub probe_as_visitor: bool,
+    /// is ready once `GET /` returns a status below 500 other than 400 and 421. By default true in a template, and
+    /// otherwise false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe_as_visitor: Option<bool>,
     /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.
     #[serde(
         default,
@@ -214,7 +215,7 @@ impl SpawnConfig {
         with_ready(ready: ReadyCheck) = Some(ready);
         with_ttl_ms(ttl_ms: u64) = Some(ttl_ms);
         with_live(live: LiveCheck) = Some(live);
-        with_probe_as_visitor(probe_as_visitor: bool) = probe_as_visitor;
+        with_probe_as_visitor(probe_as_visitor: bool) = Some(probe_as_visitor);
         with_files(files: FilesConfig) = Some(files);
         with_allow(allow: impl IntoIterator<Item = Permission>) = allow.into_iter().collect();
     }
@@ -231,7 +232,7 @@ impl SpawnConfig {
             ready_timeout_seconds: self.ready_timeout_seconds,
             ready: self.ready.clone(),
             live: self.live.clone(),
-            probe_as_visitor: self.probe_as_visitor,
+            probe_as_visitor: self.probe_as_visitor == Some(true),
             files: self.files.clone(),
             allow: self.allow.clone(),
             egress: self.egress.clone(),

@@ -23,6 +23,8 @@ const PATTERNS_MAX: usize = 128;
 const PATTERN_BYTES_MAX: usize = 256;
 /// Most bytes of all patterns together. Each backend's record and spawn message has them.
 const EXCLUDE_BYTES_MAX: usize = 4096;
+/// The pattern that the default of [`FilesConfig::home`] puts first. There it does not count towards the limits.
+pub const CACHE_PATTERN: &str = "/.cache";
 /// The name of [`FilesConfig::exclude`] in errors.
 pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";
 
@@ -47,12 +49,12 @@ pub enum OnLoss {
 #[non_exhaustive]
 pub enum SaveMode {
     /// The proxy holds the response to any request other than GET, HEAD or OPTIONS until the files are saved.
-    #[default]
     Response,
     /// Responses do not wait.
     Interval,
     /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are
     /// saved.
+    #[default]
     Always,
 }
 
@@ -63,7 +65,8 @@ pub enum SaveMode {
 pub struct FilesConfig {
     /// What happens when the machine with unsaved files is lost; by default `resume`.
     pub on_loss: OnLoss,
-    /// Whether responses wait for a save; by default `response`.
+    /// Whether responses wait for a save; by default `always`.
+    #[serde(default = "absent_save")]
     pub save: SaveMode,
     /// What has changed is saved this often while the backend runs; by default 10.
     #[schema(minimum = 1, maximum = 86_400)]
@@ -81,9 +84,20 @@ pub struct FilesConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_files: Option<u64>,
-    /// Makes the directory the backend's `HOME`, unless `env` sets that.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub home: bool,
+    /// Makes the directory the backend's `HOME`, unless `env` sets that. If a request has no value, such a
+    /// process gets `true` and the pattern `/.cache` in `exclude`, and a container gets `false`.
+    #[serde(default = "absent_home", skip_serializing_if = "Option::is_none")]
+    pub home: Option<bool>,
+}
+
+/// What an absent `save` means on sockets and in stored data. The API reads a request with its own defaults.
+fn absent_save() -> SaveMode {
+    SaveMode::Response
+}
+
+/// What an absent `home` means on sockets and in stored data.
+fn absent_home() -> Option<bool> {
+    Some(false)
 }
 
 impl Default for FilesConfig {
@@ -95,7 +109,7 @@ impl Default for FilesConfig {
             exclude: Vec::new(),
             max_bytes: None,
             max_files: None,
-            home: false,
+            home: None,
         }
     }
 }
@@ -108,7 +122,7 @@ impl FilesConfig {
         with_exclude(exclude: impl IntoIterator<Item = impl Into<String>>) = exclude.into_iter().map(Into::into).collect();
         with_max_bytes(max_bytes: u64) = Some(max_bytes);
         with_max_files(max_files: u64) = Some(max_files);
-        with_home(home: bool) = home;
+        with_home(home: bool) = Some(home);
     }
 
     /// The first of its settings that came together with [`SaveFormat::V2`], as errors name it.
@@ -118,7 +132,7 @@ impl FilesConfig {
             (self.save == SaveMode::Always, "spawn_config.files.save \"always\""),
             (self.max_bytes.is_some(), "spawn_config.files.max_bytes"),
             (self.max_files.is_some(), "spawn_config.files.max_files"),
-            (self.home, "spawn_config.files.home"),
+            (self.home == Some(true), "spawn_config.files.home"),
         ];
         settings.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }
@@ -147,17 +161,21 @@ impl FilesConfig {
     }
 
     fn check_exclude(&self) -> Result<(), String> {
-        let count = self.exclude.len();
+        let patterns = match self.exclude.as_slice() {
+            [first, rest @ ..] if first == CACHE_PATTERN => rest,
+            all => all,
+        };
+        let count = patterns.len();
         if count > PATTERNS_MAX {
             return Err(format!("has {count} patterns, at most {PATTERNS_MAX} are allowed"));
         }
-        for pattern in &self.exclude {
+        for pattern in patterns {
             check_text(EXCLUDE_FIELD, pattern, PATTERN_BYTES_MAX).map_err(|error| {
                 let shown = &pattern[..pattern.floor_char_boundary(PATTERN_BYTES_MAX)];
                 format!("pattern {shown:?} {}", error.problem)
             })?;
         }
-        let bytes: usize = self.exclude.iter().map(String::len).sum();
+        let bytes: usize = patterns.iter().map(String::len).sum();
         if bytes > EXCLUDE_BYTES_MAX {
             return Err(format!("has {bytes} bytes of patterns, at most {EXCLUDE_BYTES_MAX} are allowed"));
         }
@@ -168,7 +186,7 @@ impl FilesConfig {
 impl Encode for FilesConfig {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
         let Self { on_loss, save, every_seconds, exclude, max_bytes, max_files, home } = self;
-        encode_added(&(exclude.clone(), *max_bytes, *max_files, *home), encoder)?;
+        encode_added(&(exclude.clone(), *max_bytes, *max_files, *home == Some(true)), encoder)?;
         (on_loss, save, every_seconds).encode(encoder)
     }
 }
@@ -178,7 +196,7 @@ impl<C> Decode<C> for FilesConfig {
         let ((exclude, max_bytes, max_files, home), waits) = decode_added(decoder)?;
         let on_loss = if waits { OnLoss::Wait } else { OnLoss::Resume };
         let (save, every_seconds) = Decode::decode(decoder)?;
-        Ok(Self { on_loss, save, every_seconds, exclude, max_bytes, max_files, home })
+        Ok(Self { on_loss, save, every_seconds, exclude, max_bytes, max_files, home: Some(home) })
     }
 }
 

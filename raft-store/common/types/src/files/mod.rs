@@ -24,7 +24,7 @@ pub use checkpoints::{
     is_unnamed,
 };
 pub use code::{CODE_NAMESPACE, Code, code_key, is_code_key};
-pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
+pub use config::{CACHE_PATTERN, EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
 pub use copies::{
     CLUSTER_STORE, DirectoryId, RecordedVoters, ReplicaId, Voters, have_all_saves, is_cluster_store,
 };

@@ -16,13 +16,14 @@ use crate::rollout::decisions::TemplateKey;
 use crate::rollout::many_keys::Watching;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
+use holdfast_api::defaults::PROBE;
 use holdfast_api::template_versions::{
     RollbackRequest, TemplateHistory, TemplateVersionInfo, TemplateVersionState, watch_ms,
 };
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
 const LEFT_RUNNING: &str = "running backends keep their version until they end";
@@ -101,7 +102,8 @@ pub(crate) async fn run(
     let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
     let history = match client.template_versions(&name).await {
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-            let version = client.put_template(&name, &config).await?.version;
+            let version =
+                client.put_template(&name, &with_written_probe(config.clone(), &written)).await?.version;
             let Some(key) = try_key else {
                 report(version, "stored", "stored")?;
                 if config.get(CODE_FIELD).is_some() {
@@ -130,7 +132,7 @@ pub(crate) async fn run(
         }
         return spread(&restarter, Change::Unchanged).await;
     }
-    let config = with_explicit_code(config, &history);
+    let config = with_written_probe(with_explicit_code(config, &history), &written);
     let mut files = None;
     let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
         .await
@@ -167,6 +169,14 @@ fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
         && let Some(fields) = checked.as_object_mut()
     {
         fields.entry(CODE_FIELD).or_insert(Value::Null);
+    }
+    checked
+}
+
+/// A controller of 0.7 drops `probe_as_visitor = false` from a checked template, and a newer one would then store `true`.
+fn with_written_probe(mut checked: Value, written: &Map<String, Value>) -> Value {
+    if let (Some(fields), Some(probe @ Value::Bool(false))) = (checked.as_object_mut(), written.get(PROBE)) {
+        fields.insert(PROBE.to_owned(), probe.clone());
     }
     checked
 }
