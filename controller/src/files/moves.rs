@@ -76,7 +76,9 @@ async fn move_key(app: &App, request: &MoveFiles, key: &KeyHead) -> Result<Optio
             .await?;
     let why = match &answer.outcome {
         Outcome::Files(Verdict::Done, _) => return Ok(None),
-        Outcome::Files(Verdict::Unavailable, _) => "it is held, or has unsaved changes",
+        Outcome::Files(Verdict::Unavailable, _) => {
+            "it is held, has unsaved changes, or waits for a drone to undo a failed start"
+        }
         Outcome::Files(Verdict::Changed, _) => "it has been saved again",
         Outcome::Files(Verdict::Fenced, _) => "its files are in a third store",
         Outcome::Files(Verdict::Wait, _) => "too few controllers have confirmed its save",

@@ -147,7 +147,7 @@ pub fn why_unavailable<R: ReadState>(
     now_ms: u64,
 ) -> Result<Option<Refusal>, StateError> {
     let (Some(record), Some(demand)) = (view.files(key)?, view.demand()?) else { return Ok(None) };
-    let Some((_, last)) = view.last_backend(key)? else { return Ok(None) };
+    let Some((_, last)) = view.last_backend(key)? else { return view.held_back_by_undo(key, now_ms) };
     let Some((workload, files)) = last.start.and_then(|start| Some((start.workload, start.files?))) else {
         return Ok(None);
     };

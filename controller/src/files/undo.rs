@@ -24,11 +24,16 @@ type Drones = Vec<(i32, DroneRecord)>;
 
 /// Restores what is due while this controller leads.
 pub async fn undo_trials(app: App) {
+    let mut next_row = Vec::new();
     while app.until_leader().await {
         let local = app.store.local();
-        let due = tokio::task::spawn_blocking(move || read_due(&local)).await;
+        let start = std::mem::take(&mut next_row);
+        let due = tokio::task::spawn_blocking(move || read_due(&local, &start)).await;
         match due.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
-            Ok((undos, drones)) => _ = join_all(undos.iter().map(|undo| attempt(&app, undo, &drones))).await,
+            Ok((undos, drones, next)) => {
+                next_row = next;
+                join_all(undos.iter().map(|undo| attempt(&app, undo, &drones))).await;
+            }
             Err(error) => {
                 tracing::warn!(%error, "the files of failed starts cannot be restored");
                 sleep(RETRY).await;
@@ -38,10 +43,14 @@ pub async fn undo_trials(app: App) {
     }
 }
 
-fn read_due(ReadPoint { view, now_ms, .. }: &ReadPoint) -> Result<(Vec<DueUndo>, Drones), StateError> {
-    let undos = view.due_undos(*now_ms)?;
+/// Also returns the row at which the next pass starts.
+fn read_due(
+    ReadPoint { view, now_ms, .. }: &ReadPoint,
+    start: &[u8],
+) -> Result<(Vec<DueUndo>, Drones, Vec<u8>), StateError> {
+    let (undos, next) = view.due_undos(start, *now_ms)?;
     let drones = if undos.is_empty() { Vec::new() } else { store_drones(view, *now_ms)? };
-    Ok((undos, drones))
+    Ok((undos, drones, next))
 }
 
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {

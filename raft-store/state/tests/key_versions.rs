@@ -1,12 +1,13 @@
 //! A key's version and its files move together: the rules one by one, and in random histories.
 
-use crate::common::files::{STORE, command, executable, newer_condition};
+use crate::common::files::{STORE, command, executable, launch, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
-use crate::common::key;
 use crate::common::templates::{
     CONNECT, end_trial, keep, put, roll_back, start, template, try_template, with_egress,
 };
-use holdfast_state::backends::{ActionRecord, BACK_OFF_MS_MAX, PendingAction};
+use crate::common::{acquire, key, spawn};
+use holdfast_state::alarms::AlarmCommand;
+use holdfast_state::backends::{ActionRecord, BACK_OFF_MS_MAX, PendingAction, Spawn};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::{
     ASKED_SAVES_MAX, CheckpointAction, FileReads, FilesAction, LAST_SAVE_KEPT_MS, LAST_SAVES_MAX,
@@ -25,6 +26,7 @@ use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
 use proptest::prelude::*;
+use serde_json::json;
 use std::collections::BTreeMap;
 
 /// What a key's files hold.
@@ -39,6 +41,8 @@ struct Customer {
     fleet: Fleet,
     name: String,
     first: u64,
+    /// Of the store.
+    epoch: u64,
     saves: BTreeMap<SaveId, (Save, Content)>,
 }
 
@@ -53,7 +57,7 @@ impl Customer {
             fleet.set_condition(id, newer_condition(STORE));
         }
         fleet.apply(command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
-        let mut customer = Self { fleet, name: "k".to_owned(), first: 0, saves: BTreeMap::new() };
+        let mut customer = Self { fleet, name: "k".to_owned(), first: 0, epoch: 1, saves: BTreeMap::new() };
         customer.first = customer.put();
         assert_eq!(customer.serve(), customer.first);
         customer
@@ -103,12 +107,15 @@ impl Customer {
     fn change(&mut self, drone_id: Option<i32>, change: FilesChange) {
         let drone = drone_id.map(|id| (id, self.fleet.drone(id).data_id.unwrap()));
         let action = FilesAction::Change { key: key(&self.name, ""), drone, change };
-        let outcome = self.fleet.apply(command(STORE, 1, action));
+        let outcome = self.fleet.apply(command(STORE, self.epoch, action));
         assert!(matches!(outcome, Outcome::Files(Verdict::Done, _)), "{outcome:?}");
     }
 
     fn new_save(&mut self, token: u64, kind: SaveKind, as_of_ms: u64, content: Content) -> Save {
-        let id = SaveId { generation: Generation { epoch: 1, token }, sequence: self.fleet.replica.index };
+        let id = SaveId {
+            generation: Generation { epoch: self.epoch, token },
+            sequence: self.fleet.replica.index,
+        };
         let save = Save { id, kind, as_of_ms, bytes: 1, files: 1 };
         self.saves.insert(id, (save, content));
         save
@@ -135,10 +142,41 @@ impl Customer {
     }
 
     fn restore_by_hand(&mut self, source: SaveId) {
-        let reserve = command(STORE, 1, FilesAction::Reserve { key: key(&self.name, "") });
-        let Outcome::Locked { token, .. } = self.fleet.apply(reserve) else { panic!("it is not locked") };
+        let token = self.reserve();
         self.restore(token, source);
         self.fleet.advance(HOUR_MS);
+    }
+
+    fn reserve(&mut self) -> u64 {
+        let reserve = command(STORE, 1, FilesAction::Reserve { key: key(&self.name, "") });
+        let Outcome::Locked { token, .. } = self.fleet.apply(reserve) else { panic!("it is not locked") };
+        token
+    }
+
+    fn import(&mut self) {
+        let token = self.reserve();
+        let save = self.new_save(token, SaveKind::Import, self.fleet.replica.index, Content::default());
+        self.change(None, FilesChange::Replace { parent: self.record().head_id(), save });
+        self.fleet.advance(2 * TRIAL_SAVE_WAIT_MS);
+    }
+
+    /// Starts a backend without a template, which has the files when this returns.
+    fn start_without_template(&mut self) -> String {
+        let spawn = Spawn { launch: executable("resume"), ..spawn(&self.fleet.new_name(), BOTH) };
+        let id = self.fleet.acquired(acquire(key(&self.name, ""), Some(spawn))).unwrap();
+        self.open(&id);
+        id
+    }
+
+    fn open(&mut self, id: &str) {
+        let backend = self.fleet.backend(id);
+        let record = self.record();
+        let open = FilesChange::Open { token: backend.token, head: record.head, continues: record.is_open };
+        self.change(Some(backend.drone.id), open);
+    }
+
+    fn undo_point(&self) -> Option<SaveId> {
+        self.fleet.replica.view().undo_point(&key(&self.name, "")).unwrap()
     }
 
     /// Waits for the back-off and for any undo, and starts the key. Returns its backend, which has the files, and the version.
@@ -155,11 +193,9 @@ impl Customer {
             let command = start(key(&name, ""), "t", CONNECT, &self.fleet.new_name(), BOTH);
             self.fleet.acquired(command).unwrap()
         });
-        let backend = self.fleet.backend(&id);
-        let record = self.record();
-        let open = FilesChange::Open { token: backend.token, head: record.head, continues: record.is_open };
-        self.change(Some(backend.drone.id), open);
-        (id, backend.template_version().unwrap())
+        self.open(&id);
+        let version = self.fleet.backend(&id).template_version().unwrap();
+        (id, version)
     }
 
     fn acknowledge_write(&mut self, id: &str) -> Content {
@@ -277,6 +313,101 @@ fn no_version_starts_on_files_whose_undo_is_overdue() {
     k.fleet.advance(UNDO_WAIT_MS);
     assert!(matches!(k.fleet.start("k", BOTH), Err(Refusal::FilesUnavailable { is_brief: false, .. })));
     k.serve();
+}
+
+#[test]
+fn a_failed_first_start_is_undone_however_the_key_got_its_files() {
+    let origins = ["import", "restore", "take-over", "no template"].map(|origin| ("k", origin));
+    for (name, origin) in origins.into_iter().chain([("new", "import"), ("new", "no template")]) {
+        let mut k = Customer::new();
+        k.name = name.to_owned();
+        match origin {
+            "import" => k.import(),
+            "restore" => k.restore_by_hand(k.record().head_id().unwrap()),
+            "take-over" => {
+                k.epoch = 2;
+                k.fleet.apply(command(STORE, 2, FilesAction::Own { awaited: Vec::new() }));
+            }
+            _ => {
+                let id = k.start_without_template();
+                k.finish_serving(&id);
+            }
+        }
+        let before = k.content();
+        for _ in 0..3 {
+            let (id, _) = k.start();
+            assert_eq!(k.content(), before, "{name}: {origin}");
+            k.finish_failing(&id);
+            k.fleet.advance(UNDO_WAIT_MS);
+            assert!(matches!(k.fleet.start(name, BOTH), Err(Refusal::FilesUnavailable { .. })), "{origin}");
+        }
+        k.serve();
+        assert_eq!(k.record().checkpoints.ids(), [], "{name}: {origin}");
+        k.fail();
+        assert_eq!(k.undo_point(), None, "the version has served from these files");
+    }
+}
+
+#[test]
+fn a_first_start_that_may_have_served_is_not_undone() {
+    for how in ["ready", "exit", "alarm", "ready at once"] {
+        let mut k = Customer::new();
+        if how == "ready at once" {
+            k.store(put(
+                "t",
+                Template { launch: launch(json!({"files": {}, "ready": "none"})), ..template() },
+            ));
+        }
+        k.import();
+        let (id, _) = k.start();
+        let backend = k.fleet.backend(&id);
+        match how {
+            "ready" => k.fleet.ready(&id),
+            "alarm" => {
+                let change = AlarmCommand::ByHolder {
+                    drone_id: backend.drone.id,
+                    backend_id: id.clone(),
+                    token: backend.token,
+                    sequence: 1,
+                    at_ms: Some(HOUR_MS),
+                };
+                k.fleet.apply(Command::Alarm(change));
+            }
+            _ => {}
+        }
+        k.fleet.exit(&id, i32::from(how != "exit"));
+        assert_eq!(k.fleet.replica.view().undo(&key("k", "")).unwrap(), None, "{how}");
+    }
+}
+
+#[test]
+fn a_first_start_waits_for_the_final_save_of_a_backend_without_a_template_and_never_undoes_its_writes() {
+    let mut k = Customer::new();
+    let id = k.start_without_template();
+    k.acknowledge_write(&id);
+    k.fleet.stop(&id);
+    assert!(matches!(k.fleet.start("k", BOTH), Err(Refusal::FilesUnavailable { is_brief: true, .. })));
+    k.fail();
+    assert_eq!(k.undo_point(), None, "only the working copy had all writes");
+}
+
+#[test]
+fn the_save_of_an_undo_is_kept_as_long_as_the_undo_waits() {
+    for is_imported in [false, true] {
+        let mut k = Customer::new();
+        if is_imported {
+            k.import();
+        } else {
+            k.put();
+        }
+        let before = k.record().head_id().unwrap();
+        let (id, _) = k.start();
+        k.save(&id, SaveKind::Running, Content { is_half_migrated: true, ..k.content() });
+        k.fleet.exit(&id, 1);
+        k.fleet.now_ms += 2 * LAST_SAVE_KEPT_MS;
+        k.save(&id, SaveKind::End, k.content());
+        assert_eq!((k.undo_point(), k.record().checkpoints.ids()), (Some(before), vec![before]));
+    }
 }
 
 #[test]
@@ -511,6 +642,7 @@ enum Step {
     Withdraw,
     RollBack { to: prop::sample::Index, spares_keys: bool },
     Unpin,
+    ConnectWithoutFiles,
     Run,
     RunWithoutFinalSave,
     LoseBeforeReady,
@@ -524,6 +656,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Withdraw),
         2 => (any::<prop::sample::Index>(), any::<bool>()).prop_map(|(to, spares_keys)| Step::RollBack { to, spares_keys }),
         1 => Just(Step::Unpin),
+        1 => Just(Step::ConnectWithoutFiles),
         6 => Just(Step::Run),
         1 => Just(Step::RunWithoutFinalSave),
         1 => Just(Step::LoseBeforeReady),
@@ -600,6 +733,10 @@ impl Model {
                     false => k.store(roll_back("t", k.current(), to, None)),
                 };
                 self.versions.insert(version, (if spares_keys { order } else { version }, works));
+            }
+            Step::ConnectWithoutFiles => {
+                k.fleet.advance(BACK_OFF_MS_MAX);
+                assert_eq!(k.fleet.connect(&k.name, BOTH), Err(Refusal::FilesNotAsked));
             }
             Step::Unpin => {
                 k.unpin();

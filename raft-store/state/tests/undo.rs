@@ -2,17 +2,18 @@
 
 use crate::checkpoints::save;
 use crate::common::files::{STORE, command, condition, executable, launch};
-use crate::common::fleet::{BOTH, Fleet};
+use crate::common::fleet::{BOTH, Fleet, KEEP_MS};
 use crate::common::key;
 use crate::common::old_layouts::launch_at;
 use crate::common::templates::{CONNECT, end_trial, put, start, template, try_template};
-use holdfast_state::backends::{BACK_OFF_MS_MAX, Launch};
+use holdfast_state::backends::{BACK_OFF_MS_MAX, BackendReads, Launch};
 use holdfast_state::entry::{Outcome, Refusal};
-use holdfast_state::files::{DueUndo, FileReads, FilesAction, TRIAL_SAVE_WAIT_MS, UndoReads};
+use holdfast_state::files::{DueUndo, FileReads, FilesAction, TRIAL_SAVE_WAIT_MS, UNDOS_MAX, UndoReads};
+use holdfast_state::log::{Command, Sweep};
 use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::Template;
-use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_tables::{ReadState, Table};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, encode};
+use holdfast_tables::{ReadState, Table, row_keys};
 use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
 use serde_json::json;
 
@@ -22,6 +23,10 @@ struct Site {
     fleet: Fleet,
     old: String,
     version: u64,
+}
+
+fn raise(level: u32) -> Command {
+    Command::RaiseFormatLevel { level, members: vec![1, 2, 3] }
 }
 
 fn is_brief(started: Result<String, Refusal>) -> bool {
@@ -110,7 +115,13 @@ impl Site {
     }
 
     fn due(&self) -> Option<DueUndo> {
-        self.fleet.replica.view().due_undos(self.fleet.now_ms).unwrap().pop()
+        self.fleet.replica.view().due_undos(&[], self.fleet.now_ms).unwrap().0.pop()
+    }
+
+    fn sweep(&mut self, id: &str) {
+        self.fleet.advance(KEEP_MS);
+        self.fleet.apply(Command::Sweep(Sweep { keys: Vec::new(), records: true }));
+        assert_eq!(self.fleet.replica.view().backend(id).unwrap(), None);
     }
 
     fn restore(&mut self, token: u64) -> Verdict {
@@ -204,6 +215,69 @@ fn a_backend_that_is_lost_before_it_is_ready_is_undone_without_its_final_save() 
     site.fleet.advance(TRIAL_SAVE_WAIT_MS);
     assert_eq!(site.restore(site.due().unwrap().token), Verdict::Done);
     assert!(site.record().loss.is_some());
+}
+
+#[test]
+fn an_undo_outlasts_the_record_of_its_backend_also_if_the_level_is_raised_afterwards() {
+    for level in [6, FORMAT_LEVEL_MAX] {
+        let mut site = Site::with(level, &executable("resume"));
+        let (before, id) = site.begin_trial();
+        site.fleet.lose(&id);
+        site.sweep(&id);
+        assert_eq!(site.due().is_some(), level > 6);
+        site.fleet.apply(raise(FORMAT_LEVEL_MAX));
+        assert!(!is_brief(site.start_current()));
+        let undo = site.due().unwrap();
+        assert_eq!((undo.save, site.restore(undo.token)), (before, Verdict::Done));
+        site.start_current().unwrap();
+    }
+}
+
+#[test]
+fn no_sweep_revives_the_undo_of_a_backend_that_has_served() {
+    for level in 5..=FORMAT_LEVEL_MAX {
+        let mut site = Site::with(level, &executable("resume"));
+        let (_, id) = site.begin_trial();
+        site.fleet.ready(&id);
+        site.fleet.stop(&id);
+        site.close(&id);
+        site.fleet.apply(raise(FORMAT_LEVEL_MAX));
+        site.sweep(&id);
+        assert_eq!((site.fleet.replica.view().format_level().unwrap(), site.due()), (FORMAT_LEVEL_MAX, None));
+    }
+}
+
+#[test]
+fn an_undo_is_found_behind_any_number_of_others() {
+    let mut site = Site::new();
+    let (before, id) = site.begin_trial();
+    site.fleet.exit(&id, 1);
+    site.close(&id);
+    let undo = encode(&site.fleet.replica.view().undo(&key("k", "")).unwrap().unwrap());
+    let rows = (0..UNDOS_MAX).map(|at| (Table::Undos, row_keys::pair("", &format!("a{at}"))));
+    site.fleet.replica.state.commit(rows.map(|row| (row, Some(undo.clone()))).collect());
+    let view = site.fleet.replica.view();
+    let (_, next) = view.due_undos(&[], site.fleet.now_ms).unwrap();
+    let (due, next) = view.due_undos(&next, site.fleet.now_ms).unwrap();
+    assert_eq!((due[0].save, next), (before, Vec::new()));
+}
+
+#[test]
+fn a_key_moves_to_another_store_only_after_its_undo() {
+    let mut site = Site::new();
+    let (_, id) = site.begin_trial();
+    site.fleet.exit(&id, 1);
+    site.close(&id);
+    site.fleet.apply(command("other", 2, FilesAction::Own { awaited: Vec::new() }));
+    let try_move = |site: &mut Site| {
+        let action =
+            FilesAction::Move { key: key("k", ""), from: STORE.to_owned(), head: site.record().head };
+        site.fleet.apply(command("other", 2, action));
+        site.record().store
+    };
+    assert_eq!(try_move(&mut site), STORE);
+    site.restore(site.due().unwrap().token);
+    assert_eq!(try_move(&mut site), "other");
 }
 
 #[test]

@@ -41,6 +41,10 @@ pub const FORMAT_LEVEL_MIN: u32 = 6;
 pub const FORMAT_LEVEL_MAX: u32 = 7;
 /// From this level on, a restored cluster stops when it learns that the old one goes on.
 pub const FORMAT_LEVEL_YIELDS: u32 = 7;
+/// From this level on, a start of a key that has files is refused unless it asks for them.
+pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
+/// From this level on, a first start has an undo wherever its files came from, and only a restore ends an undo that is due.
+pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
 /// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.

@@ -2,10 +2,11 @@
 
 use super::copies::{is_built_in, require_head};
 use super::history::update_checkpoints;
+use super::last_saves::keep_undo_point;
 use super::limits::{FILES_CLAIM_MS_MIN, FILES_KEYS_MAX};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
-use super::undo::UndoReads;
+use super::undo::{UndoReads, lasting_undo_point};
 use super::versions::update_versions;
 use super::writes::{bytes, put_files, put_store};
 use crate::backends::{BackendReads, DroneReads};
@@ -39,12 +40,17 @@ pub(super) fn change_files(
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
+    // Healing the save of a failed start would begin another generation, and so void the undo.
+    if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
+        return Ok(Outcome::Files(Verdict::Changed, Box::new(before)));
+    }
     let now = change_context(cx, &store, key, drone, &before)?;
     let mut record = before.clone();
     let verdict = record.change(change, &now);
     if record == before {
         return Ok(Outcome::Files(verdict, Box::new(record)));
     }
+    keep_undo_point(cx, key, &before, &mut record)?;
     update_checkpoints(cx, key, change, &mut record)?;
     let unchanged = store.clone();
     if before.generation.epoch == 0 {

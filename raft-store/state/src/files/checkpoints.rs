@@ -11,7 +11,7 @@ use super::commands::CheckpointAction;
 use super::copies::{is_built_in, require_save};
 use super::copy_reads::CopyReads;
 use super::history::{is_reserved, time_of_day_ms};
-use super::last_saves::{head_to_keep, last_saves};
+use super::last_saves::{head_to_keep, spared_saves};
 use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
@@ -119,7 +119,7 @@ pub(super) fn apply_checkpoint(
             return being_replaced();
         }
         CheckpointAction::KeepHead => {
-            keep_head(&mut record, store.epoch, time_of_day_ms(cx)?, &last_saves(cx, key)?)
+            keep_head(&mut record, store.epoch, time_of_day_ms(cx)?, &spared_saves(cx, key)?)
         }
         CheckpointAction::Forget(name) => {
             if record.checkpoints.saves.remove(name).is_some() {

@@ -1,6 +1,6 @@
 //! How a change of a key's files affects the saves that are kept.
 
-use super::last_saves::last_saves;
+use super::last_saves::spared_saves;
 use super::limits::ASKED_SAVE_KEPT_MS;
 use super::records::RESERVED_BY;
 use crate::backends::BackendReads;
@@ -40,7 +40,7 @@ pub(super) fn update_checkpoints(
     let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
     if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
         let oldest_ms = time_of_day_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
-        let mut needed = last_saves(cx, key)?;
+        let mut needed = spared_saves(cx, key)?;
         needed.extend(record.head_id());
         let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || needed.contains(&save.id);
         record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));

@@ -1,6 +1,7 @@
-//! Keeps the last save of a version that a key leaves, which the history would soon thin out.
+//! Keeps the last save of a version that a key leaves, and the save of an undo. The history would soon thin them out.
 
 use super::limits::{LAST_SAVE_KEPT_MS, LAST_SAVES_MAX};
+use super::undo::lasting_undo_point;
 use crate::backends::BackendTemplate;
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, KeyVersions, LastSave, change_key_versions};
@@ -43,8 +44,35 @@ pub(super) fn keep_last_save(
     change_key_versions(cx, key, keep).map(drop)
 }
 
+/// Makes the save of an undo a checkpoint when the starting backend's first save follows it, and drops that checkpoint
+/// when the files are replaced. A change has made `record` of `before`.
+pub(super) fn keep_undo_point(
+    cx: &Context,
+    key: &KeyConfig,
+    before: &FilesRecord,
+    record: &mut FilesRecord,
+) -> Result<(), StateError> {
+    let Some(head) = record.head.filter(|head| Some(*head) != before.head) else { return Ok(()) };
+    let Some(id) = lasting_undo_point(cx, key)? else { return Ok(()) };
+    let saves = &mut record.checkpoints.saves;
+    if record.generation == before.generation {
+        if let Some(save) = head_to_keep(before, before.generation.epoch).filter(|save| save.id == id) {
+            saves.entry(id.to_string()).or_insert(save);
+        }
+    } else if !last_saves(cx, key)?.contains(&id) {
+        // If someone has asked for that save, its checkpoint has a later date than its restored copy.
+        saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
+    }
+    Ok(())
+}
+
+/// The checkpoints without a name that neither their age nor their number removes.
+pub(super) fn spared_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+    Ok(last_saves(cx, key)?.into_iter().chain(lasting_undo_point(cx, key)?).collect())
+}
+
 /// The saves that are kept now as the last ones of their versions.
-pub(super) fn last_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+fn last_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
     let all = cx.view().key_versions(key)?.map(|it| it.last_saves).unwrap_or_default();
     Ok(all.iter().filter(|it| it.kept_until_ms > cx.now_ms).map(|it| it.save.id).collect())
 }

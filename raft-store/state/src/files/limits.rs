@@ -2,7 +2,7 @@
 
 /// Longest wait for a backend's final save, before another version starts and before the undo of a trial.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
-/// Most undos that the leader works on at one time. Below format level 6 there are no more.
+/// Most undos that the leader works on in one pass. Below format level 6 there are no more.
 pub const UNDOS_MAX: usize = 1_000;
 /// How many other undos are checked for being void when one is added, from format level 6 on.
 pub const UNDOS_CHECKED: usize = 4;

@@ -4,6 +4,7 @@ use super::copies::{is_built_in, is_confirmed, require_save};
 use super::copy_reads::CopyReads;
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RequiredSave};
+use super::undo::lasting_undo_point;
 use super::writes::{bytes, put_files, put_store};
 use crate::entry::{Context, Outcome};
 use holdfast_keys::KeyReads;
@@ -34,7 +35,9 @@ pub(super) fn move_files(
     };
     let is_held = cx.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > cx.now_ms);
     let may_stay_open = cx.format_level >= FORMAT_LEVEL_UNSAVED_MOVES && before.is_current(source.epoch);
-    if (before.is_open && !may_stay_open) || is_held || !source.awaited.is_empty() {
+    // An undo is valid in one epoch only.
+    let awaits_undo = lasting_undo_point(cx, key)?.is_some();
+    if (before.is_open && !may_stay_open) || is_held || awaits_undo || !source.awaited.is_empty() {
         return respond(Verdict::Unavailable, before);
     }
     let required = match cx.view().required_save(key)? {

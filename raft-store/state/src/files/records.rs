@@ -92,8 +92,8 @@ impl FilesStoreRecord {
 
 impl OneVersion for Undo {}
 
-/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of another version never serves. It outlasts a
-/// trial. A row that has become void may stay until another is added.
+/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a version never serves. It outlasts a
+/// trial, and that backend's record. A row that has become void may stay until another is added.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,

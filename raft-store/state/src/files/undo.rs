@@ -9,20 +9,21 @@
 //! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
 //! has opened or replaced the files.
 //!
-//! A key without a [recorded version](crate::templates::KeyVersions) has an undo only in a trial, and waits for it only for a while.
+//! A start that changes a key's version gets its undo when it is scheduled. Any other first start gets one when it
+//! opens the files, because after a take-over only its drone knows the save.
 
 use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_CHECKED, UNDOS_MAX};
 use super::reads::FileReads;
 use super::records::Undo;
-use crate::backends::{BackendReads, BackendRecord};
+use crate::backends::{BackendReads, BackendRecord, BackendTemplate};
 use crate::entry::Context;
-use crate::templates::Template;
+use crate::templates::{KeyVersionReads, Template, TemplateReads, VersionReads};
 use easy_ext::ext;
 use holdfast_keys::KeyReads;
-use holdfast_tables::codec::decode;
+use holdfast_tables::codec::{FORMAT_LEVEL_LASTING_UNDOS, decode};
 use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_UNDO};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
-use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveProblemKind};
+use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveKind, SaveProblemKind};
 use holdfast_types::run_options::ReadyCheck;
 use holdfast_types::{BackendStatus, KeyConfig};
 
@@ -49,15 +50,15 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// The first `limit` rows of `undos`, including void ones.
-    fn undos(&self, limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
+    /// Up to `limit` rows of `undos` from the row `start` on, including void ones.
+    fn undos(&self, start: &[u8], limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
         let decoded = |(row, undo): &(Vec<u8>, Vec<u8>)| {
             let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("a key of undos"))?;
             let key =
                 KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
             Ok((key, decode(undo)?))
         };
-        self.0.scan(Table::Undos, &[], None, limit)?.iter().map(decoded).collect()
+        self.0.scan(Table::Undos, start, None, limit)?.iter().map(decoded).collect()
     }
 
     fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
@@ -70,22 +71,30 @@ pub impl<R: ReadState> View<R> {
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
-    /// The backend of an undo and its key's files. `None` if the undo is void, which it then remains.
+    /// The backend of an undo, unless its record was swept, and its key's files. `None` if the undo is void.
     fn undo_subject(
         &self,
         key: &KeyConfig,
         undo: &Undo,
-    ) -> Result<Option<(BackendRecord, FilesRecord)>, StateError> {
-        let Some((backend, record)) = self.backend(&undo.backend_id)?.zip(self.files(key)?) else {
-            return Ok(None);
+    ) -> Result<Option<(Option<BackendRecord>, FilesRecord)>, StateError> {
+        let Some(record) = self.files(key)? else { return Ok(None) };
+        let backend = self.backend(&undo.backend_id)?.filter(|it| it.token == undo.generation.token);
+        let has_opened = record.generation == undo.generation;
+        let is_needed = match &backend {
+            Some(backend) => {
+                let may_still_open = !has_ended(backend) && record.generation < undo.generation;
+                !backend.may_have_served() && (has_opened || may_still_open)
+            }
+            // The end of a backend that has served deletes its undo. Below format level 6 it did not, and a key
+            // whose files were last opened there has no versions.
+            None => {
+                has_opened
+                    && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
+                    && self.key_versions(key)?.is_some()
+            }
         };
         let epoch = self.owned_files_store(&record.store)?.map(|store| store.epoch);
-        let may_still_open = !has_ended(&backend) && record.generation < undo.generation;
-        let is_valid = backend.token == undo.generation.token
-            && !backend.may_have_served()
-            && epoch == Some(undo.generation.epoch)
-            && (record.generation == undo.generation || may_still_open);
-        Ok(is_valid.then_some((backend, record)))
+        Ok((is_needed && epoch == Some(undo.generation.epoch)).then_some((backend, record)))
     }
 
     /// The restore that a free key needs, once the failed start's changes are in the history or cannot get there.
@@ -93,7 +102,11 @@ pub impl<R: ReadState> View<R> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
         let is_held = self.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > now_ms);
-        if is_held || !has_ended(&backend) || self.is_being_saved(&record, &backend, now_ms)? {
+        let may_write = match &backend {
+            Some(backend) => !has_ended(backend) || self.is_being_saved(&record, backend, now_ms)?,
+            None => false,
+        };
+        if is_held || may_write {
             return Ok(None);
         }
         Ok(Some(DueUndo {
@@ -104,8 +117,13 @@ pub impl<R: ReadState> View<R> {
         }))
     }
 
-    fn due_undos(&self, now_ms: u64) -> Result<Vec<DueUndo>, StateError> {
-        self.undos(UNDOS_MAX)?.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose()).collect()
+    /// The undos that are due among [`UNDOS_MAX`] rows from `start` on, and the `start` of the next call, which is
+    /// empty after the last row. Undos that keep failing therefore hold up no others.
+    fn due_undos(&self, start: &[u8], now_ms: u64) -> Result<(Vec<DueUndo>, Vec<u8>), StateError> {
+        let rows = self.undos(start, UNDOS_MAX)?;
+        let last = rows.get(UNDOS_MAX - 1).map(|(key, _)| row_keys::pair(&key.namespace, &key.name));
+        let due = rows.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose());
+        Ok((due.collect::<Result<_, _>>()?, last.map(row_keys::after).unwrap_or_default()))
     }
 
     /// Whether the final save of `last` is worth waiting for.
@@ -146,12 +164,50 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
+/// Gives an undo to a backend whose working copy equals the head, unless its version was the last to have the files.
+/// The backend has made `record` of `before` by opening it.
+pub(super) fn guard_first_start(
+    cx: &mut Context,
+    key: &KeyConfig,
+    backend_id: String,
+    from: &BackendTemplate,
+    before: &FilesRecord,
+    record: &FilesRecord,
+) -> Result<(), StateError> {
+    let view = cx.view();
+    let is_usable =
+        cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS && record.has_content() && !record.is_damaged;
+    let Some(head) = record.head.filter(|_| is_usable) else { return Ok(()) };
+    let last = view.key_versions_of(key, &from.name)?.and_then(|versions| versions.periods.last()?.version);
+    let last = last.map(|version| view.version_order(&from.name, version)).transpose()?;
+    let is_first = last != Some(view.version_order(&from.name, from.version)?)
+        || before.checkpoints.template.as_ref() != Some(&from.name)
+        || !before.is_current(record.generation.epoch)
+        || matches!(head.kind, SaveKind::Import | SaveKind::Restore);
+    if !is_first {
+        return Ok(());
+    }
+    let template = match view.template_version(&from.name, from.version)? {
+        Some(stored) => Some(stored.template),
+        None => view.template(&from.name)?.map(|current| current.template),
+    };
+    if template.is_some_and(|it| it.launch.options().ready == Some(ReadyCheck::None)) {
+        return Ok(());
+    }
+    put_undo(cx, key, &Undo { backend_id, generation: record.generation, save: head.id })
+}
+
+/// The save of the key's undo, for the rules that keep the undo possible. `None` below their format level.
+pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
+    if cx.format_level < FORMAT_LEVEL_LASTING_UNDOS { Ok(None) } else { cx.view().undo_point(key) }
+}
+
 /// Also deletes rows that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
     // From format level 6 on nearly every row is deleted when its backend serves or its files are restored.
     let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
-    for (other, earlier) in cx.view().undos(checked)? {
+    for (other, earlier) in cx.view().undos(&[], checked)? {
         if cx.view().undo_subject(&other, &earlier)?.is_some() {
             others += 1;
         } else {

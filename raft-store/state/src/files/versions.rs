@@ -2,11 +2,12 @@
 
 use super::last_saves::keep_last_save;
 use super::records::Undo;
-use super::undo::{UndoReads, delete_undo};
+use super::undo::{UndoReads, delete_undo, guard_first_start};
 use crate::backends::{BackendReads, BackendTemplate};
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, KeyVersions, VersionPeriod, change_key_versions};
 use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_REQUIRED_FILES;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveKind};
@@ -22,17 +23,42 @@ pub(super) fn update_versions(
     if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS || record.generation == before.generation {
         return Ok(());
     }
+    forget_failed_starts(cx, key, change)?;
     match change {
-        FilesChange::Open { .. } => match cx.view().last_backend(key)?.and_then(|(_, it)| it.template) {
-            Some(from) => {
-                keep_last_save(cx, key, &from, record)?;
-                begin_period(cx, key, &from, record)
+        FilesChange::Open { continues, .. } => {
+            let Some((id, backend)) = cx.view().last_backend(key)? else { return Ok(()) };
+            let Some(from) = backend.template else { return Ok(()) };
+            // A working copy that continues may have writes that no save has, and an undo would discard them.
+            if !continues {
+                guard_first_start(cx, key, id, &from, before, record)?;
             }
-            None => Ok(()),
-        },
+            keep_last_save(cx, key, &from, record)?;
+            begin_period(cx, key, &from, record)
+        }
         FilesChange::Replace { save, .. } => replaced(cx, key, before, save),
         _ => Ok(()),
     }
+}
+
+/// Deletes a record that has only failed starts once an operator, or a backend without a template, has the files. Someone
+/// may rely on them from then on, so every start must ask for them.
+fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
+    let view = cx.view();
+    if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES
+        || !view.key_versions(key)?.is_some_and(|versions| versions.has_only_failed_starts())
+    {
+        return Ok(());
+    }
+    let is_by_template = match change {
+        FilesChange::Replace { save, .. } => {
+            view.undo(key)?.is_some_and(|undo| undo.restoring_token() == save.id.generation.token)
+        }
+        _ => view.last_backend(key)?.is_some_and(|(_, last)| last.template.is_some()),
+    };
+    if !is_by_template {
+        change_key_versions(cx, key, |versions| *versions = KeyVersions::default())?;
+    }
+    Ok(())
 }
 
 /// A backend of this version has the files that `record` describes.

@@ -2,11 +2,13 @@
 
 use super::limits::UNDO_WAIT_MS;
 use super::ranks::{FilesNeed, Need};
-use crate::backends::{BackendReads, Demand, DroneRecord, is_eligible};
+use crate::backends::{BackendReads, Demand, DroneRecord, Workload, is_eligible};
 use crate::entry::Refusal;
 use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
 use crate::templates::KeyVersionReads;
 use easy_ext::ext;
+use holdfast_tables::codec::FORMAT_LEVEL_LASTING_UNDOS;
+use holdfast_tables::codec::FORMAT_LEVEL_REQUIRED_FILES;
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_FILES, FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO,
 };
@@ -34,7 +36,35 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
-    /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do.
+    /// Why no backend gets the key's files, if a failed start has had them and is not undone yet.
+    fn held_back_by_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
+        let Some(undo) = self.undo(key)? else { return Ok(None) };
+        let opened =
+            self.undo_subject(key, &undo)?.filter(|(_, record)| record.generation == undo.generation);
+        let Some((backend, _)) = opened else { return Ok(None) };
+        let is_brief = backend
+            .is_some_and(|it| !has_ended(&it) || now_ms < changed_at_ms(&it).saturating_add(UNDO_WAIT_MS));
+        let level = self.format_level()?;
+        let save = undo.save;
+        let cause = if is_brief {
+            let version =
+                if level < FORMAT_LEVEL_KEY_VERSIONS { "a version on trial" } else { "a new version" };
+            format!("{version} never became ready, so save {save} is being restored")
+        } else if level >= FORMAT_LEVEL_LASTING_UNDOS
+            || self.key_versions(key)?.is_some_and(|versions| versions.served().is_some())
+        {
+            format!(
+                "a new version has changed them and never became ready, and no drone has been able to restore save {save}; \
+                 repair the store, or choose another save with `holdfast files restore`"
+            )
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Refusal::FilesUnavailable { cause, is_brief }))
+    }
+
+    /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do,
+    /// and [`Refusal::FilesNotAsked`] if the backend would run without them.
     fn need_files(
         &self,
         key: &KeyConfig,
@@ -42,7 +72,9 @@ pub impl<R: ReadState> View<R> {
         wanted: Wanted<'_>,
         now_ms: u64,
     ) -> Result<Option<Refusal>, StateError> {
-        let Some(config) = wanted.files else { return Ok(None) };
+        let Some(config) = wanted.files else {
+            return Ok(requires_files(self, key, &need.start.workload)?.then_some(Refusal::FilesNotAsked));
+        };
         if self.format_level()? < FORMAT_LEVEL_FILES {
             return Ok(Some(Refusal::LevelTooLow));
         }
@@ -108,6 +140,22 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
+/// Whether a start of `workload` must ask for the key's files.
+fn requires_files(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+    workload: &Workload,
+) -> Result<bool, StateError> {
+    if view.format_level()? < FORMAT_LEVEL_REQUIRED_FILES
+        || !view.files(key)?.is_some_and(|record| record.is_open || record.has_content())
+    {
+        return Ok(false);
+    }
+    // A version that adds `files` and never becomes ready must not keep the earlier version from starting.
+    let Workload::Template(name) = workload else { return Ok(true) };
+    Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
+}
+
 fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
     let drone = record.home.as_ref().map_or("", |home| &home.drone);
     let restore = "`holdfast files restore` goes on from the last save";
@@ -140,30 +188,12 @@ fn held_back_by_deploy(
     if view.format_level()? < FORMAT_LEVEL_UNDO {
         return Ok(None);
     }
-    if let Some(undo) = view.undo(key)?
-        && let Some((backend, _)) = view.undo_subject(key, &undo)?
-        && record.generation == undo.generation
-    {
-        let is_brief = !has_ended(&backend) || now_ms < changed_at_ms(&backend).saturating_add(UNDO_WAIT_MS);
-        let save = undo.save;
-        if is_brief {
-            let version = if view.format_level()? < FORMAT_LEVEL_KEY_VERSIONS {
-                "a version on trial"
-            } else {
-                "a new version"
-            };
-            let cause = format!("{version} never became ready, so save {save} is being restored");
-            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief }));
-        }
-        if view.key_versions(key)?.is_some_and(|versions| versions.served().is_some()) {
-            let cause = format!(
-                "a new version has changed them and never became ready, and no drone has been able to restore save {save}; \
-                 repair the store, or choose another save with `holdfast files restore`"
-            );
-            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief }));
-        }
+    if let Some(refusal) = view.held_back_by_undo(key, now_ms)? {
+        return Ok(Some(refusal));
     }
-    if !record.is_open || !(need.is_trial || need.changes_version) {
+    let changes_template = view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
+        && matches!(&need.start.workload, Workload::Template(name) if record.checkpoints.template.as_ref() != Some(name));
+    if !record.is_open || !(need.is_trial || need.changes_version || changes_template) {
         return Ok(None);
     }
     let last = view.last_backend(key)?.map(|(_, last)| last);
