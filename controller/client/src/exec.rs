@@ -30,14 +30,20 @@ pub struct Execution {
 
 impl Client {
     /// Starts a command in the key's running backend, with its user, variables, files and limits. It is never
-    /// started twice, so the error may be an unknown outcome.
+    /// started twice, so the error may be an unknown outcome. It waits until a starting backend is ready.
     pub async fn exec(&self, request: &ExecRequest) -> Result<Execution, ClientError> {
         let call = Call {
             attempt_ms: ATTEMPT_MS,
             is_repeatable: false,
             ..self.post(["ctrl", "key", "exec"], request)?
         };
-        let started = self.run(&call).await?.json()?;
+        let started = loop {
+            match self.run(&call).await {
+                // The controller has waited for the backend, so this needs no pause.
+                Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) => {}
+                reply => break reply?.json()?,
+            }
+        };
         Ok(Execution {
             client: self.clone(),
             started,

@@ -243,10 +243,34 @@ async fn a_job_whose_drone_never_returns_may_have_taken_effect() {
 }
 
 #[tokio::test]
+async fn a_command_starts_only_in_a_backend_that_is_ready() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let exec = |name| server.call(ADMIN, "POST /ctrl/key/exec", json!({"name": name, "command": ["true"]}));
+    start(&server, "fails", json!(true)).await;
+    assert_refused(exec("fails").await, 409, "ChangeInProgress", "not ready yet");
+    let exit = json!({"status": "terminated", "last_status": "waiting", "exit_code": 1});
+    let (refusal, ()) = tokio::join!(exec("fails"), drone.report_state("fails", exit));
+    assert_refused(refusal, 404, "NotFound", "backend");
+
+    start(&server, "works", json!(true)).await;
+    let serves = async {
+        drone.ready("works").await;
+        let query = drone.next("Exec").await;
+        assert_eq!(query["body"]["action"]["Start"]["name"], "works");
+        drone.send(json!({"ExecReply": {"id": query["id"], "body": {"Ok": "Done"}}}));
+    };
+    let ((status, body), ()) = tokio::join!(exec("works"), serves);
+    assert_eq!(status, 200, "{body}");
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_command_whose_start_loses_its_session_is_looked_up_and_not_started_again() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     start(&server, "k", json!(true)).await;
+    drone.ready("k").await;
     let moves = async {
         let first = drone.next("Exec").await;
         assert!(first["body"]["action"]["Start"].is_object(), "{first}");

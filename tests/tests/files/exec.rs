@@ -86,6 +86,15 @@ async fn a_command_wakes_its_key_and_keeps_it_awake_until_it_ends() {
 }
 
 #[tokio::test]
+async fn a_command_waits_out_a_slow_start() {
+    let site = Site::start(plan().files()).await;
+    let mut key = Key::plain(&site.cluster, "k");
+    key.script = "sleep 5; touch migrated".to_owned();
+    site.connect(&key).await;
+    assert_eq!(output_of(&site, "ls migrated").await, "migrated");
+}
+
+#[tokio::test]
 async fn a_command_outlasts_the_leader_but_not_its_key_and_a_drone_can_refuse_it() {
     let mut site = Site { cluster: Cluster::builder().start().await };
     let first = site.cluster.connect_ready("first").await.backend_id;

@@ -41,8 +41,15 @@ export class Execution {
   /** @param {Transport} transport @param {number} deadlineMs @param {object} body @param {Signal} signal */
   static async start(transport, deadlineMs, body, signal) {
     const call = { method: "POST", path: ["ctrl", "key", "exec"], body, attemptMs: ATTEMPT_MS, isRepeatable: false };
-    const { backend, id } = parse(await transport.run(call, deadlineMs, signal), { backend: "string", id: "string" }, "a controller");
-    return new Execution(transport, deadlineMs, ["ctrl", "b", backend, "exec", id]);
+    for (;;) {
+      try {
+        const { backend, id } = parse(await transport.run(call, deadlineMs, signal), { backend: "string", id: "string" }, "a controller");
+        return new Execution(transport, deadlineMs, ["ctrl", "b", backend, "exec", id]);
+      } catch (error) {
+        // The backend is not ready yet. The controller has waited for it, so this needs no pause.
+        if (!(error instanceof Refused && error.code === "ChangeInProgress")) throw error;
+      }
+    }
   }
 
   /** @type {Declared["write"]} */

@@ -48,6 +48,13 @@ test("output is read while input is written", async (t) => {
   assert.deepEqual([requests.at(-1).method, requests.at(-1).path], ["DELETE", "/ctrl/b/b/exec/i"]);
 });
 
+test("a command waits for a starting backend", async (t) => {
+  const replies = [refused(409, "ChangeInProgress"), refused(409, "ChangeInProgress"), STARTED];
+  const { url } = await fakeController(t, () => replies.shift());
+  await new Client(url).startExec("k", ["true"]);
+  assert.deepEqual(replies, []);
+});
+
 test("a failed write closes the command without ending its input", async (t) => {
   const { url, requests } = await fakeController(t, ({ path, method }) => {
     if (path.endsWith("/input")) return refused(409, "ChangeUnsafe");

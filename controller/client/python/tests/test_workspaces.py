@@ -52,6 +52,12 @@ class WorkspacesTest(unittest.TestCase):
         self.assertEqual(output, holdfast.ExecOutput(data, b"", True, 3, "not saved"))
         self.assertEqual((fake.requests[-1].method, fake.requests[-1].path), ("DELETE", "/ctrl/b/b/exec/i"))
 
+    def test_a_command_waits_for_a_starting_backend(self) -> None:
+        replies = [refused(409, "ChangeInProgress"), refused(409, "ChangeInProgress"), STARTED]
+        with FakeController(lambda _: replies.pop(0)) as fake:
+            holdfast.Client(fake.url).start_exec("k", ["true"])
+        self.assertEqual(replies, [])
+
     def test_a_command_whose_drone_is_lost_has_an_unknown_outcome(self) -> None:
         with (
             FakeController(lambda request: refused(503, "Overloaded") if request.path.endswith("/output") else STARTED) as fake,

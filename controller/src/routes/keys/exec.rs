@@ -9,6 +9,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::secrets::ids;
+use crate::wakeups::Topic;
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -27,11 +28,13 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const ID_BYTES_MAX: usize = 64;
 /// How long the drone may take to respond.
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
+/// How long one request waits for a starting backend. Clients give up after 12 s, and the drone may need most of that.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for a drone to find a new leader.
 const RECONNECT_MS: u64 = 10_000;
 /// How long a start whose response is lost looks for its command.
@@ -59,8 +62,9 @@ pub fn routes() -> Vec<Route> {
             )
             .body::<ExecRequest>()
             .answers::<ExecStarted>("It runs. Read its output to the end, and then close it.")
-            .refuses(404, "`NotFound`: no backend of the key is running. A connect starts one.")
-            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is Plane's, or the backend has 64 commands.")
+            .refuses(404, "`NotFound`: no backend of the key is running, or it has ended before it was ready. A connect starts one.")
+            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is Plane's, or the backend has 64 commands. \
+                 `ChangeInProgress`: the backend has not become ready within 2 s; repeat the request.")
             .serve(Users::AuditedConnectors, start),
         of_command(Operation::post(INPUT_PATH, "sendExecInput", "Send input to a command"))
             .about(
@@ -145,6 +149,26 @@ fn unexpected_reply() -> Failure {
     Failure::new(ApiErrorKind::Other, "the drone's response does not fit the request")
 }
 
+/// Waits until the log has the backend as ready. Until then the cluster may undo all that a command writes.
+async fn wait_until_ready(app: &App, id: &str) -> Result<BackendRecord, Failure> {
+    let mut subscription = app.wakeups.subscribe(Topic::Backend(id.to_owned()));
+    let deadline = Instant::now() + READY_TIMEOUT;
+    loop {
+        let backend = app.store.local().view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
+        if backend.was_ready() {
+            return Ok(backend);
+        }
+        if backend.state().status() == BackendStatus::Terminated {
+            let why = format!("the key's backend has ended before it was ready: {}", backend.failure(id));
+            return Err(Failure::not_found(why));
+        }
+        if timeout_at(deadline, subscription.changed()).await.is_err() {
+            let why = "the key's backend is not ready yet, so the command has not started; try again";
+            return Err(Failure::new(ApiErrorKind::ChangeInProgress, why));
+        }
+    }
+}
+
 async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<ExecStarted>, Failure> {
     let request: ExecRequest = write.json()?;
     check_key(&request.name, &request.namespace)?;
@@ -156,7 +180,7 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else {
         return Err(Failure::not_found("no backend of the key is running; start one from its template"));
     };
-    let backend = view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
+    let backend = wait_until_ready(&app, id).await?;
     let started = ExecStarted { backend: id.to_owned(), id: ids::secret() };
     let query = query_about((id.to_owned(), started.id.clone()), ExecAction::Start(request));
     ask_drone(&app, &caller, &backend, query).await?;

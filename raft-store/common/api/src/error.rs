@@ -47,7 +47,8 @@ pub enum ApiErrorKind {
     MemberIdUsed,
     /// 409: the controller that was asked to form a cluster is a member of one.
     AlreadyInitialised,
-    /// 409 with `Retry-After`: another change of the membership is in flight; nothing was done.
+    /// 409 with `Retry-After`: another change of the membership is in flight, or a command's backend is still
+    /// starting; nothing was done.
     ChangeInProgress,
     /// 409: after that change of the membership the cluster could not continue, or a member that it needs does not
     /// answer or is bound to something else; nothing was done.

@@ -35,7 +35,8 @@ const SIGNAL_WAIT: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The exit code is the command's, and it comes once the key's files are saved. The key stays awake meanwhile.
+It waits until the backend is ready. The exit code is the command's, and it comes once the key's files are saved.
+The key stays awake meanwhile.
 
 Examples:
   holdfast keys exec acme --template app -- ./manage.py migrate
@@ -125,12 +126,6 @@ async fn start(
         }
         sleep(2 * POLL).await;
     }
-}
-
-/// Whether the key's files are with a version that has not served from them, and follows one that has.
-async fn may_be_undone(client: &Client, key: &KeyConfig) -> bool {
-    let Ok(files) = client.files(&key.name, &key.namespace).await else { return false };
-    matches!(files.versions.as_slice(), [_, .., last] if !last.served)
 }
 
 /// Blocks until standard input ends.
@@ -232,9 +227,6 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
         SignalKind::hangup(),
     ])?;
     let config = KeyConfig { name, namespace, tag };
-    if template.is_none() && may_be_undone(client, &config).await {
-        out.note("warning: the key is starting a new version. If that never becomes ready, what this command writes is undone too.");
-    }
     let execution = match start(client, config, template.as_deref(), &request, &mut ends).await? {
         ControlFlow::Continue(execution) => execution,
         ControlFlow::Break(signal) => return Ok(ExitCode::from(128 + signal as u8)),

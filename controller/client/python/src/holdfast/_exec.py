@@ -59,7 +59,14 @@ class Execution:
 
     def __init__(self, transport: Transport, cancel: Cancellation, deadline_s: float, request: Mapping[str, Any]) -> None:
         call = Call("POST", ("ctrl", "key", "exec"), body=request, attempt_s=ATTEMPT_S, is_repeatable=False)
-        started = transport.run(call, cancel, deadline_s)
+        while True:
+            try:
+                started = transport.run(call, cancel, deadline_s)
+                break
+            except Refused as error:
+                # The backend is not ready yet. The controller has waited for it, so this needs no pause.
+                if error.code != "ChangeInProgress":
+                    raise
         self._path = started.read(lambda it: ("ctrl", "b", str(it["backend"]), "exec", str(it["id"])))
         self._transport = transport
         self._cancel = cancel
