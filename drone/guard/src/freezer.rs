@@ -1,12 +1,13 @@
 //! Stops all processes of a backend, and lets them go on. SIGKILL ends them even while they are stopped.
 //!
-//! Prefers the freezer of cgroup v2, which is atomic and invisible. That of v1 delays SIGKILL, so is unused.
+//! Prefers the freezer of cgroup v2, which is atomic and sends no signal. That of v1 delays SIGKILL, so is unused.
 
 use crate::command_cgroup::{MOUNTS, subtree};
 use crate::container_processes;
 use crate::direct_io::may_write_directly;
 use crate::hierarchy::write;
 use crate::processes::{self, if_there};
+use crate::short_writes::ShortWrites;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -105,13 +106,19 @@ impl Freezer {
     /// Lets everything go on, for a caller who does not know what was stopped.
     pub(crate) fn thaw_all(&self) -> io::Result<()> {
         let signalled = if let Self::Cgroup(_) = self { Vec::new() } else { self.members()? };
-        drop(Frozen { freezer: self, members: Vec::new(), signalled });
+        drop(Frozen { freezer: self, members: Vec::new(), signalled, writes: None });
         Ok(())
     }
 
-    /// Returns once no process runs. A system call that writes to a file finishes first.
-    pub(crate) fn freeze(&self, until: Instant) -> io::Result<Frozen<'_>> {
-        let mut frozen = Frozen { freezer: self, members: Vec::new(), signalled: Vec::new() };
+    /// Returns once no process runs. A system call that writes to a file finishes first. `writes` gets the
+    /// writes that the stop cuts short.
+    pub(crate) fn freeze<'a>(
+        &'a self,
+        until: Instant,
+        writes: &'a mut ShortWrites,
+    ) -> io::Result<Frozen<'a>> {
+        let mut frozen =
+            Frozen { freezer: self, members: Vec::new(), signalled: Vec::new(), writes: Some(writes) };
         if let Self::Cgroup(dir) = self {
             write(&dir.join(FREEZE), "1")?;
             frozen.wait(until)?;
@@ -132,6 +139,11 @@ impl Freezer {
                         Ok(()) | Err(Errno::ESRCH) => frozen.signalled.push(pid),
                         Err(e) => return Err(io::Error::other(format!("SIGSTOP to process {pid}: {e}"))),
                     }
+                    // A traced thread that takes the signal does not stop the other threads.
+                    for thread in threads(pid)? {
+                        // SAFETY: the call takes integers alone.
+                        unsafe { libc::syscall(libc::SYS_tgkill, pid, thread, libc::SIGSTOP) };
+                    }
                 }
             }
             frozen.wait(until)?;
@@ -145,6 +157,7 @@ pub(crate) struct Frozen<'a> {
     /// Empty for a cgroup, which is stopped as a whole.
     members: Vec<i32>,
     signalled: Vec<i32>,
+    writes: Option<&'a mut ShortWrites>,
 }
 
 impl Frozen<'_> {
@@ -212,6 +225,13 @@ fn mapped_by(members: &[i32]) -> io::Result<BTreeSet<u64>> {
 impl Drop for Frozen<'_> {
     /// Either fails only for what has ended.
     fn drop(&mut self) {
+        if let Some(writes) = &mut self.writes {
+            let stopped = match self.freezer {
+                Freezer::Cgroup(top) => cgroup_threads(top).unwrap_or_default(),
+                _ => self.signalled.iter().flat_map(|pid| threads(*pid).unwrap_or_default()).collect(),
+            };
+            stopped.into_iter().for_each(|thread| writes.attach(thread));
+        }
         if let Freezer::Cgroup(dir) = self.freezer {
             let _ = write(&dir.join(FREEZE), "0");
         }
@@ -329,7 +349,8 @@ mod tests {
         let mut top = Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
         io::BufReader::new(top.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
         let freezer = Freezer::Descendants { guard: top.id().cast_signed(), deputy: None };
-        let frozen = freezer.freeze(Instant::now() + Duration::from_secs(20)).unwrap();
+        let mut writes = ShortWrites::default();
+        let frozen = freezer.freeze(Instant::now() + Duration::from_secs(20), &mut writes).unwrap();
         let members = frozen.members.clone();
         let held = frozen.holds().unwrap();
         kill(Pid::from_raw(members[0]), Signal::SIGCONT).unwrap();

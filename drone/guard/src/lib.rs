@@ -66,6 +66,22 @@ pub mod precedence;
 pub mod processes;
 mod resource_limits;
 mod sandbox;
+#[cfg(target_arch = "x86_64")]
+mod short_writes;
+/// On AArch64 a call's result overwrites its descriptor before a tracer can read that, so no write is completed.
+#[cfg(not(target_arch = "x86_64"))]
+mod short_writes {
+    #[derive(Default)]
+    pub(crate) struct ShortWrites {}
+
+    impl ShortWrites {
+        pub(crate) fn attach(&mut self, _thread: i32) {}
+
+        pub(crate) fn advance(&mut self) -> Option<std::time::Duration> {
+            None
+        }
+    }
+}
 mod start_error;
 mod stop;
 mod timeline;

@@ -239,6 +239,12 @@ pub fn may_change_user() -> io::Result<bool> {
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & needed == needed)
 }
 
+/// Whether a process has a handler for `signal`.
+#[cfg(target_arch = "x86_64")]
+pub(crate) fn has_handler(pid: i32, signal: i32) -> io::Result<bool> {
+    Ok(capabilities(&fs::read(format!("/proc/{pid}/status"))?, "SigCgt:")? & (1 << (signal - 1)) != 0)
+}
+
 /// The signals that were sent to a process and that it blocks.
 pub fn pending_signals(pid: i32) -> io::Result<SigSet> {
     let mask = capabilities(&fs::read(format!("/proc/{pid}/status"))?, "ShdPnd:")?;

@@ -17,7 +17,9 @@
 use crate::drone_link::{bind, check_peer, path_in};
 use crate::freezer::Freezer;
 use crate::log::log_line;
+use crate::short_writes::ShortWrites;
 use crate::{Arm, line};
+use nix::sys::time::TimeSpec;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
@@ -55,8 +57,9 @@ impl StopSocket {
     /// This process must not fork afterwards.
     pub(crate) fn serve(self, freezer: Freezer) {
         let serve = move || {
+            let mut writes = ShortWrites::default();
             loop {
-                if self.serve_next(&freezer).is_err() {
+                if self.serve_next(&freezer, &mut writes).is_err() {
                     std::thread::sleep(GUARD_TIMEOUT);
                 }
             }
@@ -67,20 +70,25 @@ impl StopSocket {
     }
 
     /// Fails if no connection can be accepted. The drone learns of a later failure when its connection ends.
-    fn serve_next(&self, freezer: &Freezer) -> io::Result<()> {
+    fn serve_next(&self, freezer: &Freezer, writes: &mut ShortWrites) -> io::Result<()> {
         let mut polled = [self.stops.as_raw_fd(), self.queries.as_raw_fd()].map(|fd| libc::pollfd {
             fd,
             events: libc::POLLIN,
             revents: 0,
         });
-        // SAFETY: `polled` is a valid array of its length.
-        if unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) } < 0 {
+        let timeout = writes.advance().map(TimeSpec::from_duration);
+        let timeout = timeout.as_ref().map_or(std::ptr::null(), |it| std::ptr::from_ref(it.as_ref()));
+        // SAFETY: `polled` is a valid array of its length, and `timeout` is valid or null.
+        if unsafe {
+            libc::ppoll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, timeout, std::ptr::null())
+        } < 0
+        {
             let error = io::Error::last_os_error();
             return if error.kind() == ErrorKind::Interrupted { Ok(()) } else { Err(error) };
         }
         if polled[0].revents != 0 {
-            let _ = stop_for(self.stops.accept()?.0, freezer);
-        } else {
+            let _ = stop_for(self.stops.accept()?.0, freezer, writes);
+        } else if polled[1].revents != 0 {
             let (mut drone, _) = self.queries.accept()?;
             let _ = check_peer(&drone).and_then(|()| drone.write_all(&line(freezer)?));
         }
@@ -94,14 +102,14 @@ pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
     STOPPING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
+fn stop_for(mut drone: UnixStream, freezer: &Freezer, writes: &mut ShortWrites) -> io::Result<()> {
     check_peer(&drone)?;
     let _stopping = exclude_stops();
     // It never blocks while the backend is stopped, but for the one read with a timeout.
     drone.set_nonblocking(true)?;
     drone.write_all(&line(freezer)?)?;
     let until = Instant::now() + STOP_MAX;
-    let frozen = match freezer.freeze(until) {
+    let frozen = match freezer.freeze(until, writes) {
         Ok(frozen) => frozen,
         Err(e) => return drone.write_all(&line(&Err::<(), _>(e.to_string()))?),
     };

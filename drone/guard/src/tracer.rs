@@ -12,9 +12,10 @@ const OPTIONS: i32 = libc::PTRACE_O_EXITKILL
     | libc::PTRACE_O_TRACEVFORK
     | libc::PTRACE_O_TRACECLONE;
 
-fn request(request: libc::c_long, pid: Pid, data: i32) -> io::Result<()> {
+/// Makes a ptrace request whose data is an integer.
+pub(crate) fn request(request: libc::c_long, pid: Pid, data: i32) -> io::Result<()> {
     let (pid, data) = (libc::c_long::from(pid.as_raw()), libc::c_long::from(data));
-    // SAFETY: the requests of this module take integers alone.
+    // SAFETY: the callers' requests take integers alone.
     Errno::result(unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0usize, data) })?;
     Ok(())
 }
