@@ -1,17 +1,28 @@
-//! Tells whether a directory equals a save, without downloading the save's data.
+//! Tells whether a directory equals a save or was rolled back behind it, without downloading the save's data.
 
 use crate::budget::{DOWNLOADS, Transfer, blocking, cancelled};
 use crate::capture::equals_saved;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, Part};
 use crate::error::{FilesError, Result};
 use crate::exclude::Exclude;
 use crate::progress::Progress;
 use crate::store::KeyStore;
 use crate::tracker::{Dirs, Moment, Purpose, Tracker};
+use crate::tree::Node;
 use crate::update::{apply, attach_by_path};
 use holdfast_types::files::SaveId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Whether an entry of `dir` has changed after `moment` but is dated before it, as a restored one is. It blocks.
+pub fn has_backdated_entry(dir: &Path, exclude: Exclude, moment: SystemTime) -> bool {
+    let moment = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64);
+    let mut tracker = Tracker::new(dir, exclude, None);
+    // A save reports what cannot be listed.
+    tracker.refresh(Purpose::Update, &mut || Ok(())).is_ok()
+        && tracker.mirror.all_ids().any(|id| tracker.mirror[id].stamp.is_backdated_across(moment))
+}
 
 impl KeyStore {
     /// Whether `dir`, which nothing may change meanwhile, has what the save has. Excluded entries and the
@@ -23,6 +34,32 @@ impl KeyStore {
         exclude: &Exclude,
         progress: &Progress,
     ) -> Result<bool> {
+        self.compare(id, dir, exclude, progress, has_same_content).await
+    }
+
+    /// Whether `dir` differs from the save, and has an entry with an earlier modification time than there.
+    /// It is false if either is damaged.
+    pub async fn is_newer_than(
+        &self,
+        id: SaveId,
+        dir: &Path,
+        exclude: &Exclude,
+        progress: &Progress,
+    ) -> Result<bool> {
+        let test: Test = |tracker, catalog, transfer| {
+            Ok(has_older_entry(tracker, catalog)? && has_same_content(tracker, catalog, transfer) != Ok(true))
+        };
+        self.compare(id, dir, exclude, progress, test).await
+    }
+
+    async fn compare(
+        &self,
+        id: SaveId,
+        dir: &Path,
+        exclude: &Exclude,
+        progress: &Progress,
+        test: Test,
+    ) -> Result<bool> {
         // A start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
         let mut catalog = match self.catalog(id, &transfer).await {
@@ -30,15 +67,35 @@ impl KeyStore {
             read => read?.1,
         };
         let mut tracker = Tracker::new(dir, exclude.clone(), None);
-        blocking(move || Ok(compare(&mut tracker, &mut catalog, &transfer).unwrap_or(false))).await
+        let mut run = move || {
+            if !tracker.refresh(Purpose::Update, &mut || transfer.step(0))? {
+                return Ok(false);
+            }
+            attach_by_path(&mut tracker, &mut catalog)?;
+            test(&mut tracker, &mut catalog, &transfer)
+        };
+        blocking(move || Ok(run().unwrap_or(false))).await
     }
 }
 
-fn compare(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Transfer) -> Result<bool> {
-    if !tracker.refresh(Purpose::Update, &mut || transfer.step(0))? {
-        return Ok(false);
-    }
-    attach_by_path(tracker, catalog)?;
+/// Judges a tracker that is attached to the catalog.
+type Test = fn(&mut Tracker, &mut Catalog, &Transfer) -> Result<bool>;
+
+fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
+    let entries = tracker.mirror.all_ids().map(|id| &tracker.mirror[id]);
+    let found: HashMap<_, Node> = entries.filter_map(|it| Some((it.saved_id?, it.stamp.node))).collect();
+    let mut has_older = false;
+    catalog.each_item(|item| {
+        if let (Part::Node { node: saved, .. }, Some(found)) = (item.part, found.get(&item.id)) {
+            // Some archives and file systems keep only whole seconds.
+            let nanos = if found.mtime_nanos == 0 { u32::MAX } else { found.mtime_nanos };
+            has_older |= (found.mtime_seconds, nanos) < (saved.mtime_seconds, saved.mtime_nanos);
+        }
+    })?;
+    Ok(has_older)
+}
+
+fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Transfer) -> Result<bool> {
     let mut dirs = Dirs::new(tracker.dir())?;
     for id in std::mem::take(&mut tracker.changes.unread) {
         let Some(open) = tracker.open_file(&mut dirs, id, Moment::Compare)? else { return Ok(false) };

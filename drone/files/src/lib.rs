@@ -79,6 +79,7 @@ pub use chunk::BULK_BYTES;
 pub use cluster::ClusterAccess;
 pub use code::CodeSource;
 pub use collect::Garbage;
+pub use compare::has_backdated_entry;
 pub use complete::{Completed, Source};
 pub use directory_check::{DirectoryError, DirectoryUse, check_directory};
 pub use disk::{hand_over, hand_over_all, remove_tree};

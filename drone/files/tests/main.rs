@@ -23,6 +23,7 @@ mod generations;
 mod live;
 mod ordinary_stores;
 mod random;
+mod rollbacks;
 mod saves;
 mod slow_link;
 mod store;

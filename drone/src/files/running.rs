@@ -192,6 +192,7 @@ impl SaverTask {
             }
             SaverEffect::JoinEarlierUpload => permit.slot.join_earlier_upload().await,
             SaverEffect::Upload(plan) => return Ok(FilesEvent::Save(self.upload(plan).await?)),
+            SaverEffect::NoteCommit(save) => drop(permit.on_disk(move |slot| slot.note_commit(save)).await),
             SaverEffect::ForgetCapture => {
                 self.files.require_save();
                 keeper.counters.save_failures.inc();
@@ -223,6 +224,9 @@ impl SaverTask {
             save_live(Arc::clone(keeper), Arc::clone(slot), self.files.clone(), new, Arc::clone(&self.stops));
         *slot.upload.lock().await = Some(LiveUpload::new(keeper.tasks.spawn(save)));
         let Some(captured) = slot.join_upload().await.ok_or(Failure::Changed)?? else { return Ok(None) };
+        if self.worker.permit.on_disk(|slot| Ok(slot.has_earlier_note())).await? {
+            return Err(Failure::Outdated);
+        }
         self.unsent = captured.unsent;
         Ok(Some(captured.save))
     }

@@ -1,11 +1,11 @@
 //! One key's state, its tasks and its directory, and the permit to work on them.
 
 use super::save_waiter::SaveWaiter;
-use super::working_copies::{OtherStore, WorkingCopies, overwrite_note};
+use super::working_copies::{OtherStore, WorkingCopies, noted_at, overwrite_note, read_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{Save, Usage};
+use holdfast_api::files_record::{Save, SaveId, Usage};
 use holdfast_api::files_socket::JobResult;
 use holdfast_files::LiveFiles;
 use parking_lot::Mutex;
@@ -169,11 +169,33 @@ impl KeySlot {
     pub(super) fn change_note(&self, change: impl FnOnce(&mut WorkingCopyMeta) -> bool) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
+        let before = (note.facts.base, note.facts.opened);
         if change(&mut note) {
-            overwrite_note(&self.dir, &note)?;
+            let noted_at = noted_at(&self.dir)?;
+            let file = overwrite_note(&self.dir, &note)?;
+            if before == (note.facts.base, note.facts.opened) {
+                file.set_modified(noted_at)?;
+            }
+            file.sync_data()?;
             self.working_copy.lock().note = Some(note);
         }
         Ok(())
+    }
+
+    /// Makes `save` the note's base, without a sync. It blocks.
+    pub(super) fn note_commit(&self, save: SaveId) -> io::Result<()> {
+        let _writing = self.writing.lock();
+        let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
+        note.facts.base = Some(save);
+        overwrite_note(&self.dir, &note)?;
+        self.working_copy.lock().note = Some(note);
+        Ok(())
+    }
+
+    /// Whether a restore has put an earlier note in place of the one that this process knows. It blocks.
+    pub(super) fn has_earlier_note(&self) -> bool {
+        let notes = read_note(&self.dir).ok().flatten().zip(self.note());
+        notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)
     }
 
     /// Blocks.

@@ -5,7 +5,7 @@ use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
 use super::slot::{KeyPermit, KeySlot, LiveUpload, blocking};
-use super::working_copies::DATA;
+use super::working_copies::{DATA, noted_at};
 use holdfast_agent::files::{
     Backlog, Failure, FilesEffect, FilesEvent, NextEffects, NoteUpdate, Result, SavePlan, Tenant,
     WorkingCopy, WorkingCopyMeta,
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 use tokio::time::sleep;
-use tracing::info;
+use tracing::{info, warn};
 
 /// If no controller replies within this, the working copy is uploaded without one.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
@@ -109,6 +109,9 @@ impl KeyWorker {
                 return Ok(FilesEvent::Save(largest));
             }
             Compare(save) => return Ok(FilesEvent::Answer(self.equals(save).await?)),
+            CheckRollback { head, is_note_behind } => {
+                return Ok(FilesEvent::Answer(self.is_rolled_back(head, is_note_behind).await?));
+            }
             Download(tenant, head, note) => self.fetch(&tenant, head, &note).await?,
             Probe => health.probe().await?,
             Heal(tenant) => health.heal(&tenant).await?,
@@ -195,6 +198,34 @@ impl KeyWorker {
         let progress = Progress::default();
         let exclude = self.permit.on_disk(exclusions::read).await?;
         self.keeper.health.transfer(&progress, store.equals(save, &dir, &exclude, &progress)).await
+    }
+
+    async fn is_rolled_back(&self, head: SaveId, is_note_behind: bool) -> Result<bool> {
+        let Self { keeper, permit } = self;
+        let is_backdated = |slot: &KeySlot| {
+            Ok(holdfast_files::has_backdated_entry(
+                &slot.dir.join(DATA),
+                exclusions::read(slot)?,
+                noted_at(&slot.dir)?,
+            ))
+        };
+        if !is_note_behind && !permit.on_disk(is_backdated).await? {
+            return Ok(false);
+        }
+        let store = keeper.store_of(&permit.slot.key);
+        let dir = permit.slot.dir.join(DATA);
+        let exclude = permit.on_disk(exclusions::read).await?;
+        let progress = Progress::default();
+        match keeper.health.transfer(&progress, store.is_newer_than(head, &dir, &exclude, &progress)).await {
+            // The working copy may be all that is left of the head.
+            Err(failure) if failure.is_damage() => Ok(false),
+            Ok(true) => {
+                let key = &permit.slot.key;
+                warn!(key.namespace, key = key.name, "its working copy was rolled back behind save {head}");
+                Ok(true)
+            }
+            other => other,
+        }
     }
 
     async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &WorkingCopyMeta) -> Result<()> {

@@ -60,11 +60,20 @@ fn encode(note: &WorkingCopyMeta) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Durably replaces the note of the working copy in `dir`.
-pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<()> {
+/// Replaces the note of the working copy in `dir`. Returns its file, which is not synced yet.
+pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<File> {
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
-    file.sync_data()
+    Ok(file)
+}
+
+pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
+    Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
+}
+
+/// When the note in `dir` got its base and generation. Files that are restored have changed after that.
+pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
+    fs::metadata(dir.join(NOTE))?.modified()
 }
 
 /// What to do with an open working copy that belongs to another store.
@@ -165,8 +174,7 @@ impl WorkingCopies {
         let owner = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
         let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
         let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
-        let note =
-            read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded);
+        let note = read_note(dir)?;
         match (key.filter(|key| self.dir_of(key) == dir), note) {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
             (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
@@ -191,8 +199,7 @@ impl WorkingCopies {
         {
             return Ok(None);
         }
-        Ok(read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?
-            .and_then(|note| note.facts.opened))
+        Ok(read_note(dir)?.and_then(|note| note.facts.opened))
     }
 
     /// Durably makes the key's working copy one of this store.
@@ -265,7 +272,7 @@ impl WorkingCopies {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
             if let Some(WorkingCopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
-                && let Some(note) = read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?
+                && let Some(note) = read_note(&dir)?
                 && let Some(opened) = note.facts.opened
                 && store == self.store
             {

@@ -93,7 +93,7 @@ impl WorkingCopyClose {
             {
                 self.report(&review.logged, Failing, failure)
             }
-            (Verify(review), Ok(event)) => self.emit(review.verify(copy, event.is_yes()), Choose(review)),
+            (Verify(mut review), Ok(event)) => self.emit(review.verify(copy, event.is_yes()), Choose(review)),
             (Choose(review), Ok(_)) if review.copy_verdict(copy) == Some(WorkingCopyVerdict::Home) => {
                 self.close_home(copy, review)
             }

@@ -47,6 +47,12 @@ pub enum FilesEffect {
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
+    /// Yields an `Answer`: whether the working copy differs from `head` and has an entry that is older than there.
+    /// The store is asked only if `is_note_behind`, or if an entry was backdated after the note was written.
+    CheckRollback {
+        head: SaveId,
+        is_note_behind: bool,
+    },
     /// Gives the key a working copy of this head with this note, and tells the log if the head is damaged.
     Download(Tenant, Option<Save>, Box<WorkingCopyMeta>),
     /// Shows that this drone can write to the store.

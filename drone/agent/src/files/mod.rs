@@ -30,6 +30,7 @@
 //! 5. After a reboot a working copy is used only if it is unchanged since its last sync, or equals the head.
 //! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between
 //!    any two effects.
+//! 7. A working copy that was rolled back behind the head is set aside, and never saved.
 
 mod backlog;
 mod close;

@@ -3,6 +3,9 @@
 //! A file system may keep any part of what was not synced, such as the deletion of an old file without the
 //! content of its replacement. So after a power loss a working copy is usable only if it is unchanged since
 //! its last sync, or equals the head.
+//!
+//! A backup or a snapshot can put back an earlier state of a working copy, or of a part of it. So a working copy
+//! is checked against the head, unless it is open and this process has made its saves.
 
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
@@ -15,12 +18,13 @@ pub(super) struct Review {
     pub(super) logged: Box<Logged>,
     /// The save to build on.
     pub(super) head: Option<Save>,
+    is_rolled_back: bool,
 }
 
 impl Review {
     /// `found` is the event of [`Logged::find_head`].
     pub(super) fn new(logged: Box<Logged>, found: FilesEvent) -> Self {
-        Self { head: logged.record.head_by(logged.log.epoch, found.save()), logged }
+        Self { head: logged.record.head_by(logged.log.epoch, found.save()), logged, is_rolled_back: false }
     }
 
     pub(super) fn head_id(&self) -> Option<SaveId> {
@@ -46,15 +50,26 @@ impl Review {
             && copy.note.as_ref().is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
     }
 
-    /// Compares a working copy that was in use at a power loss with the head.
+    /// Compares the working copy with the head if it was in use at a power loss, or may have been rolled back.
     pub(super) fn compare(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
-        if self.may_be_torn(copy) { vec![FilesEffect::Compare(self.content())] } else { vec![] }
+        if self.may_be_torn(copy) {
+            return vec![FilesEffect::Compare(self.content())];
+        }
+        let (Some(head), Some(note)) = (self.content(), &copy.note) else { return vec![] };
+        let is_usable =
+            matches!(self.copy_verdict(copy), Some(WorkingCopyVerdict::Home | WorkingCopyVerdict::Equal));
+        let is_watched = note.is_open() && copy.own_saves.is_some();
+        let check = FilesEffect::CheckRollback { head, is_note_behind: note.facts.base < Some(head) };
+        if is_usable && !is_watched { vec![check] } else { vec![] }
     }
 
-    /// Marks that working copy as whole if it equals the head. Its key then goes on without a loss.
-    pub(super) fn verify(&self, copy: &mut WorkingCopy, is_equal: bool) -> Vec<FilesEffect> {
+    /// Takes the answer to [`Self::compare`]. A working copy that equals the head after a power loss is marked
+    /// as whole, and its key goes on without a loss.
+    pub(super) fn verify(&mut self, copy: &mut WorkingCopy, answer: bool) -> Vec<FilesEffect> {
         let mut effects = Vec::new();
-        if is_equal {
+        if !self.may_be_torn(copy) {
+            self.is_rolled_back = answer;
+        } else if answer {
             if self.is_open_here(copy) {
                 copy.may_be_open = true;
                 effects = self.report_reboot(copy);
@@ -83,6 +98,7 @@ impl Review {
         Some(match *is_foreign {
             true if note.is_open() => WorkingCopyVerdict::Unsaved,
             true => WorkingCopyVerdict::Outdated,
+            false if self.is_rolled_back || copy.has_forgotten(self.head) => WorkingCopyVerdict::Unsaved,
             false => note.facts.copy_verdict(record, self.head, log.epoch, copy.here()),
         })
     }

@@ -46,6 +46,9 @@ pub enum SaverEffect {
     JoinEarlierUpload,
     /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
     Upload(SavePlan),
+    /// Makes a committed save the note's base, so that an older note shows a rollback. It needs no sync and
+    /// never fails: a base that lags only costs a comparison with the head.
+    NoteCommit(SaveId),
     /// Counts a failed save, and makes the next pass write one.
     ForgetCapture,
     /// Ends the jobs of the pass.
@@ -60,6 +63,7 @@ enum PassPhase {
     Begin,
     Scan,
     Read,
+    Check,
     Upload,
     TakeUpload,
     Commit(Option<Save>),
@@ -117,7 +121,8 @@ impl Saver {
 
     /// Whether the next step belongs to a pass before its commit, and may thus make the save overdue.
     pub fn is_uploading(&self) -> bool {
-        matches!(self.phase, PassPhase::Scan | PassPhase::Read | PassPhase::Upload | PassPhase::TakeUpload)
+        use PassPhase::*;
+        matches!(self.phase, Scan | Read | Check | Upload | TakeUpload)
     }
 
     /// Returns `None` if the backend's files can never be saved while it runs.
@@ -170,14 +175,28 @@ impl Saver {
                 self.is_flushed = false;
                 let mut effects = vec![SaverEffect::JoinEarlierUpload];
                 effects.extend(self.logged.is_none().then_some(SaverEffect::Common(FilesEffect::ReadOwned)));
-                (Upload, effects)
+                (Check, effects)
             }
-            Upload => {
+            Check => {
                 let logged = self.logged.take().map_or_else(|| event.logged(), Ok)?;
-                if !logged.is_current() || logged.record.generation != self.generation {
+                let is_ours = logged.is_current() && logged.record.generation == self.generation;
+                if !is_ours || copy.has_forgotten(logged.record.head) {
                     return Err(Failure::Outdated);
                 }
-                let mut plan = self.logged.insert(logged).plan();
+                // An adopted backend's working copy may have been restored while no drone ran.
+                let base = copy.note.as_ref().and_then(|note| note.facts.base);
+                let head = self.logged.insert(logged).record.head_id();
+                let later = head.filter(|_| copy.own_saves.is_none() && base < head);
+                let check = later.map(|head| FilesEffect::CheckRollback { head, is_note_behind: true });
+                (Upload, Vec::from_iter(check.map(SaverEffect::Common)))
+            }
+            Upload if event.is_yes() => {
+                // The close then sets the working copy aside, whatever the backend writes until its end.
+                copy.own_saves = Some(Vec::new());
+                return Err(Failure::Outdated);
+            }
+            Upload => {
+                let mut plan = self.logged.as_ref().ok_or(Failure::Changed)?.plan();
                 plan.reuses &= !self.is_damaged;
                 self.was_unchanged = std::mem::take(&mut copy.may_be_unchanged);
                 (TakeUpload, vec![SaverEffect::Upload(plan)])
@@ -197,7 +216,8 @@ impl Saver {
             TakeCommit(save) => {
                 self.logged = Some(event.logged()?);
                 copy.last_committed = Some(save);
-                (Respond(Ok(())), vec![])
+                copy.own_saves = Some(Vec::new());
+                (Respond(Ok(())), vec![SaverEffect::NoteCommit(save)])
             }
             Respond(result) => self.respond(copy, result, now),
             // The key is held, so no other drone could do better.

@@ -130,7 +130,7 @@ impl WorkingCopyStart {
                 let review = Review::new(logged, event);
                 self.emit(review.compare(copy), Verify(review))
             }
-            Verify(review) => self.emit(review.verify(copy, event.is_yes()), Judge(review)),
+            Verify(mut review) => self.emit(review.verify(copy, event.is_yes()), Judge(review)),
             Judge(review) => {
                 let (verdict, effects) = review.judge(copy);
                 self.emit(effects, Fetch(review, verdict))
@@ -141,7 +141,7 @@ impl WorkingCopyStart {
                 let open = FilesChange::Open { token: self.token, head: review.head, continues };
                 self.emit(vec![FilesEffect::Propose(review.logged.log.epoch, open)], CheckVerdict(review))
             }
-            CheckVerdict(Review { logged, head }) => {
+            CheckVerdict(Review { logged, head, .. }) => {
                 let after = event.logged()?;
                 check_opened(&after, Generation { epoch: logged.log.epoch, token: self.token }, head)?;
                 self.retry = Retry::new(self.timeout);

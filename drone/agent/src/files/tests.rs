@@ -17,13 +17,21 @@ struct Bench {
     record: FilesRecord,
     /// Effects whose names begin with this fail.
     failing: Option<(&'static str, MakeFailure)>,
+    /// The answer to `CheckRollback`.
+    has_older_files: bool,
     trace: Vec<String>,
 }
 
 impl Bench {
     fn new() -> Self {
         let copy = WorkingCopy::new(Boot { id: "boot".into(), data_id: "disk".into() });
-        Self { copy, record: FilesRecord::default(), failing: None, trace: Vec::new() }
+        Self {
+            copy,
+            record: FilesRecord::default(),
+            failing: None,
+            has_older_files: false,
+            trace: Vec::new(),
+        }
     }
 
     fn running() -> Self {
@@ -41,6 +49,14 @@ impl Bench {
         bench.run(|copy, outcome, now| start.step(copy, outcome, now));
         bench.copy.lend();
         bench
+    }
+
+    /// Commits a save of the running backend.
+    fn commit(&mut self, id: SaveId) {
+        let save = Save { id, kind: SaveKind::Running, as_of_ms: 0, bytes: 0, files: 0 };
+        self.carry_out(FilesEffect::Commit(1, FilesChange::Commit { parent: self.record.head_id(), save }))
+            .unwrap();
+        assert_eq!(self.record.head, Some(save));
     }
 
     fn close(&mut self) -> String {
@@ -102,6 +118,7 @@ impl Bench {
                     files: 0,
                 })));
             }
+            CheckRollback { .. } => return Ok(FilesEvent::Answer(self.has_older_files)),
             Download(_, _, note) => self.copy.install(*note, Instant::now()),
             WriteNote(update) => self.copy.note.as_mut().unwrap().update(update),
             GiveUp { is_unsaved } => assert!(is_unsaved && self.copy.note.take().is_some()),
@@ -169,6 +186,55 @@ fn a_copy_that_differs_from_the_head_after_a_power_loss_is_set_aside_and_reporte
     let mut bench = Bench::running();
     bench.copy.boot.id = "next boot".into();
     assert!(bench.close().ends_with("Compare FailIfDisowned GiveUp SaveProblem"));
+    assert!(bench.record.has_save_problem(SaveProblemKind::Missing));
+}
+
+#[test]
+fn an_inherited_copy_is_saved_only_if_its_files_are_not_older_than_the_head() {
+    for (is_inherited, has_older_files, ending) in [
+        (false, true, "RequestSync UploadFinal Commit WriteNote"),
+        (true, false, "CheckRollback UploadFinal Commit WriteNote"),
+        (true, true, "CheckRollback FailIfDisowned GiveUp SaveProblem"),
+    ] {
+        let mut bench = Bench { has_older_files, ..Bench::running() };
+        let id = bench.copy.name_save(bench.record.generation, None, 1);
+        bench.commit(id);
+        if is_inherited {
+            bench.copy.install(bench.copy.note.clone().unwrap(), Instant::now());
+        }
+        let trace = bench.close();
+        assert!(trace.ends_with(ending), "{trace}");
+    }
+}
+
+#[test]
+fn a_copy_whose_note_goes_back_is_set_aside_even_if_its_files_look_new() {
+    let mut bench = Bench::running();
+    let earlier = bench.copy.note.clone();
+    let id = bench.copy.name_save(bench.record.generation, None, 1);
+    bench.commit(id);
+    bench.copy.note.as_mut().unwrap().facts.base = Some(id);
+    bench.copy.last_committed = Some(id);
+    bench.copy.refresh(earlier);
+    assert!(bench.close().ends_with("RequestSync FailIfDisowned GiveUp SaveProblem"));
+}
+
+#[test]
+fn a_process_that_was_rolled_back_with_its_machine_saves_nothing() {
+    let mut bench = Bench::running();
+    bench.commit(SaveId { generation: bench.record.generation, sequence: 7 });
+    // An attempt after the rollback sorts after the head.
+    bench.copy.name_save(bench.record.generation, None, 9);
+    let mut saver = Saver::new(Default::default(), &bench.copy, true, Instant::now()).unwrap();
+    let mut outcome = Ok(FilesEvent::Done);
+    while let Some(effects) = saver.step(&mut bench.copy, outcome, Instant::now()) {
+        outcome = effects.into_iter().try_fold(FilesEvent::Done, |_, effect| match effect {
+            SaverEffect::Common(effect) => bench.carry_out(effect),
+            SaverEffect::Upload(_) => panic!("the working copy is uploaded"),
+            _ => Ok(FilesEvent::Answer(true)),
+        });
+    }
+    assert!(bench.close().ends_with("RequestSync FailIfDisowned GiveUp SaveProblem"));
     assert!(bench.record.has_save_problem(SaveProblemKind::Missing));
 }
 

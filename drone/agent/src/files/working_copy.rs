@@ -5,11 +5,13 @@ use super::effect::FilesEffect;
 use super::note::{NoteUpdate, WorkingCopyMeta};
 use crate::journal::Boot;
 use holdfast_types::files::Usage;
-use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId};
+use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId, SaveKind};
 use std::time::{Duration, Instant};
 
 /// How often a closed working copy is compared with its record.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// After so many saves without a commit, the working copy is judged like an inherited one.
+const OWN_SAVES_MAX: usize = 1_024;
 
 /// Who may write to the working copy. The head of the module has the diagram.
 enum WorkingCopyState {
@@ -58,6 +60,9 @@ pub struct WorkingCopy {
     last_attempt: Option<SaveId>,
     /// Of a running backend. The note's base may be older.
     pub(super) last_committed: Option<SaveId>,
+    /// The saves that this process has named since it lent the working copy, or since its last commit. Absent if
+    /// it has done neither, or has found another note since.
+    pub(super) own_saves: Option<Vec<SaveId>>,
     /// The last backend has started on a working copy that equalled the head, and no save was uploaded since.
     pub(super) may_be_unchanged: bool,
     /// The head as of the last close.
@@ -80,6 +85,7 @@ impl WorkingCopy {
             may_be_open: false,
             last_attempt: None,
             last_committed: None,
+            own_saves: None,
             may_be_unchanged: false,
             closed_head: None,
             has_disk_failed: false,
@@ -89,6 +95,7 @@ impl WorkingCopy {
 
     /// Registers a downloaded or inherited working copy. If it is open, its backend may still be writing.
     pub fn install(&mut self, note: WorkingCopyMeta, now: Instant) {
+        self.own_saves = None;
         if !self.note.insert(note).is_open() {
             self.await_sync(now);
         }
@@ -96,17 +103,20 @@ impl WorkingCopy {
 
     /// Takes what the disk has now. A note that has not changed keeps waiting for its sync.
     pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
-        let known = self.note.take();
-        self.note = found.map(|found| {
-            known
-                .filter(|known| known.facts == found.facts && known.backend == found.backend)
-                .unwrap_or(found)
-        });
+        let notes = self.note.as_ref().zip(found.as_ref());
+        if !notes.is_some_and(|(known, found)| known.facts == found.facts && known.backend == found.backend) {
+            // This process has seen the note go back, so no later save counts as its own.
+            let has_gone_back = notes.is_some_and(|(known, found)| found.facts.base < known.facts.base);
+            self.own_saves = has_gone_back.then(Vec::new);
+            self.last_committed.take_if(|_| has_gone_back);
+            self.note = found;
+        }
     }
 
     /// A backend gets the working copy that a start has prepared.
     pub fn lend(&mut self) {
         self.state = WorkingCopyState::Lent;
+        self.own_saves = Some(Vec::new());
     }
 
     /// The watch over the backend that had the copy is over. `is_gone` says whether nothing of it is left.
@@ -150,7 +160,22 @@ impl WorkingCopy {
     pub fn name_save(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
         let previous =
             [self.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
-        *self.last_attempt.insert(SaveId::next(generation, previous.max(), wall_ms))
+        let id = SaveId::next(generation, previous.max(), wall_ms);
+        self.own_saves.take_if(|own| {
+            own.push(id);
+            own.len() > OWN_SAVES_MAX
+        });
+        *self.last_attempt.insert(id)
+    }
+
+    /// Whether `head` is a later save of this working copy that this process does not count as its own. The
+    /// note was then rolled back, or the machine together with its memory.
+    pub(super) fn has_forgotten(&self, head: Option<Save>) -> bool {
+        let (Some(head), Some(own), Some(note)) = (head, &self.own_saves, &self.note) else { return false };
+        matches!(head.kind, SaveKind::Running | SaveKind::End)
+            && note.facts.opened == Some(head.id.generation)
+            && Some(head.id) > note.facts.base.max(self.last_committed)
+            && !own.contains(&head.id)
     }
 
     pub fn open_note(&self) -> Option<&WorkingCopyMeta> {

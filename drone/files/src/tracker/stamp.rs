@@ -104,6 +104,11 @@ impl Stamp {
         self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)
     }
 
+    /// Whether the inode has changed after `moment`, but has a modification time from before it.
+    pub fn is_backdated_across(&self, moment: i64) -> bool {
+        nanoseconds(self.node.mtime_seconds, self.node.mtime_nanos.into()) < moment && moment < self.changed
+    }
+
     /// Whether the system call that has set it must have returned by now.
     pub(super) fn is_past(&self) -> bool {
         self.latest() < now(ClockId::RealtimeCoarse) - SECOND_NS

@@ -147,7 +147,7 @@ impl KeyTask {
             }
             // No operator changes a copy or the store's owner, and neither a write nor an upload outlives its
             // backend.
-            FilesEffect::Refresh | FilesEffect::FailIfDisowned => {}
+            FilesEffect::Refresh | FilesEffect::FailIfDisowned | FilesEffect::CheckRollback { .. } => {}
             FilesEffect::CheckStrayWriters | FilesEffect::CountSetback => {}
         }
         Ok(FilesEvent::Done)
@@ -214,7 +214,7 @@ impl KeyTask {
     }
 
     /// Changes the note in memory and on the disk, if there is a copy.
-    fn change_note<T>(self, world: &mut World, change: impl FnOnce(&mut WorkingCopyMeta) -> T) {
+    pub fn change_note<T>(self, world: &mut World, change: impl FnOnce(&mut WorkingCopyMeta) -> T) {
         let Some(note) = &mut self.state(world).note else { return };
         change(note);
         let mut stored = note.clone();

@@ -158,6 +158,9 @@ impl KeyTask {
             }
             SaverEffect::Flush => self.act(move |world| self.request_sync(world)).await,
             SaverEffect::JoinEarlierUpload => {}
+            SaverEffect::NoteCommit(save) => {
+                self.on_disk(move |world| self.change_note(world, |note| note.facts.base = Some(save))).await;
+            }
             SaverEffect::Upload(plan) => {
                 let writes = self.on_disk(move |world| self.disk(world).writes.clone()).await;
                 *captured = Some(writes.len());
