@@ -58,6 +58,9 @@ struct Arguments {
     /// broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone", "files"])]
     built_in_store: bool,
+    /// Sweep the records of ended backends after a second. A seed then has neither a lasting fault nor a broken drone.
+    #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
+    short_retention: bool,
     /// Give every seed two keys with alarms. It then has neither a lasting fault nor a broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     alarms: bool,
@@ -114,6 +117,7 @@ impl Arguments {
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
             has_files: self.built_in_store || self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
             has_built_in_store: self.built_in_store || usual.has_built_in_store,
+            has_short_retention: self.short_retention,
             has_alarms: self.alarms,
             has_joins: self.joins,
             has_lock_rounds: self.lock_rounds
@@ -128,7 +132,12 @@ impl Arguments {
 
     /// Whether a flag keeps the seeds from drawing a lasting fault or a broken drone.
     fn names_scenario(&self) -> bool {
-        !self.faults.is_empty() || self.alarms || self.joins || self.lock_rounds || self.built_in_store
+        !self.faults.is_empty()
+            || self.alarms
+            || self.joins
+            || self.lock_rounds
+            || self.built_in_store
+            || self.short_retention
     }
 
     fn lasting(&self, seed: u64) -> Option<Lasting> {
@@ -158,6 +167,7 @@ impl Arguments {
             (self.without_identity_check, " --without-identity-check"),
             (self.disks_lie, " --disks-lie"),
             (self.only_exclusion, " --only-exclusion"),
+            (self.short_retention, " --short-retention"),
             (self.alarms, " --alarms"),
             (self.joins, " --joins"),
             (self.lock_rounds, " --lock-rounds"),

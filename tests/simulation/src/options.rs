@@ -1,6 +1,6 @@
 //! What a run is asked to be.
 
-use crate::controller::BUCKET_URL;
+use crate::controller::{BUCKET_URL, TERMINATED_KEEP_MS};
 use crate::dice::Dice;
 use crate::world::{Breakage, Fault, Lasting};
 use holdfast_types::files::CLUSTER_STORE;
@@ -24,6 +24,8 @@ pub struct Options {
     /// If the run has files, the controllers keep them in place of a bucket. They do in a fifth of the seeds
     /// with files.
     pub has_built_in_store: bool,
+    /// The records of ended backends are swept after a second, sooner than most duties that concern them are done.
+    pub has_short_retention: bool,
     /// Two more keys have alarms, unless the run has a lasting fault or a broken drone. The controllers of such a run are never
     /// restored.
     pub has_alarms: bool,
@@ -81,6 +83,7 @@ impl Options {
             has_templates: Dice::new(seed).chance(500),
             has_files: seed % 5 == 1,
             has_built_in_store: seed % 25 == 21,
+            has_short_retention: false,
             has_alarms: false,
             has_joins: false,
             has_key_settings: false,
@@ -100,6 +103,10 @@ impl Options {
             keeps_history: false,
             until_step: None,
         }
+    }
+
+    pub(crate) fn terminated_keep_ms(&self) -> u64 {
+        if self.has_short_retention { 1_000 } else { TERMINATED_KEEP_MS }
     }
 
     pub(crate) fn store_url(&self) -> &'static str {

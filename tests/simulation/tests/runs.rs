@@ -89,6 +89,16 @@ fn the_controllers_keep_every_save_while_they_are_replaced() {
     assert_has_happened(&printed, "changes of the voters that keep saves");
 }
 
+#[test]
+fn no_undo_or_alarm_is_dropped_with_the_record_of_its_backend() {
+    let (passed, printed) =
+        simulate(&["--seeds", "0..6", "--minutes", "5", "--files", "true", "--alarms", "--short-retention"]);
+    assert!(passed, "{printed}");
+    for event in ["starts whose writes were undone", "alarms done"] {
+        assert_has_happened(&printed, event);
+    }
+}
+
 /// One seed for each level from 1 to 5. A run passes only if every key is served after its faults.
 #[test]
 fn a_cluster_of_an_old_format_level_raises_itself_under_faults_and_serves() {

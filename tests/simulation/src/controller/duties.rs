@@ -54,7 +54,12 @@ pub async fn watch(controller: Arc<Controller>) {
 }
 
 /// Does what the leader has to do, while this member is it.
-pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause_ms: u64) {
+pub async fn lead(
+    controller: Arc<Controller>,
+    formation: Formation,
+    terminated_keep_ms: u64,
+    sweep_pause_ms: u64,
+) {
     let mut sweeps_at_ms = 0;
     let mut last_applied = (0, boot_ms());
     loop {
@@ -67,7 +72,7 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
             continue;
         }
         if !controller.state.is_formed() {
-            form(&controller, formation).await;
+            form(&controller, formation, terminated_keep_ms).await;
             continue;
         }
         if let Some(raise) = controller.due_raise() {
@@ -97,12 +102,16 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
     }
 }
 
-async fn form(controller: &Controller, Formation { lease, max_ttl_ms, format_level, .. }: Formation) {
+async fn form(
+    controller: &Controller,
+    Formation { lease, max_ttl_ms, format_level, .. }: Formation,
+    terminated_keep_ms: u64,
+) {
     let form = FormCluster {
         cluster_id: controller.endpoint.me.cluster_id.clone(),
         token_secret: [7; 32],
         lease,
-        terminated_keep_ms: TERMINATED_KEEP_MS,
+        terminated_keep_ms,
         key_events_kept: KEY_EVENTS_KEPT,
         format_level,
         admin_digest: None,

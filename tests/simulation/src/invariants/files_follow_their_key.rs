@@ -1,13 +1,16 @@
 //! Invariants 15 and 16. From its acknowledgement on, a write is in every head of its key, and every later backend starts with it.
 //! A backend also starts with everything else that its predecessor left, unless the log has recorded a loss or a reboot.
-//! The undo of a trial takes back exactly what its backend has written.
+//! An undo takes back exactly what its backend has written, and no other backend gets the files before it is done.
 
 use super::{Check, Committed};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
+use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Outcome;
-use holdfast_state::files::{FilesAction, ReplicasCommand};
+use holdfast_state::files::{FilesAction, ReplicasCommand, UndoReads};
 use holdfast_state::log::Command;
+use holdfast_tables::View;
+use holdfast_tables::codec::FORMAT_LEVEL_LASTING_UNDOS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The content of a key's directory, or of a save: the numbers of the writes that it has.
@@ -41,6 +44,8 @@ struct History {
     left: WriteIds,
     /// The part of that which it has found.
     found: WriteIds,
+    /// The backend that has opened the files with an undo, until it serves or is undone.
+    unproven: Option<String>,
 }
 
 impl History {
@@ -119,6 +124,13 @@ impl FilesFollowTheirKey {
     }
 
     pub(super) fn committed(&mut self, committed: &Committed<'_>) -> Check {
+        let view = View(committed.rows);
+        for history in self.keys.values_mut() {
+            history.unproven.take_if(|id| {
+                let backend = view.backend(id).expect("the state can be read");
+                backend.is_some_and(|it| it.was_ready() || it.exited_cleanly() || it.alarm_sequence.is_some())
+            });
+        }
         let Some((key, change, verdict, record)) = files_change(committed) else { return Ok(()) };
         let before = std::mem::replace(&mut self.of(&key.name).record, FilesRecord::clone(record));
         let new_kind = record.head.filter(|_| record.head != before.head).map(|head| head.kind);
@@ -126,6 +138,19 @@ impl FilesFollowTheirKey {
         self.closing_saves += u64::from(new_kind == Some(SaveKind::End));
         self.losses += u64::from(record.loss != before.loss);
         match change {
+            FilesChange::Open { .. } if record.generation != before.generation => {
+                let is_lasting =
+                    view.format_level().expect("the state can be read") >= FORMAT_LEVEL_LASTING_UNDOS;
+                let undo = view.undo(key).expect("the state can be read");
+                let undo = undo.filter(|undo| is_lasting && undo.generation == record.generation);
+                let unproven = &mut self.of(&key.name).unproven;
+                if let Some(id) = std::mem::replace(unproven, undo.map(|undo| undo.backend_id)) {
+                    return Err(format!(
+                        "{} is opened, although the failed start {id} is not undone",
+                        key.name
+                    ));
+                }
+            }
             FilesChange::Rebooted { .. } => self.reboots += u64::from(record.abandoned != before.abandoned),
             FilesChange::Commit { save, .. } if verdict == Verdict::Fenced => {
                 let is_stale = save.id.generation < record.generation && Some(save.id) < record.head_id();
@@ -133,6 +158,7 @@ impl FilesFollowTheirKey {
             }
             FilesChange::Replace { save, .. } if new_kind.is_some() => {
                 self.undos += 1;
+                self.of(&key.name).unproven = None;
                 self.of(&key.name).undone(&key.name, save.id, before.generation.token)?;
             }
             _ => {}

@@ -28,6 +28,8 @@ pub struct VersionsAreTried {
     served: BTreeMap<String, (u64, bool)>,
     /// The log index at which an operator did that last.
     unpinned_at: u64,
+    /// By key with files: the id and the record of its last backend, which the state may have swept.
+    last: BTreeMap<String, (String, BackendRecord)>,
     /// How often a key has started with its own version in place of the current one.
     pub pinned_starts: u64,
     /// How many trials have ended in each way.
@@ -38,8 +40,13 @@ pub struct VersionsAreTried {
 }
 
 impl VersionsAreTried {
-    /// Reads the versions after an entry that may have changed them.
+    /// Reads the versions and the keys' last backends after an entry that may have changed them.
     pub fn follow(&mut self, rows: &MemState) -> Check {
+        for (id, last) in self.last.values_mut() {
+            if let Some(backend) = View(rows).backend(id).expect("the state can be read") {
+                *last = backend;
+            }
+        }
         for ((_, row), value) in rows.rows().filter(|((table, _), _)| *table == Table::TemplateVersions) {
             let number = u64::from_be_bytes(*row.last_chunk().expect("it ends with the version"));
             let version: TemplateVersion = decode(value).expect("the state can be read");
@@ -71,10 +78,10 @@ impl VersionsAreTried {
     pub fn scheduled(&mut self, rows: &MemState, id: &str, backend: &BackendRecord) -> Check {
         let key = &backend.key.name;
         let view = View(rows);
-        let previous = backend.start.as_ref().and_then(|start| start.previous.as_deref());
-        let previous = previous.and_then(|id| view.backend(id).expect("the state can be read"));
-        if let Some(previous) =
-            previous.filter(|it| it.was_ready() && it.start.as_ref().is_some_and(|it| it.files.is_some()))
+        let has_files = backend.start.as_ref().is_some_and(|start| start.files.is_some());
+        if has_files
+            && let Some((_, previous)) = self.last.insert(key.clone(), (id.to_owned(), backend.clone()))
+            && previous.was_ready()
             && let Some(version) = previous.template_version()
             && self.served.get(key).is_none_or(|(known, _)| *known != version)
             && view

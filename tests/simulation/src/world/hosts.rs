@@ -151,6 +151,7 @@ impl World {
         let sweep_pause_ms = self.sweep_pause_ms;
         let timeout_ms = self.election_timeout_ms;
         let formation = self.formation;
+        let keep_ms = self.options.terminated_keep_ms();
         let checks = self.options.checks_identity;
         let keeps_keys =
             (self.options.has_templates || self.options.has_alarms) && self.options.starts_kept_keys;
@@ -214,7 +215,7 @@ impl World {
             if keeps_keys {
                 spawn_in(process, keep_keys(controller.clone()));
             }
-            spawn_in(process, lead(controller, formation, sweep_pause_ms));
+            spawn_in(process, lead(controller, formation, keep_ms, sweep_pause_ms));
             if let Some(members) = initialises {
                 raft.initialize(members).await.expect("the log is empty");
             }

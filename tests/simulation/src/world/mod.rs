@@ -194,6 +194,9 @@ impl World {
             world.election_timeout_ms = world.options.lasting_election_timeout_ms;
             world.sweep_pause_ms = 0;
         }
+        if world.options.has_short_retention {
+            world.sweep_pause_ms = 0;
+        }
         world.make_hosts();
         world.make_machines();
         world.make_clients();
