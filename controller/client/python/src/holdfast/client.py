@@ -416,7 +416,7 @@ class Client(Management):
         self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None,
         cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None, timeout_s: float | None = None,
     ) -> Execution:
-        """Starts a command in a key's backend once that is ready, with its user, variables, files and limits. It is never started twice.
+        """Starts a command once the key's backend is ready, with its user, variables, files and limits. It is never started twice.
 
         Without `stdin` its input is empty. `terminal` gives it one of that many columns and rows; all output is then `stdout`.
         A relative `cwd` starts at the backend's directory, and `env` adds to its variables. After `timeout_s` the
