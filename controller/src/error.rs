@@ -182,6 +182,7 @@ impl From<Refusal> for Failure {
             Refusal::JoinTokenUnknown => ApiErrorKind::Unauthorized,
             Refusal::NotAdmitted(_) => ApiErrorKind::Forbidden,
             Refusal::LastAdmin
+            | Refusal::FilesNotAsked
             | Refusal::Checkpoint(_)
             | Refusal::TemplateInUse(_)
             | Refusal::VersionChanged(_)

@@ -1,4 +1,4 @@
-//! A start goes only to a drone whose runtime can run it.
+//! A start goes only to a drone that can run it as it asks.
 
 use crate::common::{CLUSTER, Drone, Server};
 use serde_json::{Value, json};
@@ -22,6 +22,46 @@ fn config(runtime: &str, pool: &str) -> Value {
 async fn drone_of(server: &Server, runtime: &str) -> Drone {
     Drone::connect_with(server, &format!("dr-{runtime}"), "labels", json!({"holdfast.runtime": runtime}))
         .await
+}
+
+#[tokio::test]
+async fn a_mount_goes_only_to_a_drone_with_a_base() {
+    let server = Server::start().await;
+    let _plain = drone_of(&server, "process").await;
+    let mut request = json!({"spawn_config": config("process", "")});
+    request["spawn_config"]["executable"]["mount"] = json!(true);
+    let refusal = start(&server, request.clone()).await.unwrap_err();
+    assert!(refusal.contains("no suitable drone has a --mount-base"), "{refusal}");
+    let _based =
+        Drone::connect_with(&server, "dr-based", "labels", json!({"holdfast.mount-base": "1"})).await;
+    // By load alone, the two drones would take turns.
+    for _ in 0..2 {
+        assert_eq!(start(&server, request.clone()).await.unwrap(), "dr-based");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_drone_of_planes_gets_no_start_whose_options_it_would_ignore() {
+    let server = Server::start().await;
+    let _planes = Drone::connect(&server, "dr-plane", None, "").await;
+    server.wait_for_drone("dr-plane").await;
+    let plain = json!({"spawn_config": config("docker", "")});
+    for (field, value) in [
+        ("ready", json!("tcp")),
+        ("live", json!({"http": "/"})),
+        ("allow", json!(["awake"])),
+        ("ready_timeout_seconds", json!(5)),
+        ("grace_seconds", json!(5)),
+        ("drain_seconds", json!(5)),
+    ] {
+        let mut request = plain.clone();
+        request["spawn_config"][field] = value;
+        let refusal = start(&server, request).await.unwrap_err();
+        assert!(refusal.contains(&format!("`{field}`")), "{refusal}");
+    }
+    assert_eq!(start(&server, plain).await.unwrap(), "dr-plane");
+    server.stop().await;
 }
 
 #[tokio::test]

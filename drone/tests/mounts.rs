@@ -111,16 +111,13 @@ async fn a_missing_base_is_reported_and_not_created() {
 }
 
 #[tokio::test]
-async fn without_a_usable_base_a_process_runs_without_its_mount_and_the_drone_warns() {
+async fn without_a_usable_base_a_process_with_a_mount_is_not_started() {
     let (_dir, dir) = public_dir();
     for (data, flags) in [("no-base", &[][..]), ("in-base", &["--mount-base", dir.to_str().unwrap()])] {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let mut site =
-            Site::with(&dir.join(data), |drone| drone.args(flags).stderr(log.reopen().unwrap())).await;
-        let seen = site.run("", "ls; echo ${HOLDFAST_MOUNT_DIR-none}", json!({"mount": data})).await;
-        assert_eq!(seen.unwrap(), "none\n");
-        until("the warning", || fs::read_to_string(&log).unwrap().contains("executable.mount is ignored"))
-            .await;
+        let mut site = Site::with(&dir.join(data), |drone| drone.args(flags)).await;
+        let refused = site.run("", "echo runs", json!({"mount": data})).await.unwrap_err();
+        assert!(refused.contains("has no --mount-base"), "{refused}");
+        assert_eq!(site.run("", "echo runs", json!({"mount": false})).await.unwrap(), "runs\n");
     }
 }
 

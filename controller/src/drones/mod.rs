@@ -5,6 +5,7 @@ pub mod clock_census;
 pub mod closed_sessions;
 pub mod drone_clocks;
 pub mod kept_files;
+pub mod launch_needs;
 pub mod live_sessions;
 pub mod name_owner;
 pub mod relayed_jobs;

@@ -8,12 +8,11 @@ pub use cache::{DroneCache, TimedView};
 
 use super::clock_census::ClockCensus;
 use super::kept_files::KeptFiles;
+use super::launch_needs::LaunchNeeds;
 use super::reserved::Reserved;
 use super::shortage::Shortage;
-use holdfast_api::files::FilesConfig;
-use holdfast_api::offer::BackendKind;
 use holdfast_api::{KeyConfig, Labels};
-use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, Launch, is_eligible};
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::CodeReads;
 use holdfast_state::kept::{KeptReads, StartQueue};
@@ -74,7 +73,7 @@ struct ListedDrone {
 pub struct SuitableDrones<'a> {
     list: &'a DroneList,
     labels: &'a Labels,
-    kind: Option<BackendKind>,
+    launch: LaunchNeeds,
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
@@ -118,8 +117,7 @@ pub struct WantedStart<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
-    pub kind: Option<BackendKind>,
-    pub files: Option<&'a FilesConfig>,
+    pub launch: &'a Launch,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
     /// Whether it may wait briefly for a save, so that its key can leave a crowded drone.
@@ -131,9 +129,7 @@ impl DroneList {
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
-        WantedStart { key, cluster, pool, labels, kind, files, own_ttl_ms, is_kept, may_wait }: WantedStart<
-            '_,
-        >,
+        WantedStart { key, cluster, pool, labels, launch, own_ttl_ms, is_kept, may_wait }: WantedStart<'_>,
         mut need: Need,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
@@ -141,11 +137,13 @@ impl DroneList {
     ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
-            let wanted = Wanted { cluster, pool, labels, files, demand };
-            if let Some(Refusal::FilesUnavailable { cause, is_brief }) =
-                view.need_files(key, &mut need, wanted, presence.now_ms)?
-            {
-                return Ok(Err(Shortage::Files { cause, is_brief }));
+            let wanted = Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand };
+            match view.need_files(key, &mut need, wanted, presence.now_ms)? {
+                Some(Refusal::FilesUnavailable { cause, is_brief }) => {
+                    return Ok(Err(Shortage::Files { cause, is_brief }));
+                }
+                Some(Refusal::FilesNotAsked) => return Ok(Err(Shortage::FilesNotAsked)),
+                _ => {}
             }
             if let Some(id) = need.files.as_ref().and_then(|files| files.home)
                 && let Some(record) = view.drone(id)?.filter(|it| it.cluster == cluster && it.pool == pool)
@@ -161,8 +159,9 @@ impl DroneList {
                 }
             }
         }
+        let launch = LaunchNeeds::of(launch);
         let suitable =
-            SuitableDrones { home, kind, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
+            SuitableDrones { home, launch, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
         let picked = suitable.pick_present(cluster, pool, own_term, presence, rng);
         if let Some(home) = suitable.home.as_ref().filter(|home| picked == [home.id])
             && let emptier = suitable.emptier_than(home, own_term, presence, rng)
@@ -225,7 +224,8 @@ impl DroneList {
 
     /// The drones that have all of these labels, and can take a key with this ttl of its own.
     pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
-        SuitableDrones { list: self, labels, kind: None, own_ttl_ms, need: None, is_kept: false, home: None }
+        let launch = LaunchNeeds::default();
+        SuitableDrones { list: self, labels, launch, own_ttl_ms, need: None, is_kept: false, home: None }
     }
 
     /// Reads only recently seen drones, so dead ones cost nothing. An unformed cluster has no eligible ones.
@@ -253,8 +253,8 @@ impl DroneList {
             let files = KeptFiles::of(view, &name, &template, self.now_ms)?;
             let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
-            let kind = template.launch.kind();
-            let drones = drones.filter(|drone| drone.record.offer.may_run(kind));
+            let needs = LaunchNeeds::of(&template.launch);
+            let drones = drones.filter(|drone| needs.lack(&drone.record).is_none());
             let drones =
                 drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
             let code_store = view.code_store(&template.launch)?;
@@ -306,10 +306,8 @@ impl<'a> SuitableDrones<'a> {
         if !record.offer.has(self.labels) {
             return Some(Shortage::Labels);
         }
-        if let Some(kind) = self.kind
-            && !record.offer.may_run(self.kind)
-        {
-            return Some(Shortage::Runtime(kind));
+        if let Some(lack) = self.launch.lack(record) {
+            return Some(lack);
         }
         if self.need?.needs_isolation && !record.isolates_backends() {
             return Some(Shortage::Isolation);

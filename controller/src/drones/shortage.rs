@@ -14,6 +14,15 @@ pub enum Shortage {
     Labels,
     #[error("it needs a drone with --runtime {}, and its pool has none", .0.as_str())]
     Runtime(BackendKind),
+    #[error(
+        "it has a `mount`, and no suitable drone has a --mount-base; give the drones one, or use `files`"
+    )]
+    MountBase,
+    #[error(
+        "it sets `ready`, `live`, `allow`, `ready_timeout_seconds`, `grace_seconds` or `drain_seconds`, which \
+         Plane's drones ignore, and there is no other suitable drone"
+    )]
+    RunOptions,
     #[error("its template has `egress`, and no suitable drone runs with --isolate-backends")]
     Isolation,
     #[error("its template has code, and no suitable drone mounts code and has that --files-store")]
@@ -41,12 +50,16 @@ pub enum Shortage {
     /// As in [`Refusal::FilesUnavailable`]. No drone was considered.
     #[error("{cause}")]
     Files { cause: String, is_brief: bool },
+    /// As [`Refusal::FilesNotAsked`]. No drone was considered.
+    #[error("{}", Refusal::FilesNotAsked)]
+    FilesNotAsked,
 }
 
 impl From<Shortage> for Failure {
     fn from(shortage: Shortage) -> Self {
         match shortage {
             Shortage::Files { cause, is_brief } => Refusal::FilesUnavailable { cause, is_brief }.into(),
+            Shortage::FilesNotAsked => Refusal::FilesNotAsked.into(),
             _ => Self::new(ApiErrorKind::NoDroneAvailable, format!("{}: {shortage}", Refusal::NoDrone)),
         }
     }

@@ -1,6 +1,7 @@
 //! The state of drones, as the verdict, the metrics, the listings and the warnings about templates name it.
 
 use crate::drones::clock_census::ClockCensus;
+use crate::drones::launch_needs::may_mount;
 use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
 use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
@@ -79,7 +80,7 @@ pub fn mount_base(drone: &DroneRecord) -> Option<&str> {
 
 /// Whether a key may find other files on another of these drones, or one of them cannot use its base.
 pub fn mount_bases_differ<'a>(drones: impl Iterator<Item = &'a DroneRecord>) -> bool {
-    let bases: BTreeSet<_> = drones.map(mount_base).collect();
+    let bases: BTreeSet<_> = drones.filter(|drone| may_mount(drone)).map(mount_base).collect();
     bases.len() > 1 || bases.into_iter().flatten().any(|base| base.starts_with(MOUNT_BASE_UNKNOWN))
 }
 

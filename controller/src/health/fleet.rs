@@ -4,6 +4,7 @@ use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mou
 use super::facts::{CHECKED_KEYS_MAX, FailedVersion, Fleet, KeySample, TemplateNeeds};
 use super::{first_of_each_kind, some_of};
 use crate::drones::clock_census::SuspectController;
+use crate::drones::launch_needs::may_mount;
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
@@ -56,12 +57,9 @@ pub fn judge(fleet: &Fleet) -> Health {
             );
             problems.push(Finding::of(Kind::NoDroneReady, message));
         }
-        let mut suitable =
-            in_use(pool).filter(|drone| runs(drone) && drone.offer.has(&template.labels)).peekable();
-        if template.needs_isolation
-            && suitable.peek().is_some()
-            && !suitable.any(DroneRecord::isolates_backends)
-        {
+        let suitable = || in_use(pool).filter(|drone| runs(drone) && drone.offer.has(&template.labels));
+        let all_lack = |has: fn(&DroneRecord) -> bool| suitable().next().is_some() && !suitable().any(has);
+        if template.needs_isolation && all_lack(DroneRecord::isolates_backends) {
             let message = format!(
                 "template {} has `egress`, and no suitable drone runs with --isolate-backends",
                 template.name
@@ -69,18 +67,10 @@ pub fn judge(fleet: &Fleet) -> Health {
             problems.push(Finding::of(Kind::NoDroneReady, message));
         }
         problems.extend(unavailable_code(template, &Vec::from_iter(in_use(pool))));
-        let drops = |drone: &&DroneRecord| {
-            template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
-        };
-        let names = some_of(in_use(pool).filter(drops).map(|drone| drone.name.clone()), ", ");
-        if !names.is_empty() {
-            let message = format!(
-                "the `mount` of template {} is ignored on {names}, so its files are deleted with each backend",
-                template.name
-            );
-            problems.push(
-                Finding::of(Kind::DroppedMount, message).with_advice("give those drones a --mount-base"),
-            );
+        if template.has_mount && all_lack(may_mount) {
+            let message =
+                format!("template {} has a `mount`, and no suitable drone has a --mount-base", template.name);
+            problems.push(Finding::of(Kind::DroppedMount, message));
         }
     }
     for ((cluster, name), pool) in &pools {
@@ -295,7 +285,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
         return None;
     }
     let mut storages = BTreeMap::<_, Vec<String>>::new();
-    for drone in in_use(pool) {
+    for drone in in_use(pool).filter(|drone| may_mount(drone)) {
         storages.entry(mount_base(drone)).or_default().push(drone.name.clone());
     }
     let each = storages
@@ -527,11 +517,11 @@ mod tests {
         let with = |other| said(&fleet(vec![based("dr-a", "", "1"), other]));
         assert_eq!(with(based("dr-b", "", "1")), "");
         assert_eq!(with(based("dr-b", "gpu", "2")), "");
-        assert_eq!(with(drone("dr-b", |drone| drone.pool = "gpu".into())), "");
+        assert_eq!(with(drone("dr-b", |_| {})), "", "it gets no backend with a mount");
         assert_eq!(with(DroneRecord { heartbeat: None, draining: true, ..based("dr-gone", "", "2") }), "");
         for (other, expected) in [
             (based("dr-b", "", "2"), " dr-a (1); dr-b (2):"),
-            (drone("dr-b", |_| {}), " dr-b (none); dr-a (1):"),
+            (drone("dr-b", |drone| drone.data_id = None), " dr-b (none); dr-a (1):"),
             (based("dr-b", "gpu", "unknown: it hangs"), " dr-b (unknown: it hangs):"),
         ] {
             let said = with(other);
@@ -562,13 +552,11 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_that_a_drone_would_drop_is_a_problem() {
+    fn a_mount_that_no_drone_can_provide_is_a_problem() {
         let with = |has_mount, drone| said(&Fleet { templates: template(has_mount), ..fleet(vec![drone]) });
         assert_eq!(with(true, based("dr-a", "", "1")), "");
         assert_eq!(with(false, drone("dr-a", |_| {})), "");
-        assert!(
-            with(true, drone("dr-a", |_| {})).starts_with("the `mount` of template db is ignored on dr-a")
-        );
+        assert!(with(true, drone("dr-a", |_| {})).starts_with("template db has a `mount`, and no"));
     }
 
     #[test]

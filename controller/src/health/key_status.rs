@@ -109,6 +109,7 @@ fn why_free<R: ReadState>(
                         Some(Shortage::Files { cause, is_brief }) => {
                             Some(Refusal::FilesUnavailable { cause, is_brief })
                         }
+                        Some(Shortage::FilesNotAsked) => Some(Refusal::FilesNotAsked),
                         Some(shortage) => return Ok(format!("waiting for a drone: {shortage}")),
                         None => None,
                     }
@@ -136,6 +137,7 @@ fn why_free<R: ReadState>(
             )
         }
         Some(Refusal::FilesUnavailable { cause, .. }) => format!("waiting for its files: {cause}"),
+        Some(refusal @ Refusal::FilesNotAsked) => format!("not started, because {refusal}"),
         Some(Refusal::NoSuchTemplate(_)) if is_kept => {
             "not started, because its template does not serve its namespace".to_owned()
         }

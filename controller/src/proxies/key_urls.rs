@@ -150,7 +150,7 @@ async fn follow(
                 match placed.shortage {
                     None if is_repetition => return Ok(Found::Route(Err(NoRoute::Failing))),
                     None => (start(app, &token, placed).await, NoRoute::Starting),
-                    Some(Shortage::Files { is_brief: false, .. }) => {
+                    Some(Shortage::Files { is_brief: false, .. } | Shortage::FilesNotAsked) => {
                         return Ok(Found::Route(Err(NoRoute::FilesUnavailable)));
                     }
                     Some(Shortage::Files { .. }) => (None, NoRoute::FilesUnavailable),

@@ -141,17 +141,8 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         need.code_store = view.code_store(launch)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
         let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
-        let wanted = WantedStart {
-            key,
-            cluster,
-            pool,
-            labels,
-            kind: launch.kind(),
-            files: launch.options().files.as_ref(),
-            own_ttl_ms,
-            is_kept,
-            may_wait: *may_wait,
-        };
+        let wanted =
+            WantedStart { key, cluster, pool, labels, launch, own_ttl_ms, is_kept, may_wait: *may_wait };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
             Ok(candidates) => (candidates, None),
             Err(shortage) => (Vec::new(), Some(shortage)),
@@ -260,9 +251,16 @@ pub fn due_starts<R: ReadState>(
         let range = DueRange { queue, template: &template, version: record.version, now_ms };
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
-            // The template's other keys have the same shortage, unless they have files or there is a trial.
-            if placed.shortage.is_some() && files.is_none() && view.trial(&template)?.is_none() {
-                break;
+            if placed.shortage.is_some() && view.trial(&template)?.is_none() {
+                // `apply` has such a key wait for the next version, so it is proposed once.
+                if placed.shortage == Some(Shortage::FilesNotAsked) {
+                    starts.push(placed);
+                    continue;
+                }
+                // The template's other keys have the same shortage, unless they have files.
+                if files.is_none() {
+                    break;
+                }
             }
             placed.candidates.retain(|drone| load.admit(*drone, &key.namespace));
             if !placed.candidates.is_empty() {

@@ -144,6 +144,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::ChangeUnsafe if error.message.contains("is not lost") => {
             "`holdfast drones list` shows when each drone was last heard from."
         }
+        ApiErrorKind::ChangeUnsafe if error.message.starts_with("the key has files") => return None,
         ApiErrorKind::ChangeUnsafe if error.message.contains("kept") => "`holdfast keys kept` lists them.",
         ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
             "`holdfast cluster status` shows the members."

@@ -52,7 +52,8 @@ pub fn routes() -> Vec<Route> {
                 409,
                 "`KeyHeld`: the key is held by a program, with a different tag or template, or by a backend that is still \
                  terminating; or the key is kept for a template. \
-                 `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before.",
+                 `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before. \
+                 `ChangeUnsafe`: the key has files, and the start does not ask for them.",
             )
             .refuses(
                 503,

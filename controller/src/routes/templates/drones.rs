@@ -1,8 +1,9 @@
 //! What the drones of its pool mean for a template that is about to be stored.
 
 use crate::app::App;
+use crate::drones::launch_needs::LaunchNeeds;
 use crate::error::Failure;
-use crate::health::drone_state::{mount_base, mount_bases_differ};
+use crate::health::drone_state::mount_bases_differ;
 use crate::http::responses::scan;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{DroneReads, DroneRecord};
@@ -49,6 +50,13 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
     too_small.or_else(|| lacks_store(template, drones)).or_else(|| lacks_isolation(template, drones))
 }
 
+/// Says so if there are drones, and none of them can honour the template's `mount` and options.
+pub fn lacks_support(template: &Template, drones: &[DroneRecord]) -> Option<String> {
+    let needs = LaunchNeeds::of(&template.launch);
+    let lacks: Option<Vec<_>> = drones.iter().map(|drone| needs.lack(drone)).collect();
+    lacks?.iter().max().map(ToString::to_string)
+}
+
 /// Says so if the template has `egress`, and none of the drones can enforce it.
 pub fn lacks_isolation(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     (template.launch.needs_isolation() && !drones.iter().any(DroneRecord::isolates_backends)).then_some(
@@ -72,16 +80,7 @@ pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'stat
 
 /// Why a template's `mount` would not keep its files on these drones.
 pub fn mount_warning(template: &Template, drones: &[DroneRecord]) -> Option<String> {
-    if !template.launch.has_mount() {
-        return None;
-    }
-    if let Some(drone) = drones.iter().find(|drone| mount_base(drone).is_none()) {
-        return Some(format!(
-            "the drone {} reports no --mount-base. Without one it ignores `mount`, and deletes a backend's files when it ends",
-            drone.name
-        ));
-    }
-    mount_bases_differ(drones.iter()).then(|| {
+    (template.launch.has_mount() && mount_bases_differ(drones.iter())).then(|| {
         "the drones of its pool are not known to share one --mount-base, so a key's `mount` may be empty or stale after it \
          moves; `holdfast cluster status` names them"
             .to_owned()
@@ -97,7 +96,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_mount_needs_one_base_on_all_drones() {
+    fn a_mount_needs_a_base_and_the_same_on_all_drones_that_have_one() {
         let said = |mount: bool, bases: [Option<&str>; 2]| {
             let drones = bases.map(|base| {
                 let mut drone = test_records::drone();
@@ -105,11 +104,15 @@ mod tests {
                 drone
             });
             let launch = Launch::from_json(json!({"mount": mount}).to_string());
-            mount_warning(&Template { launch, ..Template::default() }, &drones).unwrap_or_default()
+            let template = Template { launch, ..Template::default() };
+            lacks_support(&template, &drones)
+                .or_else(|| mount_warning(&template, &drones))
+                .unwrap_or_default()
         };
         assert_eq!(said(true, [Some("1"), Some("1")]), "");
         assert_eq!(said(false, [None, None]), "");
-        assert!(said(true, [Some("1"), None]).contains("reports no --mount-base"));
+        assert_eq!(said(true, [Some("1"), None]), "");
+        assert!(said(true, [None, None]).contains("no suitable drone has a --mount-base"));
         assert!(said(true, [Some("1"), Some("2")]).contains("not known to share"));
     }
 }

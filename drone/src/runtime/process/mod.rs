@@ -135,13 +135,8 @@ impl ProcessRuntime {
         }
         let wanted = mount::field(process.mount.as_ref()).map_err(|e| e.to_string())?;
         let Some(given) = &self.mount_base else {
-            if wanted != MountField::None {
-                warn!(
-                    backend = %spec.id,
-                    "executable.mount is ignored, and the backend's files are not kept: this drone has no usable --mount-base"
-                );
-            }
-            return Ok(Mounts::default());
+            let own = mount::directory(None, &wanted, &spec.key, None).await.map_err(|e| e.to_string())?;
+            return Ok(Mounts { hidden_base: None, own });
         };
         let hides_base = (self.backend_user.is_some() || self.isolation.is_some()) && self.hidden.is_some();
         if wanted == MountField::None && !hides_base {

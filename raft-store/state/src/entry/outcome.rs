@@ -250,6 +250,11 @@ pub enum Refusal {
          \"holdfast cluster status\""
     )]
     Superseded { by: String },
+    #[error(
+        "the key has files, and this start does not ask for them; set `files` in its template or spawn_config \
+         (--files), or delete them with `holdfast files delete`"
+    )]
+    FilesNotAsked,
 }
 
 /// All reports are acknowledged to the drone, whatever became of them.

@@ -69,8 +69,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When a free kept key is started: at this time, or as soon as its template is newer than this version. A key that its template does
-/// not serve has the number after the current version, and so waits for the next one.
+/// When a free kept key is started: at this time, or as soon as its template is newer than this version. A key that the current
+/// version does not serve, or whose files it does not ask for, has the number after that version, and so waits for the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,

@@ -145,17 +145,15 @@ pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) ->
     change_rules(cx, &key.namespace, &key.name, hurry).map(drop)
 }
 
-/// Has a free kept key that its template does not serve wait for the next version, so that the leader stops proposing it and
-/// gets to the keys behind it. Returns whether that is a change.
+/// Has a free kept key that cannot start with the `current` version wait for the next one, so that the leader stops proposing it
+/// and gets to the keys behind it. Returns whether that is a change.
 pub(crate) fn await_next_version(
     cx: &mut Context,
     key: &KeyConfig,
     template: &str,
+    current: u64,
 ) -> Result<bool, StateError> {
-    let Some(current) = cx.view().template(template)?.filter(|it| !it.template.serves(&key.namespace)) else {
-        return Ok(false);
-    };
-    let version = current.version.saturating_add(1);
+    let version = current.saturating_add(1);
     let now_ms = cx.now_ms;
     let defer = |rules: &mut KeyRules| {
         if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {

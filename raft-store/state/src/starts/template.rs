@@ -6,11 +6,11 @@ use super::prospect::{StartDecision, StartReads};
 use super::version::{ChoiceKind, VersionChoice, VersionChoiceReads, note_missing_save};
 use crate::alarms::has_rung;
 use crate::backends::{BackendReads, BackendTemplate, Spawn};
-use crate::entry::{Context, Outcome};
+use crate::entry::{Context, Outcome, Refusal};
 use crate::files::{put_undo, undo_for};
 use crate::kept::{KeptReads, await_next_version, kept_key_started};
 use crate::key_settings::SettingsReads;
-use crate::templates::{Trial, VersionReads, put_trial};
+use crate::templates::{TemplateReads, Trial, VersionReads, put_trial};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
@@ -22,7 +22,10 @@ const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 /// Fills in the template, and acquires the key as for any other backend.
 pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome, StateError> {
     let Start { key, template: name, .. } = start;
-    if start.by == Starter::Leader && await_next_version(cx, key, name)? {
+    if start.by == Starter::Leader
+        && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
+        && await_next_version(cx, key, name, current.version)?
+    {
         // This is not a refusal, because a refusal changes nothing.
         return Ok(Outcome::Updated(true));
     }
@@ -78,6 +81,14 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let outcome = acquire_for_backend(cx, &acquire, Some(from), cause)?;
+    // During a trial the key stays due, because the version on trial may ask for its files.
+    if outcome == Outcome::Refused(Refusal::FilesNotAsked)
+        && start.by == Starter::Leader
+        && cx.view().trial(name)?.is_none()
+        && await_next_version(cx, key, name, current.version)?
+    {
+        return Ok(Outcome::Updated(true));
+    }
     if !matches!(outcome, Outcome::Refused(_)) {
         if rules.keep.is_some() {
             kept_key_started(cx, key, current.version)?;

@@ -68,6 +68,12 @@ impl KeyVersions {
         self.periods.last().is_some_and(|period| !period.has_served)
     }
 
+    /// Whether the files began empty, and only backends that never served have had them since.
+    pub(crate) fn has_only_failed_starts(&self) -> bool {
+        self.periods.first().is_some_and(|first| first.after_ms == 0)
+            && self.periods.iter().all(|period| period.version.is_some() && !period.has_served)
+    }
+
     /// Whether another version has served since that save. Otherwise the key still has its version, and newer saves of it.
     pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
         let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);

@@ -3,6 +3,7 @@
 use super::key;
 use holdfast_state::access::KeyRevocation;
 use holdfast_state::backends::{BackendReads, Launch};
+use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeyRules;
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Start, Starter};
@@ -104,8 +105,12 @@ pub(super) fn tables_agree(state: &MemState) {
         assert!(newest.is_some() || rules.is_by_alarm, "{keep:?} has no template");
         assert_eq!(keep.due.is_some(), state.get(Table::Keys, &row).unwrap().is_none(), "{keep:?}");
         if let Some(due) = keep.due.filter(|_| !rules.is_suspended) {
-            let (namespace, _) = row_keys::split_pair(&row).unwrap();
-            let is_left_out = templates.get(&keep.template).is_some_and(|it| !it.template.serves(namespace));
+            let (namespace, name) = row_keys::split_pair(&row).unwrap();
+            let of_row = KeyConfig { namespace: namespace.to_owned(), ..key(name, "") };
+            let has_files = view.files(&of_row).unwrap().is_some_and(|files| !files.is_deleted());
+            let is_left_out = templates.get(&keep.template).is_some_and(|it| {
+                !it.template.serves(namespace) || (has_files && it.template.launch.options().files.is_none())
+            });
             assert!(
                 newest.is_none_or(|newest| due.version <= newest + u64::from(is_left_out)),
                 "the leader's scan would never reach {keep:?}"

@@ -1,0 +1,45 @@
+//! What an executable and its options need of a drone's program and settings.
+
+use super::shortage::Shortage;
+use holdfast_api::drone::MOUNT_BASE_LABEL;
+use holdfast_api::limits::LABELS_MAX;
+use holdfast_api::offer::BackendKind;
+use holdfast_state::backends::{DroneRecord, Launch};
+
+/// Only proposers check these needs. The default suits every drone.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LaunchNeeds {
+    kind: Option<BackendKind>,
+    has_mount: bool,
+    /// The launch sets options that Plane's drones would ignore.
+    has_options: bool,
+}
+
+impl LaunchNeeds {
+    pub fn of(launch: &Launch) -> Self {
+        let options = launch.options();
+        let has_options = options.ready.is_some()
+            || options.live.is_some()
+            || !options.allow.is_empty()
+            || options.grace_seconds.or(options.drain_seconds).or(options.ready_timeout_seconds).is_some();
+        Self { kind: launch.kind(), has_mount: launch.has_mount(), has_options }
+    }
+
+    /// The first of the needs that `drone` does not meet.
+    pub fn lack(self, drone: &DroneRecord) -> Option<Shortage> {
+        if !drone.offer.may_run(self.kind) {
+            return self.kind.map(Shortage::Runtime);
+        }
+        if self.has_mount && !may_mount(drone) {
+            return Some(Shortage::MountBase);
+        }
+        (self.has_options && drone.is_plane()).then_some(Shortage::RunOptions)
+    }
+}
+
+/// Whether a drone may have a `--mount-base`. Plane's drones do not report theirs, and neither does a drone
+/// that has no room for another label.
+pub fn may_mount(drone: &DroneRecord) -> bool {
+    let labels = &drone.offer.labels;
+    labels.contains_key(MOUNT_BASE_LABEL) || labels.len() >= LABELS_MAX || drone.is_plane()
+}
