@@ -122,7 +122,9 @@ async fn an_alarm_starts_its_key_until_the_work_is_done() {
 
     site.wake("k", PAST).await;
     let first = site.spawned("k").await;
-    assert_eq!(first.options, json!({"allow": ["alarm"], "started_by": "alarm"}));
+    let options = json!({"allow": ["alarm"], "started_by": "alarm", "probe_as_visitor": true,
+        "visitor_origins": ["http://127.0.0.1:9090"]});
+    assert_eq!(first.options, options);
     assert_eq!(site.wake("k", PAST).await, alarm(PAST, true));
     assert_eq!(site.ok("GET /ctrl/key?name=k", Value::Null).await["alarm"], alarm(PAST, true));
     assert_eq!(site.ok("GET /ctrl/keys/kept", Value::Null).await["keys"][0]["by_alarm"], true);

@@ -76,8 +76,9 @@ async fn a_key_leaves_a_crowded_home_only_with_saved_files_and_is_never_refused_
 async fn a_key_with_files_starts_only_with_them_and_its_template_cannot_drop_them() {
     let server = Server::start_with_tokens().await;
     let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
-    home.leave_unsaved("k", json!(true)).await;
+    let token = home.leave_unsaved("k", json!(true)).await;
     assert_refused(connect(&server, "k", json!(false), 0).await, 409, "ChangeUnsafe", "files delete");
+    home.close("k", token).await;
 
     ok(&server, "PUT /ctrl/templates/app", with_files(json!(false))).await;
     for name in ["k", "other"] {
@@ -90,7 +91,7 @@ async fn a_key_with_files_starts_only_with_them_and_its_template_cannot_drop_the
 
     ok(&server, "PUT /ctrl/templates/app", with_files(json!(true))).await;
     wait_until("the key is started", || holder(&server, "k").is_some()).await;
-    home.open("k", Value::Null, true).await;
+    home.open("k", save(token, "end"), false).await;
     home.end("k").await;
     for (line, body) in [
         ("PUT /ctrl/templates/app", with_files(json!(false))),
