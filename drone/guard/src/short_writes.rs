@@ -14,19 +14,20 @@ use nix::errno::Errno;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use std::collections::{HashMap, VecDeque};
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::Duration;
 
 /// Tracees are polled, since the guard's main thread consumes their wait statuses.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];
-/// The results of an interrupted call: `EINTR` and `ERESTARTSYS`, which only a tracer sees.
-const INTERRUPTED: [i64; 2] = [-4, -512];
+/// `ERESTARTSYS`, which only a tracer sees. A send with a timeout gets `EINTR` instead, and ends, since each
+/// repetition would start its timeout again.
+const INTERRUPTED: i64 = -512;
 /// The code segment of 64-bit programs. Others have different system call numbers.
 const CODE_64: u64 = 0x33;
 const SYSCALL_INSTRUCTION_BYTES: u64 = 2;
@@ -102,7 +103,9 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
         // A signal with a handler ends a write early without a stop too.
         signal != 0 && processes::has_handler(thread.as_raw(), signal).unwrap_or(true)
     };
-    if is_over {
+    // Another thread may have closed the descriptor, and opened something else under its number.
+    let is_replaced = !write.is_in_call && stream_of(thread, write.returned.rdi) != Some(write.stream);
+    if is_over || is_replaced {
         set_registers(thread, &write.returned)?;
         return request(libc::PTRACE_DETACH.into(), thread, signal).map(|()| false);
     }
@@ -115,7 +118,16 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
     request(resume.into(), thread, signal).map(|()| true)
 }
 
+/// The device and inode of the pipe, socket or terminal at a descriptor. A stop cuts no write to anything else.
+fn stream_of(thread: Pid, descriptor: u64) -> Option<(u64, u64)> {
+    let found = fs::metadata(format!("/proc/{thread}/fd/{}", descriptor as u32)).ok()?;
+    let kind = found.file_type();
+    (kind.is_fifo() || kind.is_socket() || kind.is_char_device()).then(|| (found.dev(), found.ino()))
+}
+
 struct ShortWrite {
+    /// See [`stream_of`].
+    stream: (u64, u64),
     /// The registers at the return of the original call. `rax` counts the bytes written so far.
     returned: user_regs_struct,
     /// The addresses of the bytes that are left. No range is empty.
@@ -153,7 +165,8 @@ impl ShortWrite {
             _ => return None,
         };
         let rest = buffers.into_iter().map(|(start, len)| start..start.saturating_add(len)).collect();
-        let mut write = Self { returned, rest, send_flags, is_in_call: false };
+        let stream = stream_of(thread, returned.rdi)?;
+        let mut write = Self { stream, returned, rest, send_flags, is_in_call: false };
         write.skip(rax);
         (!write.rest.is_empty()).then_some(write)
     }
@@ -170,7 +183,7 @@ impl ShortWrite {
     /// Counts the result of a repeated call. Returns true if the write is complete, or has met an error.
     fn take_result(&mut self, result: i64) -> bool {
         if result <= 0 {
-            return !INTERRUPTED.contains(&result);
+            return result != INTERRUPTED;
         }
         self.returned.rax += result.cast_unsigned();
         self.skip(result.cast_unsigned());
@@ -226,6 +239,18 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::process::Command;
     use std::time::Instant;
+
+    #[test]
+    fn only_a_write_to_a_pipe_socket_or_terminal_is_repeated() {
+        use std::os::fd::AsRawFd;
+        let stream = |descriptor: i32| stream_of(Pid::this(), descriptor.cast_unsigned().into());
+        let (first, second) = UnixStream::pair().unwrap();
+        assert!(
+            stream(first.as_raw_fd()).is_some() && stream(first.as_raw_fd()) != stream(second.as_raw_fd())
+        );
+        let file = File::open(std::env::current_exe().unwrap()).unwrap();
+        assert_eq!(stream(file.as_raw_fd()), None);
+    }
 
     #[test]
     fn a_blocked_write_returns_its_whole_count_after_any_number_of_stops() {
