@@ -169,7 +169,12 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     until_ready(&mut conn, first).await;
     let second = "ba-own-second";
     let with_egress = json!({"run_options": {"egress": [PRIVATE]}});
-    let second_at = ready(&mut conn, second, executable(with_egress)).await;
+    // A spawn for the adopted backend's key is dropped until that key is renewed, and only a real controller repeats it.
+    spawn(&mut conn, second, executable(with_egress), key("other", "")).await;
+    conn.expect(second, BackendStatus::Loading).await;
+    conn.expect(second, BackendStatus::Starting).await;
+    let second_at = conn.expect(second, BackendStatus::Waiting).await.address().unwrap();
+    conn.expect(second, BackendStatus::Ready).await;
     assert!(page(first_at).await.contains(first));
     assert!(reaches(&ground, second, at(PRIVATE), TIMEOUT));
     assert!(!reaches(&ground, first, at(PRIVATE), BRIEFLY));
