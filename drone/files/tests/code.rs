@@ -117,13 +117,13 @@ async fn unchanged_code_is_uploaded_again_if_the_store_has_lost_an_object() {
 #[tokio::test]
 async fn ignore_files_have_the_syntax_of_git_however_an_editor_has_saved_them() {
     let bench = Bench::new().await;
-    let kept = ["a", "app/build", "app/keep.log", "app/top", "dev/.env", "z/x"];
+    let kept = ["a", "app/build", "app/keep.log", "app/top", "dev/.env", "dev/.env.test", "z/x"];
     let ignored = ["app/x", "build/out", "keep.log", "top", "{a,b}"];
-    for path in kept.into_iter().chain(ignored).chain([".env", ".git/HEAD", "z/.env"]) {
+    for path in kept.into_iter().chain(ignored).chain([".env", ".git/HEAD", "z/.env", "z/.env.production"]) {
         write(&bench, path, path);
     }
     write(&bench, "app/.holdfastignore", "!keep.log\n/x");
-    let text = "*.log\n# comment\n\n/top  \nbuild/\n{a,b}\n!z/**\n!dev/.env\n";
+    let text = "*.log\n# comment\n\n/top  \nbuild/\n{a,b}\n!z/**\n!dev/.env\n!.env.test\n";
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for saved in [text.as_bytes(), windows.as_bytes(), &utf16] {
@@ -131,7 +131,10 @@ async fn ignore_files_have_the_syntax_of_git_however_an_editor_has_saved_them() 
         assert_eq!(files(&download(&bench, upload(&bench, None).await.0).await), kept);
     }
     let source = CodeSource::scan(&bench.dir).unwrap();
-    assert_eq!(source.left_out_by_default, [".env", ".git", "z/.env"].map(PathBuf::from));
+    assert_eq!(
+        source.left_out_by_default,
+        [".env", ".git", "z/.env", "z/.env.production"].map(PathBuf::from)
+    );
     assert_eq!(source.ignored, 5);
 }
 

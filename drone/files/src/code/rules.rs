@@ -6,6 +6,8 @@ use std::path::{Component, Path, PathBuf};
 
 pub(super) const IGNORE_FILE: &str = ".holdfastignore";
 const LEFT_OUT_BY_DEFAULT: [&str; 2] = [".git", ".env"];
+/// The endings of `.env.*` files that by convention hold no secrets.
+const ENV_SAMPLES: [&str; 4] = ["example", "sample", "template", "dist"];
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Inclusion {
@@ -61,7 +63,8 @@ pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -
         .rev()
         .map(|file| file.patterns.matched(path.strip_prefix(&file.dir).unwrap_or(path), is_directory))
         .find(|matched| !matched.is_none());
-    match (decisive, LEFT_OUT_BY_DEFAULT.into_iter().find(|name| path.ends_with(name))) {
+    let name = path.file_name().and_then(|name| name.to_str());
+    match (decisive, name.filter(|name| is_left_out_by_default(name))) {
         (Some(Match::Ignore(_)), _) => Inclusion::Ignored,
         (_, None) => Inclusion::Included,
         // A broad exception such as `!app/**` must not upload a secret.
@@ -70,6 +73,11 @@ pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -
         }
         (_, Some(_)) => Inclusion::LeftOutByDefault,
     }
+}
+
+fn is_left_out_by_default(name: &str) -> bool {
+    LEFT_OUT_BY_DEFAULT.contains(&name)
+        || (name.starts_with(".env.") && !ENV_SAMPLES.iter().any(|end| name.ends_with(end)))
 }
 
 /// Whether a symbolic link at `path` points outside the code, going by its text alone.

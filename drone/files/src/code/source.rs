@@ -40,7 +40,7 @@ pub struct CodeSource {
     pub bytes: u64,
     /// How many paths `.holdfastignore` has left out. A directory counts once.
     pub ignored: u64,
-    /// Each `.git` and `.env` that no pattern mentions.
+    /// Each `.git`, `.env` and `.env.*` that no pattern mentions.
     pub left_out_by_default: Vec<PathBuf>,
     /// Sockets, FIFOs and devices, which are left out.
     pub special_files: Vec<PathBuf>,

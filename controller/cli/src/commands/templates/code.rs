@@ -25,8 +25,8 @@ const SEARCHED_TOKEN_BYTES_MIN: usize = 16;
 #[derive(Debug, clap::Args)]
 pub(crate) struct CodeArgs {
     /// Upload this directory, which backends see read-only at /run/holdfast-code; by default the current
-    /// code is kept, unless the file has a field `code`. Leaves out .git, .env and what .holdfastignore
-    /// lists. Up to 16 GiB and 200,000 files
+    /// code is kept, unless the file has a field `code`. Leaves out .git, .env, .env.* except samples, and what
+    /// .holdfastignore lists. Up to 16 GiB and 200,000 files
     #[arg(long, value_name = "DIR")]
     code: Option<PathBuf>,
     /// Upload the unchanged files too, which replaces code that is damaged in the store
@@ -106,8 +106,6 @@ fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
     if source.ignored > 0 {
         summary += &format!("; .holdfastignore leaves out {}", count(source.ignored, "path"));
     }
-    let secrets =
-        Vec::from_iter(source.file_paths().filter(|path| may_hold_secrets(path)).map(Path::to_owned));
     let venvs =
         Vec::from_iter(source.file_paths().filter(|path| path.ends_with("pyvenv.cfg")).map(Path::to_owned));
     let lists = [
@@ -117,7 +115,6 @@ fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
             "warning: these links point outside the code, so drones may lack their targets",
             &source.outside_links,
         ),
-        ("warning: uploaded, and may hold secrets (.holdfastignore can leave them out)", &secrets),
         ("warning: a virtualenv's scripts work only where it was made; use `pip install --target`", &venvs),
     ];
     let lines = lists.into_iter().filter(|(_, paths)| !paths.is_empty()).map(|(what, paths)| {
@@ -125,11 +122,6 @@ fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
         format!("{what}: {}", first_few(&paths))
     });
     [summary].into_iter().chain(lines).collect()
-}
-
-fn may_hold_secrets(path: &Path) -> bool {
-    let variant = path.file_name().and_then(|name| name.to_str()?.strip_prefix(".env."));
-    variant.is_some_and(|it| !["example", "sample", "template", "dist"].iter().any(|end| it.ends_with(*end)))
 }
 
 async fn upload(
@@ -193,14 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn other_env_files_and_a_virtualenv_get_a_warning() {
+    fn env_files_are_named_as_left_out_and_a_virtualenv_gets_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         for name in [".env", ".env.example", ".env.local", "pyvenv.cfg"] {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
         let notices = notices(&CodeSource::scan(dir.path()).unwrap(), dir.path());
-        let warnings = notices.iter().filter(|notice| notice.starts_with("warning"));
-        let paths = Vec::from_iter(warnings.filter_map(|warning| warning.rsplit(": ").next()));
-        assert_eq!(paths, [".env.local", "pyvenv.cfg"]);
+        assert!(notices[0].contains("has 2 files"), "{notices:?}");
+        assert!(
+            notices[1].starts_with("left out") && notices[1].ends_with(": .env, .env.local"),
+            "{notices:?}"
+        );
+        assert!(notices[2].starts_with("warning") && notices[2].ends_with(": pyvenv.cfg"), "{notices:?}");
     }
 }
