@@ -11,6 +11,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 isolate debian-root "" "$@"
 
 lose_disk() { on "$1" 'systemctl stop holdfast-controller@1; rm -r /var/lib/holdfast/controller-1; systemctl start holdfast-controller@1'; }
+# give_certificate NUMBER HOST
+give_certificate() { cp -p "$work/1/root/holdfast-certs/$2"{,-key}.pem "$work/$1/etc/holdfast/"; }
 # Which process serves the key `notes`.
 notes() { on 1 'curl -fsS "$(holdfast connect --key notes | sed -n "s/^url *//p")"' | sed 's/ requests=.*//'; }
 
@@ -21,6 +23,8 @@ for m in 1 2 3 4 5; do follow "$m" operating/by-hand "1. Install the package"; d
 check "systemd finds no fault in the units" "$(on 1 'systemd-analyze verify /usr/lib/systemd/system/holdfast-*' 2>&1)" ""
 on 1 'test -s /usr/share/man/man1/holdfast-cluster-init.1.gz; . /usr/share/bash-completion/completions/holdfast'
 follow 1 operating/by-hand "2. Start the controllers"
+for m in 1 2 3 4 5; do cp -p "$work/1/root/holdfast-certs/ca.pem" "$work/$m/etc/holdfast/"; done
+for m in 1 2 3; do give_certificate "$m" "10.0.0.$m"; done
 for m in 1 2 3; do follow "$m" operating/by-hand "2. Start the controllers" 2; done
 follow 1 operating/by-hand "3. Form the cluster"
 follow 1 operating/by-hand "3. Form the cluster" 2
@@ -66,15 +70,20 @@ eventually 5 "the next drone adopts the backends" 'journalctl --grep adopted'
 on 4 'echo HOLDFAST_LISTEN=wrong >/etc/holdfast/controller-x.env'
 on 4 'systemctl start holdfast-controller@x' 2>/dev/null && fail "systemctl start succeeds with a wrong setting"
 on 4 'systemctl stop holdfast-controller@x'
+on 1 'holdfast certs --dir ~/holdfast-certs 10.0.0.4 10.0.0.22,10.0.0.2' >/dev/null
+give_certificate 4 10.0.0.4
 follow 4 operating/by-hand "2. Start the controllers" 2
 follow 1 operating/operations "Add a member"
 follow 4 operating/operations "Remove a member"
 lose_disk 3
 eventually 1 "the lost disk is reported, also if its controller is asked first" \
-    'holdfast --controller 10.0.0.3:7101,10.0.0.1:7101 cluster status | grep "lost disk"'
+    'holdfast --controller https://10.0.0.3:7101,https://10.0.0.1:7101 cluster status | grep "lost disk"'
 follow 1 operating/operations "A lost disk"
 ip -n m2 address add 10.0.0.22/24 dev eth0
-on 2 'echo HOLDFAST_PEER_LISTEN=10.0.0.22:7201 >>/etc/holdfast/controller-1.env; systemctl restart holdfast-controller@1'
+give_certificate 2 10.0.0.22
+on 2 'cd /etc/holdfast; chown holdfast 10.0.0.22-key.pem
+    printf "HOLDFAST_PEER_%s\n" LISTEN=10.0.0.22:7201 TLS_CERT=$PWD/10.0.0.22.pem TLS_KEY=$PWD/10.0.0.22-key.pem >>controller-1.env
+    systemctl restart holdfast-controller@1'
 follow 1 reference/controllers "Change a member's address"
 healthy
 follow 2 reference/controllers "Controllers whose states differ"
@@ -88,7 +97,9 @@ follow 1 operating/backup "Make a backup"
 lose_disk 3
 follow 1 reference/backups "Without a majority"
 follow 1 reference/backups "Restore by hand"
-follow 1 reference/backups "Restore by hand" 2
+follow 1 reference/backups "Restore by hand" 2 && fail "access tokens were kept without consent"
+said 'These access tokens will be valid'
+EDIT='s/--quarantine 60s/& --yes/' follow 1 reference/backups "Restore by hand" 2
 on 1 'systemctl start holdfast-controller@1'
 follow 1 reference/backups "Restore by hand" 3
 follow 1 operating/by-hand "6. Back up every hour"
@@ -96,7 +107,7 @@ healthy
 
 follow 1 reference/backups "Start above the old fencing tokens"
 for m in 2 3; do lose_disk "$m"; done
-follow 1 reference/backups "Start above the old fencing tokens" 2
+EDIT='s/--quarantine 60s/& --yes/' follow 1 reference/backups "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +[1-9][0-9]{15}"'
 

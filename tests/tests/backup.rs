@@ -2,7 +2,7 @@
 
 use crate::cli::{holdfast, holdfast_command, json, said};
 use holdfast_api::http::ConnectResponse;
-use holdfast_api::{ApiError, ApiErrorKind, BackendStatus, TerminationReason};
+use holdfast_api::{AccessRole, ApiError, ApiErrorKind, BackendStatus, TerminationReason};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, command, wait_until};
 use serde_json::{Value, json as value};
 use std::path::Path;
@@ -25,6 +25,7 @@ pub(crate) async fn restore(cluster: &mut Cluster, file: &Path) -> Value {
         "snapshot",
         "restore",
         &file,
+        "--yes",
         "--quarantine=1s",
         "--data-dir",
         &dir,
@@ -325,4 +326,29 @@ async fn no_key_gets_a_second_backend_after_a_restore() {
     // Backends that the backup knew are reported as lost.
     let lost = cluster.wait_status(&old[0].1.backend_id, BackendStatus::Terminated).await;
     assert_eq!(lost.termination_reason, Some(TerminationReason::Lost), "{lost:?}");
+}
+
+#[tokio::test]
+async fn a_restore_lists_the_access_tokens_that_it_keeps_and_needs_consent() {
+    let cluster = Cluster::builder().controllers(1).drones(0).tokens().start().await;
+    cluster.create_token("leaked", AccessRole::Connect, None).await;
+    cluster.create_token("former-admin", AccessRole::Admin, None).await;
+    let [file, into] = ["backup", "into"].map(|name| cluster.dir().join(name).display().to_string());
+    let mut stream = cluster.client().snapshot().await.unwrap();
+    let mut backup = Vec::new();
+    while let Some(bytes) = stream.next().await.unwrap() {
+        backup.extend_from_slice(&bytes);
+    }
+    std::fs::write(&file, backup).unwrap();
+    let restore =
+        ["snapshot", "restore", &file, "--quarantine=1s", "--data-dir", &into, "--advertise-peer", "a:1"];
+    for flags in [&[][..], &["--keep-admin-tokens"]] {
+        let asked = holdfast(&[&restore[..], flags].concat()).await;
+        let said = said(&asked);
+        assert_eq!(asked.status.code(), Some(2), "{said}");
+        assert!(said.contains("leaked (connect)") && said.contains("Add --yes"), "{said}");
+        assert_eq!(said.contains("former-admin"), !flags.is_empty(), "{said}");
+        assert!(!Path::new(&into).exists());
+    }
+    assert_eq!(json(&[&restore[..], &["--yes"]].concat()).await["access_tokens"], value!(["leaked"]));
 }

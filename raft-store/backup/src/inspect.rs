@@ -2,12 +2,13 @@
 
 use crate::{BackupError, Reader, Row};
 use holdfast_keys::KeyRecord;
+use holdfast_state::access::AccessTokenRecord;
 use holdfast_state::backends::{BackendRecord, DroneRecord};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ClusterRecord, ProgressRecord, RestoredRecord, Table, WallClockRecord, row_keys};
 use holdfast_types::lineage::{KnownState, StatePosition};
 use holdfast_types::time::ClusterTime;
-use holdfast_types::{BackendStatus, LeaseConfig};
+use holdfast_types::{AccessRole, BackendStatus, LeaseConfig};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -52,6 +53,9 @@ pub struct Summary {
     /// Includes those that terminated shortly before.
     pub backends: u64,
     pub drones: u64,
+    /// The role of each access token, by name.
+    #[serde(skip)]
+    pub access_tokens: BTreeMap<String, AccessRole>,
     pub rows: u64,
     pub bytes: u64,
     /// Of the content, in hexadecimal.
@@ -116,6 +120,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         backends_live: counts.live,
         backends: counts.backends,
         drones: counts.drones,
+        access_tokens: counts.access_tokens,
         rows: reader.rows_read(),
         bytes: reader.bytes(),
         sha256: hex::encode(sha256),
@@ -134,6 +139,7 @@ struct Counts {
     backends: u64,
     live: u64,
     drones: u64,
+    access_tokens: BTreeMap<String, AccessRole>,
 }
 
 impl Counts {
@@ -170,6 +176,10 @@ impl Counts {
             Table::Drones => {
                 decode::<DroneRecord>(&row.value).map_err(bad)?;
                 self.drones += 1;
+            }
+            Table::AccessTokens => {
+                let token = decode::<AccessTokenRecord>(&row.value).map_err(bad)?;
+                self.access_tokens.insert(token.name, token.grant.role);
             }
             _ => {}
         }

@@ -107,8 +107,17 @@ async fn a_lost_majority_serves_nothing_until_a_backup_is_restored() {
     hosts.members[survivor].process.kill9();
     let (dir, addr) =
         (hosts.dir().join("restored").display().to_string(), hosts.members[survivor].peer_addr());
-    let restore =
-        ["snapshot", "restore", &backup, "--quarantine=1s", "--data-dir", &dir, "--advertise-peer", &addr];
+    let restore = [
+        "snapshot",
+        "restore",
+        &backup,
+        "--yes",
+        "--quarantine=1s",
+        "--data-dir",
+        &dir,
+        "--advertise-peer",
+        &addr,
+    ];
     hosts.members[survivor].cli(&restore).await.ok();
     hosts.members[survivor].process.set_flag("--data-dir", &dir);
     hosts.start(&[survivor]);

@@ -293,6 +293,7 @@ async fn a_machine_with_changes_that_the_restored_state_lacks_joins_only_with_co
 
     begin(&mut one, &format!("restore --yes --backup {}", state.display()), &["controller"]).await;
     let said = printed(&one, "restore", &format!("@{}\n", one.address)).await;
+    assert!(said.contains("These access tokens will be valid") && said.contains("(admin)"), "{said}");
     let join = said.lines().find_map(|line| line.strip_prefix("  holdfast ")).unwrap();
     let refusal = run(&mut two.local(&format!("{join} --yes"))).unwrap_err();
     assert!(refusal.contains("lost: keys' variables.") && refusal.contains("restore.json"), "{refusal}");

@@ -100,8 +100,18 @@ async fn check(files: &Path) {
     let file = dir.join("backup").display().to_string();
     let into = data_dir.display().to_string();
     let addr = cluster.peer_addr(0);
-    json(&["snapshot", "restore", &file, "--quarantine=1s", "--data-dir", &into, "--advertise-peer", &addr])
-        .await;
+    json(&[
+        "snapshot",
+        "restore",
+        &file,
+        "--yes",
+        "--quarantine=1s",
+        "--data-dir",
+        &into,
+        "--advertise-peer",
+        &addr,
+    ])
+    .await;
     cluster.restart_controller(0);
     cluster.wait_controller(0).await;
     let backup = rows(&cluster).await;

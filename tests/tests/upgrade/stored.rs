@@ -68,6 +68,7 @@ async fn refusal(source: &Path, into: &Path) -> String {
         "snapshot",
         "restore",
         source,
+        "--yes",
         "--quarantine=1s",
         "--data-dir",
         dir,

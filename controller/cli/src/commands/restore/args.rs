@@ -54,8 +54,8 @@ pub(crate) struct RestoreArgs {
     /// Go on although keys may lose writes, or --join gives up changes that only this machine has
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// Confirm that the controllers that cannot be reached stay off, take this machine's branch if
-    /// the sources have diverged, and ask nothing; a loss still needs --accept-loss
+    /// Confirm that the controllers that cannot be reached stay off, keep the listed access tokens,
+    /// take this machine's branch if the sources have diverged, and ask nothing; a loss still needs --accept-loss
     #[arg(long)]
     pub(super) yes: bool,
     /// Bring this machine into the cluster that another one is restoring, which prints the value

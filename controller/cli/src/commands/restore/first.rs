@@ -7,7 +7,7 @@ use super::{fence, state, stores, survivors, unfinished};
 use crate::commands::cluster::when_free;
 use crate::commands::snapshot;
 use crate::common::format::{duration, time};
-use crate::common::{CliError, confirm, fields};
+use crate::common::{CliError, Out, confirm, fields};
 use crate::machine::checks::failure;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
@@ -41,8 +41,8 @@ pub(super) struct RestoredCluster {
 }
 
 impl RestoredCluster {
-    pub(super) async fn make(flags: snapshot::RestoreArgs) -> Result<Self, CliError> {
-        serde_json::from_slice(&snapshot::make_data_dir(flags, &["--json"]).await?)
+    pub(super) async fn make(flags: snapshot::RestoreArgs, out: &Out) -> Result<Self, CliError> {
+        serde_json::from_slice(&snapshot::make_data_dir(flags, &["--json"], out).await?)
             .map_err(|error| CliError::Failed(format!("holdfast-controller has printed no result: {error}")))
     }
 }
@@ -80,7 +80,7 @@ async fn begin(
         // Saved settings may be older than some of the members.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
-        if let Some(risk) = risk_of(&also_off) {
+        for risk in risk_of(&also_off).into_iter().chain(snapshot::risk_of_tokens(&state.summary, true)) {
             confirm_risk(here, args, &risk)?;
         }
         off.extend(also_off);
@@ -99,9 +99,10 @@ async fn begin(
             above_token: args.above_token,
             quarantine: Some(quarantine),
             keep_admin_tokens: true,
+            yes: true,
             ..snapshot::RestoreArgs::default()
         };
-        let RestoredCluster { cluster_id, quarantine_ms } = RestoredCluster::make(flags).await?;
+        let RestoredCluster { cluster_id, quarantine_ms } = RestoredCluster::make(flags, &here.out).await?;
         let journal = RestoreJournal {
             cluster_id,
             quarantine_ms,

@@ -7,14 +7,15 @@ pub(crate) mod branches;
 pub(crate) mod fetch;
 mod retention;
 
-use crate::common::format::{duration, time};
-use crate::common::{CliError, Out, ask_value, beside_this, fields, interrupt, progress};
+use crate::common::format::{clean, duration, time};
+use crate::common::{CliError, Out, ask_value, beside_this, confirm, fields, interrupt, progress};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
 use crate::machine::services::end_with_parent;
 use clap::{Args, Subcommand};
+use holdfast_api::AccessRole;
 use holdfast_api::address::check_host_port;
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::lease::parse_duration_ms;
@@ -84,6 +85,7 @@ Examples:
 After this command, start a controller with that directory, and add the other controllers with `holdfast cluster add`.
 
 With --auth tokens, provide a file with the new cluster's first access token: old admin tokens are not restored.
+The command lists the tokens that it keeps, and asks.
 
 Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
@@ -124,6 +126,9 @@ pub(crate) struct RestoreArgs {
     /// Keep admin tokens, although some may have been revoked after the backup was made
     #[arg(long)]
     pub(crate) keep_admin_tokens: bool,
+    /// Keep the backup's access tokens without asking, although some may have been revoked after it was made
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 pub(crate) async fn run(
@@ -296,15 +301,15 @@ fn check_source(name: impl Display, source: impl Read, bytes: Option<u64>) -> Re
 
 /// Copies standard input into a file without a name and checks it, because a restore reads its backup twice. The file is on the
 /// file system of `data_dir`, which in a container may be the only writable one.
-fn spool_stdin(data_dir: &Path) -> Result<File, CliError> {
+fn spool_stdin(data_dir: &Path) -> Result<(File, Summary), CliError> {
     let mut source = stdin()?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let failed = |error| CliError::io(format!("copying standard input into {}", dir.display()), error);
     let mut copy = tempfile::tempfile_in(dir).map_err(failed)?;
     let bytes = std::io::copy(&mut source, &mut copy).map_err(failed)?;
     copy.rewind().map_err(failed)?;
-    check_source("standard input", &copy, Some(bytes))?;
-    Ok(copy)
+    let summary = check_source("standard input", &copy, Some(bytes))?;
+    Ok((copy, summary))
 }
 
 fn shown(summary: &Summary) -> String {
@@ -325,10 +330,28 @@ fn shown(summary: &Summary) -> String {
         ("keys held", summary.keys_held.to_string()),
         ("backends", format!("{} ({} of them live)", summary.backends, summary.backends_live)),
         ("drones", summary.drones.to_string()),
+        ("access tokens", token_names(summary, true)),
         ("state checksum", format!("{:016x}", summary.state_checksum)),
         ("size", format!("{} bytes, {} rows", summary.bytes, summary.rows)),
         ("sha256", format!("{} (checked)", summary.sha256)),
     ])
+}
+
+fn token_names(summary: &Summary, with_admins: bool) -> String {
+    let tokens = summary.access_tokens.iter().filter(|(_, role)| with_admins || **role != AccessRole::Admin);
+    clean(&Vec::from_iter(tokens.map(|(name, role)| format!("{name} ({})", role.as_str()))).join(", "))
+}
+
+/// Lists the access tokens that a restore keeps, if there are any. The backup cannot know of later revocations.
+pub(crate) fn risk_of_tokens(summary: &Summary, keeps_admins: bool) -> Option<String> {
+    let names = token_names(summary, keeps_admins);
+    (!names.is_empty()).then(|| {
+        format!(
+            "These access tokens will be valid, even if they were revoked after {}: {names}.\n\
+             Revoke any such token again with `holdfast tokens revoke NAME` as soon as the controller has started.",
+            time(summary.as_of)
+        )
+    })
 }
 
 /// The value of `--quarantine`: the `given` one, the one that this machine has noted, or the operator's answer.
@@ -350,7 +373,7 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
-    let printed = make_data_dir(args, out.json.then_some("--json").as_slice()).await?;
+    let printed = make_data_dir(args, out.json.then_some("--json").as_slice(), out).await?;
     out.bytes(&printed)?;
     if String::from_utf8_lossy(&printed).contains("holdfast files take-over") {
         return Ok(());
@@ -363,20 +386,24 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
 }
 
 /// Runs `holdfast-controller restore` with these further `flags`, and returns what it has printed.
-pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str]) -> Result<Vec<u8>, CliError> {
+pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
     // Checked here first, so that a damaged backup gets this program's error.
-    let (file, input) = if is_standard_stream(&args.file) {
+    let (file, input, summary) = if is_standard_stream(&args.file) {
+        let (copy, summary) = spool_stdin(&args.data_dir)?;
         // Each open of this path reads the copy from its start.
-        (Path::new("/proc/self/fd/0"), Stdio::from(spool_stdin(&args.data_dir)?))
+        (Path::new("/proc/self/fd/0"), Stdio::from(copy), Some(summary))
     } else {
-        if !args.file.is_dir() {
-            check(&args.file)?;
-        }
-        (args.file.as_path(), Stdio::null())
+        let summary = (!args.file.is_dir()).then(|| check(&args.file)).transpose()?;
+        (args.file.as_path(), Stdio::null(), summary)
     };
+    if !args.yes
+        && let Some(risk) = summary.and_then(|summary| risk_of_tokens(&summary, args.keep_admin_tokens))
+    {
+        confirm(&risk, "Restore?", "to keep these tokens", out)?;
+    }
     let program = beside_this("holdfast-controller")?;
     let mut command = tokio::process::Command::new(&program);
     command.arg("restore").arg(file).arg("--data-dir").arg(&args.data_dir);

@@ -54,9 +54,10 @@ pub(super) async fn run(
         above_token: args.above_token,
         quarantine: args.quarantine.clone().or(noted_max_ttl_ms(&here.layout).map(|ms| format!("{ms}ms"))),
         keep_admin_tokens: true,
+        yes: true,
         ..snapshot::RestoreArgs::default()
     };
-    let RestoredCluster { quarantine_ms, .. } = RestoredCluster::make(flags).await?;
+    let RestoredCluster { quarantine_ms, .. } = RestoredCluster::make(flags, out).await?;
 
     let mut verdict = RehearsalVerdict {
         machine: here.machine.name.clone(),
