@@ -183,6 +183,7 @@ impl From<Refusal> for Failure {
             Refusal::NotAdmitted(_) => ApiErrorKind::Forbidden,
             Refusal::LastAdmin
             | Refusal::FilesNotAsked
+            | Refusal::ForeignFiles
             | Refusal::Checkpoint(_)
             | Refusal::TemplateInUse(_)
             | Refusal::VersionChanged(_)
@@ -278,7 +279,8 @@ impl IntoResponse for Failure {
         if self.kind == ApiErrorKind::Other {
             tracing::error!(id = %body.id, message = %body.message, "request failed");
         } else {
-            tracing::debug!(id = %body.id, kind = ?body.kind, message = %body.message, "request refused");
+            // The message may quote a secret that the request has in a wrong place.
+            tracing::debug!(id = %body.id, kind = ?body.kind, "request refused");
         }
         let mut response = if self.files.is_some() {
             let ApiError { id, kind, message } = body;

@@ -125,7 +125,7 @@ async fn a_first_label_of_26_letters_is_refused_only_where_a_key_url_could_have_
 }
 
 #[tokio::test]
-async fn commands_are_audited_and_the_values_of_variables_are_not() {
+async fn programs_are_audited_and_their_arguments_and_variables_are_not() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit");
     let server = Server::start_with(TOKENS, |settings| settings.audit_log = Some(file.clone())).await;
@@ -135,18 +135,26 @@ async fn commands_are_audited_and_the_values_of_variables_are_not() {
         ("/ctrl/key/env", json!({"name": "k", "env": {"PASSWORD=hunter2": ""}}), 400),
         ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "env": {"A": "hunter2"}}), 404),
         ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "env": {"A=hunter2": ""}}), 400),
-        ("/ctrl/key/exec", json!({"name": "k", "command": ["migrate-everything"]}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["migrate-everything", "-phunter2"]}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["mysql -phunter2"]}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["PASSWORD=hunter2", "mysql"]}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["mysql"], "args": ["-phunter2"]}), 400),
+        ("/ctrl/key/exec", json!({"name": "k", "command": "mysql -phunter2"}), 400),
         ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "timeout_ms": 0}), 400),
     ] {
         let (got, response) = server.ask(&token, "POST", path, Some(&body)).await;
         assert_eq!(got.as_u16(), status, "{response}");
     }
+    let misnamed = server.ask(crate::common::ADMIN, "DELETE", "/ctrl/tokens?name=hunter2", None).await;
+    assert_eq!(misnamed.0.as_u16(), 404);
     let audit = || std::fs::read_to_string(&file).unwrap_or_default();
     let is_command = |line: &str| {
         ["support", "POST /ctrl/key/exec", "migrate-everything"].iter().all(|it| line.contains(it))
     };
     wait_until("the audit lines", || {
-        audit().lines().any(is_command) && audit().matches("POST /ctrl/key/env").count() == 2
+        audit().lines().any(is_command)
+            && audit().contains("DELETE /ctrl/tokens")
+            && audit().matches("POST /ctrl/key/env").count() == 2
     })
     .await;
     assert!(!audit().contains("hunter2"), "{}", audit());

@@ -80,7 +80,7 @@ async fn a_backend_that_cannot_start_says_what_is_missing() {
             "ba-line",
             json!({"command": ["sleep 9"]}),
             missing(
-                "sleep 9",
+                "sleep…",
                 "the whole string was taken for the program's name; give each argument separately, or use sh -c",
             ),
         ),

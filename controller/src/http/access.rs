@@ -17,6 +17,7 @@ use crate::limits::transfers::is_object_path;
 use crate::reporting::audit::{Act, AuditLog, shown_body};
 use crate::reporting::metrics::Metrics;
 use crate::secrets::ids;
+use crate::server::listener::FromOwner;
 use crate::settings::config::{Access, Settings};
 use axum::body::HttpBody;
 use axum::extract::{ConnectInfo, Request};
@@ -49,6 +50,8 @@ const JOIN_PATHS: [&str; 2] = ["/machine/join", "/machine/check"];
 const REPORT_PATH: &str = "/machine/report";
 /// Most bytes of a method, path and query in the audit log. A key's longest name fits, also if it is percent-encoded.
 const TARGET_BYTES_MAX: usize = 8 * 1024;
+/// The outcome of a request that has no response.
+const UNKNOWN_OUTCOME: &str = "unknown: the connection ended before the response";
 /// Names a request in the audit log and in its answer.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -69,6 +72,7 @@ struct Guard {
 /// Who may use `/ctrl`.
 enum Rule {
     Open,
+    Owner,
     Forward {
         service: reqwest::Client,
         url: reqwest::Url,
@@ -82,6 +86,7 @@ enum Rule {
 pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app: Option<&App>) -> Router {
     let rule = match (&settings.access, app) {
         (Access::Open, _) => Rule::Open,
+        (Access::Owner, _) => Rule::Owner,
         (Access::Forward(url), _) => {
             Rule::Forward { service: service(settings.controllers_tls.as_ref()), url: url.clone() }
         }
@@ -196,7 +201,7 @@ impl Audited {
             caller,
             address: from.map(|ConnectInfo(from)| from.ip().to_canonical().to_string()),
             what: abridged(&format!("{} {}", request.method, request.uri), TARGET_BYTES_MAX).into_owned(),
-            outcome: "unknown: the connection ended before the response".to_owned(),
+            outcome: UNKNOWN_OUTCOME.to_owned(),
             request_id: holdfast_api::request_id::of(&request.headers)
                 .map_or_else(ids::request, str::to_owned),
             body: ReadBody::default(),
@@ -206,16 +211,20 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        // Templates and keys' variables hold secrets, and a refused request may have them anywhere.
+        // Templates and keys' variables hold secrets, and an invalid request may have them anywhere.
         let has_secrets = ["/ctrl/templates/", "/ctrl/key/env", "/ctrl/certificates"]
             .iter()
             .chain(&JOIN_PATHS)
             .any(|path| self.what.contains(path));
-        let body = if has_secrets { None } else { self.body.0.get() };
+        let is_invalid = self.outcome == format!("{:?}", ApiErrorKind::InvalidRequest);
+        let body = if has_secrets || is_invalid { None } else { self.body.0.get() };
+        // A refused query may have a token's secret in place of its name.
+        let is_refused = !["ok", UNKNOWN_OUTCOME].contains(&self.outcome.as_str());
+        let what = self.what.split_once('?').filter(|_| is_refused).map_or(&*self.what, |(path, _)| path);
         self.audit.record(&Act {
             who: self.caller.name(),
             address: self.address.as_deref(),
-            what: &self.what,
+            what,
             outcome: &self.outcome,
             request_id: &self.request_id,
             body: shown_body(body.map_or(&[], |body| body.as_ref())),
@@ -296,7 +305,12 @@ async fn authorise<'a>(
         _ => Users::All,
     };
     let caller = match &guard.rule {
-        Rule::Open => {
+        Rule::Owner if request.extensions.get::<FromOwner>().is_none() => {
+            let message = "this controller serves only the user who runs it: connect as that user, or run a controller \
+                           with --auth tokens";
+            return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+        }
+        Rule::Open | Rule::Owner => {
             guard.own.check_host(request)?;
             Caller::default()
         }

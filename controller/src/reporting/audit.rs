@@ -8,6 +8,7 @@
 //! A request never waits for it: a thread of its own writes the file. What can't be written there goes to the controller's log
 //! (invariant 9). A controller that stops waits for that thread; one that is killed loses the lines that still wait.
 
+use holdfast_api::message::hide_arguments;
 use holdfast_logging::clean_json;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -41,12 +42,15 @@ pub struct Act<'a> {
     pub body: Value,
 }
 
-/// The body of a request, for its line. The values of a command's variables may be secrets.
+/// The body of a request, for its line. A command's arguments and the values of its variables may be secrets.
 pub fn shown_body(body: &[u8]) -> Value {
     if body.len() > BODY_BYTES_MAX {
         return Value::String(format!("{} bytes", body.len()));
     }
     let mut shown = serde_json::from_slice::<Value>(body).unwrap_or(Value::Null);
+    if let Some(command) = shown.get_mut("command") {
+        hide_arguments(command);
+    }
     if let Some(env) = shown.get_mut("env") {
         let names = env.as_object().into_iter().flat_map(|variables| variables.keys());
         let names: Value = names.filter_map(|name| name.split('=').next()).collect();

@@ -7,6 +7,7 @@ use crate::error::{Failure, shortened};
 use crate::http::operation::schemas_of;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DockerExecutable, ProcessExecutable};
+use holdfast_api::message::hide_arguments;
 use holdfast_api::templates::TemplateConfig;
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
@@ -155,6 +156,9 @@ pub fn hide_secrets(config: &mut Value) {
         let fields = config.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten();
         fields.filter(|(name, _)| !known.contains(name)).for_each(|(_, value)| *value = Value::Null);
     }
+    if let Some(command) = config.pointer_mut("/executable/command") {
+        hide_arguments(command);
+    }
     for secret in &layout.secrets {
         match config.pointer_mut(secret) {
             Some(Value::Object(fields)) => fields.values_mut().for_each(|value| *value = Value::Null),
@@ -197,8 +201,10 @@ mod tests {
     }
 
     #[test]
-    fn the_values_of_variables_and_credentials_are_hidden() {
+    fn arguments_and_the_values_of_variables_and_credentials_are_hidden() {
         for (executable, shown) in [
+            (json!({"command": ["a", "--password", "p"]}), json!({"command": ["a", null, null]})),
+            (json!({"command": ["a -p"]}), json!({"command": ["a"]})),
             (json!({"command": ["a"], "env": {"A": "1"}}), json!({"command": ["a"], "env": {"A": null}})),
             (
                 json!({"command": ["a"], "credentials": {"password": "p"}}),

@@ -89,7 +89,10 @@ fn describe(arm: &Arm, error: &io::Error, obstacle: impl FnOnce(Errno) -> Option
             format!("its control group cannot be entered: {problem}")
         }
         _ => {
-            let program = shown(arm.command.first().map_or("", String::as_str));
+            let name = arm.command.first().map_or("", String::as_str);
+            // A whole command line or an assignment, given in place of the program, may hold a secret.
+            let cut = name.split_once(|c: char| c.is_whitespace() || c == '=');
+            let program = cut.map_or_else(|| shown(name), |(first, _)| shown(first) + "…");
             format!("{program}: {}", obstacle(errno).as_deref().unwrap_or(problem))
         }
     }

@@ -1,6 +1,7 @@
 //! Reading JSON that may hold secrets, such as the text frames of the sockets.
 
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use serde_json::error::Category;
 
 /// Why a message can't be read, for the log. Unlike serde's error, it never quotes a token or a password.
@@ -30,6 +31,15 @@ pub fn without_string(error: &serde_json::Error) -> String {
         Some(((kind, _), (_, expected))) => format!("{kind}: string, expected {expected}"),
         None => text,
     }
+}
+
+/// Replaces the arguments of a command by `null`, and keeps its program. That ends at a space or `=`, since a whole command line or
+/// an assignment is often given in its place by mistake.
+pub fn hide_arguments(command: &mut Value) {
+    let first = command.get(0).and_then(Value::as_str);
+    let program = first.and_then(|first| first.split(|c: char| c.is_whitespace() || c == '=').next());
+    let arguments = command.as_array().into_iter().flatten().skip(1).map(|_| Value::Null);
+    *command = std::iter::once(program.into()).chain(arguments).collect();
 }
 
 #[cfg(test)]
