@@ -78,7 +78,8 @@ async fn a_template_does_not_exist_outside_its_namespaces() {
     site.ok(ADMIN, "PUT /ctrl/templates/app", only(["own", "rival"])).await;
     site.ok(ADMIN, "PUT /ctrl/templates/secret", only(["", "rival"])).await;
     let own = create(&site.server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;
-    for name in ["secret", "none"] {
+    // `other` has no `namespaces`.
+    for name in ["secret", "other", "none"] {
         let key = json!({"name": "k", "namespace": "own", "template": name});
         for (line, body) in [
             (format!("GET /ctrl/templates/{name}"), Value::Null),
@@ -86,6 +87,7 @@ async fn a_template_does_not_exist_outside_its_namespaces() {
             ("POST /ctrl/connect".to_owned(), json!({"template": name, "key_url_ttl_ms": 1000})),
             (URL.to_owned(), url_request(key.clone())),
             ("POST /ctrl/key/wake".to_owned(), with(key.clone(), json!({"in_seconds": 1}))),
+            ("POST /ctrl/hosts".to_owned(), with(key.clone(), json!({"host": "a.test"}))),
         ] {
             let (status, refused) = site.ask(&own, &line, body).await;
             assert!(
@@ -94,8 +96,8 @@ async fn a_template_does_not_exist_outside_its_namespaces() {
             );
         }
     }
-    let page = site.ok(&own, "GET /ctrl/templates?limit=2", Value::Null).await;
-    assert_eq!([&page["templates"][1]["name"], &page["next_cursor"]], [&json!("other"), &Value::Null]);
+    let page = site.ok(&own, "GET /ctrl/templates?limit=1", Value::Null).await;
+    assert_eq!([&page["templates"][0]["name"], &page["next_cursor"]], [&json!("app"), &Value::Null]);
     for line in ["GET /ctrl/templates", "GET /ctrl/templates/app", "GET /ctrl/templates/app/versions"] {
         for (token, sees) in [(ADMIN, true), (&own, false)] {
             assert_eq!(site.ok(token, line, Value::Null).await.to_string().contains("rival"), sees, "{line}");
@@ -106,7 +108,7 @@ async fn a_template_does_not_exist_outside_its_namespaces() {
 }
 
 #[tokio::test]
-async fn a_connect_token_revokes_what_it_has_issued_and_can_close_it_later() {
+async fn a_connect_token_revokes_what_it_has_issued_and_every_revocation_closes_connections() {
     let mut site = Site::start().await;
     let web = create(&site.server, json!({"name": "web", "role": "connect", "templates": ["app"]})).await;
     let mut tokens = Vec::new();
@@ -124,11 +126,17 @@ async fn a_connect_token_revokes_what_it_has_issued_and_can_close_it_later() {
         assert_eq!(site.reason(token).await == "revoked", at < 2, "{at}");
     }
     let in_use = json!({"InUse": holders});
-    // The first `Close` has Ann's alone, since Bob's revocation has closed nothing.
-    for (user, closed) in [("ann", 2..4), ("bob", 0..4)] {
-        site.ok(&web, REVOKE, json!({"name": "k", "user": user, "close_connections": true})).await;
+    site.proxy.send(&in_use).await;
+    assert_eq!(site.proxy.next("Close").await, json!(holders[..2]));
+    // An issuer's key URLs end with it, and its connection tokens do not.
+    for (line, body, closed) in [
+        ("DELETE /ctrl/tokens?name=web", Value::Null, 3),
+        ("POST /ctrl/b/revoke", json!({"backend_id": backend, "user": "ann"}), 4),
+        ("POST /ctrl/revoke", json!({"backend_id": backend, "user": "bob"}), 6),
+    ] {
+        site.ok(ADMIN, line, body).await;
         site.proxy.send(&in_use).await;
-        assert_eq!(site.proxy.next("Close").await, json!(holders[closed]));
+        assert_eq!(site.proxy.next("Close").await, json!(holders[..closed]), "{line}");
     }
 
     is_refused(&site, REVOKE, json!({"name": "k", "user": "ann "}), "whitespace").await;

@@ -60,7 +60,8 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     report(&mut drone, 1, &first, json!({"status": "waiting", "address": "127.0.0.1:4000"})).await;
     assert_eq!(route(&mut proxy, &json!("s.none.x")).await, Value::Null);
     report(&mut drone, 2, &first, ready()).await;
-    let expected = json!({"backend_id": first["backend_id"], "address": "127.0.0.1:4000",
+    let key_id = holdfast_api::key_url::label(&serde_json::from_value(body["key"].clone()).unwrap());
+    let expected = json!({"backend_id": first["backend_id"], "address": "127.0.0.1:4000", "key_id": key_id,
         "secret_token": first["secret_token"], "cluster": CLUSTER, "user": "ann", "user_data": {"role": "x"},
         "subdomain": null, "proxy_secret": secret,
         "holder": {"backend": first["backend_id"], "user": "ann", "issued_index": first["fencing_token"]}});
@@ -322,4 +323,18 @@ async fn proxies_are_answered_through_a_change_of_leader() {
     for at in (0..3).filter(|at| *at != leader) {
         servers[at].stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_revocation_for_a_backend_without_a_template_closes_its_users_connections() {
+    let (server, mut drone) = Server::start_with_drone().await;
+    let connected =
+        server.connect(&json!({"key": {"name": "k"}, "spawn_config": process(), "user": "ann"})).await;
+    report(&mut drone, 1, &connected, ready()).await;
+    let mut proxy = proxy(&server, "px-a").await;
+    let holder = route(&mut proxy, &connected["token"]).await["holder"].take();
+    server.post("/ctrl/b/revoke", &json!({"backend_id": connected["backend_id"], "user": "ann"})).await;
+    proxy.send(&json!({"InUse": [holder]})).await;
+    assert_eq!(proxy.next("Close").await, json!([holder]));
+    server.stop().await;
 }

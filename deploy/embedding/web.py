@@ -47,7 +47,7 @@ class Site(BaseHTTPRequestHandler):
                     body = holdfast("key/url", name=KEY, template="board", user=user, ttl_ms=3_600_000)
                 elif user and path == "/remove":
                     removed.add(user)
-                    body = holdfast("key/revoke", name=KEY, user=user, close_connections=True)
+                    body = holdfast("key/revoke", name=KEY, user=user)
                 else:
                     self.send_error(403)
                     return

@@ -158,11 +158,15 @@ async fn each_change_reaches_its_route() {
         ),
         ("keys unkeep k --namespace n", "POST /ctrl/key/unkeep", value!({"name": "k", "namespace": "n"})),
         ("keys wake k --cancel", "POST /ctrl/key/cancel-alarm", value!({"name": "k", "namespace": ""})),
-        ("keys revoke-tokens k", "POST /ctrl/key/revoke", value!({"name": "k", "namespace": ""})),
+        (
+            "keys revoke-tokens k",
+            "POST /ctrl/key/revoke",
+            value!({"name": "k", "namespace": "", "close_connections": true}),
+        ),
         (
             "keys revoke-tokens k --user u",
             "POST /ctrl/key/revoke",
-            value!({"name": "k", "namespace": "", "user": "u"}),
+            value!({"name": "k", "namespace": "", "user": "u", "close_connections": true}),
         ),
         (
             "keys revoke-tokens k --close-connections",

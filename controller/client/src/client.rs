@@ -193,7 +193,7 @@ impl Client {
         self.run(&self.post(["ctrl", "c", cluster, "d", drone, "lost"], request)?).await?.json()
     }
 
-    /// Revokes all connection tokens that `user` has for a backend.
+    /// Revokes all connection tokens that `user` has for a backend, and closes their connections.
     pub async fn revoke_tokens(&self, backend: &str, user: &str) -> Result<(), ClientError> {
         let body = RevokeRequest { backend_id: backend.to_owned(), user: user.to_owned() };
         self.run(&self.post(["ctrl", "b", "revoke"], &body)?).await.map(drop)
@@ -409,8 +409,14 @@ impl Client {
 
     /// Raises the format level. Returns whether it was lower before.
     pub async fn raise_format_level(&self, level: u32) -> Result<bool, ClientError> {
+        self.raise_format_level_with(level, false).await
+    }
+
+    /// The same. With `force` it goes ahead although the level's rules may stop applications.
+    pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
-        let done: DrainResult = self.run(&call).await?.json()?;
+        let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));
+        let done: DrainResult = self.run(&Call { query, ..call }).await?.json()?;
         Ok(done.updated)
     }
 

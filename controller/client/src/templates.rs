@@ -131,8 +131,8 @@ impl Client {
         self.run(&Call { changes_state: false, ..self.post(["ctrl", "key", "url"], request)? }).await?.json()
     }
 
-    /// Revokes the key URLs and connection tokens that were issued for a key until now. With the role `connect`, it revokes only
-    /// those that this access token has issued.
+    /// Revokes the key URLs and connection tokens that were issued for a key until now, and closes their connections. With
+    /// the role `connect`, it revokes only those that this access token has issued.
     pub async fn revoke_tokens_of_key(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
         self.change_key("revoke", request).await.map(drop)
     }

@@ -1,4 +1,4 @@
-//! Aborts what is open under a token that was revoked with `close_connections`.
+//! Aborts what is open under a token that was revoked.
 //!
 //! The HTTP library does not poll a body while its client is not reading, so a body cannot abort itself. Instead the task that
 //! serves the request is dropped: the connection with HTTP/1.1, the stream with HTTP/2. Such a task serves one request at a time,

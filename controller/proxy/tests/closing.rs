@@ -1,4 +1,4 @@
-//! Revocations with `close_connections`.
+//! Revocations close open connections.
 
 use crate::common::http2::{Client, DATA, RST_STREAM, request};
 use crate::common::*;
@@ -15,7 +15,13 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 fn holder(user: &str) -> TokenHolder {
-    TokenHolder { backend: "ba-1".into(), user: Some(user.into()), issuer: None, issued_index: 1 }
+    TokenHolder {
+        backend: "ba-1".into(),
+        user: Some(user.into()),
+        issuer: None,
+        issued_index: 1,
+        is_key_url: false,
+    }
 }
 
 /// The user's name is also the token. Writes wait for saves.

@@ -305,3 +305,14 @@ async fn a_public_host_name_may_look_like_a_keys_origin() {
     controller.set_route(&question, route(backend.address));
     assert!(send(&proxy, "GET /t/page", &[]).await.body.starts_with("GET /t/page "));
 }
+
+#[tokio::test]
+async fn a_backend_sets_no_cookie_for_the_hosts_of_other_keys() {
+    let backend = answering("HTTP/1.1 204 OK\r\nset-cookie: id=1; Domain=example; Path=/\r\n\r\n").await;
+    let (_controller, proxy) = serving(&backend).await;
+    let head = send(&proxy, "GET /", &[BEARER]).await.head;
+    assert_eq!(
+        Vec::from_iter(head.lines().filter(|line| line.contains("id=1"))),
+        ["set-cookie: id=1; Path=/"]
+    );
+}

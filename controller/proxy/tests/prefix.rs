@@ -1,18 +1,37 @@
 //! Backends that believe that they are served at `/`.
 
 use crate::common::*;
+use holdfast_api::proxy::RouteInfo;
 
 #[tokio::test]
 async fn a_redirect_and_a_cookie_stay_under_the_token() {
     let backend = answering(
         "HTTP/1.1 302 Found\r\nlocation: http://c.example:81/docs/\r\nset-cookie: a=1; Path=/docs\r\n\
-         set-cookie: b=2; Path=/\r\ncontent-length: 0\r\n\r\n",
+         content-length: 0\r\n\r\n",
     )
     .await;
     let (_controller, proxy) = start_for(&backend, limits()).await;
     let answer = get(proxy.address(), "/t/docs", "").await;
     assert_eq!((answer.status, answer.header("location")), (302, Some("/t/docs/")));
-    assert!(answer.head.contains("set-cookie: a=1; Path=/t/docs\nset-cookie: b=2; Path=/\n"), "{answer:?}");
+    assert!(answer.head.contains("set-cookie: a=1; Path=/t/docs\n"), "{answer:?}");
+}
+
+#[tokio::test]
+async fn a_session_cookie_reaches_its_key_under_any_token_and_no_other_key() {
+    let login = answering("HTTP/1.1 204 OK\r\nset-cookie: id=secret; Path=/; HttpOnly\r\n\r\n").await;
+    let (controller, echo) = (Controller::start().await, echo().await);
+    let proxy = start(&controller).await;
+    for (token, backend, key) in [("first", &login, "a"), ("second", &echo, "a"), ("other", &echo, "b")] {
+        let route = route(backend.address).unwrap();
+        let key_id = Some(key.repeat(26));
+        controller.set_route(token, Some(RouteInfo { backend_id: token.into(), key_id, ..route }));
+    }
+    let head = get(proxy.address(), "/first/", "").await.head;
+    let stored = head.lines().filter_map(|line| line.strip_prefix("set-cookie: ")).next_back().unwrap();
+    let cookie = format!("cookie: {}\r\n", stored.split(';').next().unwrap());
+    assert!(get(proxy.address(), "/second/", &cookie).await.body.contains("cookie: id=secret\r\n"));
+    let other = get(proxy.address(), "/other/", &cookie).await;
+    assert!(other.status == 200 && !other.body.contains("cookie"), "{other:?}");
 }
 
 #[tokio::test]

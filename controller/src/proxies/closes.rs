@@ -1,25 +1,31 @@
-//! Which of a proxy's open connections were revoked with `close_connections`.
+//! Which of a proxy's open connections were revoked.
 //!
 //! The local replica decides. Lag only delays a close, because the proxy polls every few seconds.
 
 use super::asking_proxy::AskingProxy;
 use holdfast_api::proxy::TokenHolder;
-use holdfast_state::access::RevocationReads;
+use holdfast_raft_store::ReadPoint;
+use holdfast_state::access::{AccessReads, RevocationReads};
 use holdfast_state::backends::BackendReads;
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::StateError;
 
 /// The holders whose connections the proxy must close. This may wait for a disk.
-pub fn revoked<R: ReadState>(
-    view: &View<R>,
+pub fn revoked(
+    ReadPoint { view, applied, .. }: &ReadPoint,
     proxy: &AskingProxy,
     holders: Vec<TokenHolder>,
 ) -> Result<Vec<TokenHolder>, StateError> {
     let mut found = Vec::new();
     for holder in holders {
         let (user, issuer) = (holder.user.as_deref(), holder.issuer.as_deref());
-        if let Some(backend) = view.backend(&holder.backend)?
-            && proxy.serves(&backend.cluster)
-            && view.must_close(&backend.key, user, issuer, holder.issued_index)?
+        let Some(backend) = view.backend(&holder.backend)?.filter(|it| proxy.serves(&it.cluster)) else {
+            continue;
+        };
+        // A replica that is behind the key URL may not know its issuer yet.
+        let needed_issuer = issuer.filter(|_| holder.is_key_url && holder.issued_index <= *applied);
+        if user.is_some_and(|user| backend.access.is_revoked(user, holder.issued_index))
+            || view.is_revoked(&backend.key, user, issuer, holder.issued_index)?
+            || needed_issuer.map(|issuer| view.has_issuer(issuer)).transpose()? == Some(false)
         {
             found.push(holder);
         }

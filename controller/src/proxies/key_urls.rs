@@ -153,6 +153,7 @@ async fn follow(
                     Some(Shortage::Files { is_brief: false, .. } | Shortage::FilesNotAsked) => {
                         return Ok(Found::Route(Err(NoRoute::FilesUnavailable)));
                     }
+                    Some(Shortage::ForeignFiles) => return Ok(Found::Route(Err(NoRoute::Held))),
                     Some(Shortage::Files { .. }) => (None, NoRoute::FilesUnavailable),
                     Some(shortage) if search.gives_up_on(&shortage, Instant::now()) => {
                         return Ok(Found::NoDrone { template: placed.template, shortage });
@@ -332,11 +333,13 @@ fn decide<R: ReadState>(
         saves_always: save_mode(&backend) == Some(SaveMode::Always),
         proxy_secret: proxy_secret::of(view, backend.token)?,
         allowed_origins,
+        key_id: None,
         holder: Some(TokenHolder {
             backend: holder.backend_id,
             user: token.user.clone(),
             issuer: token.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             issued_index: token.issued_index,
+            is_key_url: true,
         }),
     };
     Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))

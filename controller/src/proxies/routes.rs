@@ -13,6 +13,7 @@ use crate::wakeups::Topic;
 use crate::websocket::End;
 use holdfast_api::BackendState;
 use holdfast_api::files_record::SaveMode;
+use holdfast_api::key_url::label;
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_keys::KeyReads;
 use holdfast_state::access::RevocationReads;
@@ -133,11 +134,13 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
         exact_host: !backend.key.namespace.is_empty(),
         proxy_secret: None,
         allowed_origins: Vec::new(),
+        key_id: Some(label(&backend.key)),
         holder: payload.map(|payload| TokenHolder {
             backend: id.to_owned(),
             user: payload.user.clone(),
             issuer: payload.issuer.clone(),
             issued_index: payload.issued_index,
+            is_key_url: false,
         }),
     }
 }
@@ -214,7 +217,7 @@ mod tests {
     fn a_ready_backend_is_found_with_what_the_token_says() {
         let Route::To(route) = look_at(&ready()) else { panic!("{:?}", look_at(&ready())) };
         let expected = serde_json::json!({"backend_id": "ba-1", "address": "10.0.0.1:80", "secret_token": "own",
-            "cluster": "c:1", "user": "ann", "user_data": {}, "subdomain": null,
+            "cluster": "c:1", "user": "ann", "user_data": {}, "subdomain": null, "key_id": label(&ready().key),
             "holder": {"backend": "ba-1", "user": "ann", "issued_index": 20}});
         assert_eq!(serde_json::to_value(route).unwrap(), expected);
     }

@@ -301,7 +301,7 @@ impl ProxySession {
         let (app, proxy, turn) = (self.app.clone(), self.proxy.clone(), self.in_use_turn.clone());
         self.in_flight.push(Box::pin(async move {
             let _turn = turn.lock().await;
-            let check = move || closes::revoked(&app.store.local().view, &proxy, holders);
+            let check = move || closes::revoked(&app.store.local(), &proxy, holders);
             let to_close = tokio::task::spawn_blocking(check).await.map_err(End::go_elsewhere)??;
             Ok(Done::InUse { to_close })
         }));

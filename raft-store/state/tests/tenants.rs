@@ -110,26 +110,21 @@ fn a_key_that_the_version_on_trial_leaves_out_gets_the_current_one() {
 }
 
 #[test]
-fn an_order_to_close_outlasts_a_later_revocation_and_lasts_while_its_backend_runs() {
+fn a_revocation_lasts_while_its_backend_runs() {
     let (mut fleet, _) = with_template();
     let id = fleet.start("k", BOTH).unwrap();
     let (room, before) = (key("k", ""), fleet.replica.index);
-    for closes in [true, false] {
-        fleet.apply(revocation(&room, Some("bob"), Some("web"), closes));
-    }
+    fleet.apply(revocation(&room, Some("bob"), Some("web"), true));
     let sweep_and_ask = |fleet: &mut Fleet| {
         fleet.now_ms += KEY_REVOCATION_KEEP_MS;
         fleet.apply(Command::Sweep(Sweep { keys: Vec::new(), records: true }));
         let view = fleet.replica.view();
-        [before, before + 1].map(|index| {
-            let is_revoked = view.is_revoked(&room, Some("bob"), Some("web"), index).unwrap();
-            (is_revoked, view.must_close(&room, Some("bob"), Some("web"), index).unwrap())
-        })
+        [before, before + 1].map(|index| view.is_revoked(&room, Some("bob"), Some("web"), index).unwrap())
     };
     // The key was never renewed, so it is in no page, and a sweep that does not name it leaves it held.
-    assert_eq!(sweep_and_ask(&mut fleet), [(true, true), (true, false)]);
+    assert_eq!(sweep_and_ask(&mut fleet), [true, false]);
     fleet.exit(&id, 0);
-    assert_eq!(sweep_and_ask(&mut fleet), [(false, false); 2]);
+    assert_eq!(sweep_and_ask(&mut fleet), [false; 2]);
     assert_eq!(fleet.replica.view().issuer_revocations("web").unwrap(), 0);
 }
 

@@ -72,7 +72,7 @@ async fn a_revocation_closes_the_websocket_and_the_stream_of_its_user_alone() {
     let (mut anns_socket, mut anns_stream) = listen(&site, &ann).await;
     let (mut bobs_socket, mut bobs_stream) = listen(&site, &bob).await;
 
-    site.call("key/revoke", json!({"name": "doc", "user": "bob", "close_connections": true})).await;
+    site.call("key/revoke", json!({"name": "doc", "user": "bob"})).await;
     let closed = timeout(SHORT, async {
         while let Some(Ok(_)) = bobs_socket.next().await {}
         while let Ok(Some(_)) = bobs_stream.chunk().await {}

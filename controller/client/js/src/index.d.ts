@@ -259,11 +259,11 @@ export class Client {
   ): Promise<KeyUrlInfo>;
   /**
    * Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all. With the role
-   * `connect`, it revokes only those that this access token has issued. `closeConnections` also closes their WebSockets and
-   * streams.
+   * `connect`, it revokes only those that this access token has issued. Their WebSockets and streams are closed, whatever
+   * `closeConnections` says.
    */
   revokeKeyTokens(name: string, options?: InNamespace & { user?: string; closeConnections?: boolean }): Promise<void>;
-  /** Revokes the connection tokens that `user` has for a backend. */
+  /** Revokes the connection tokens that `user` has for a backend, and closes their connections. */
   revokeBackendTokens(backendId: string, user: string, options?: Cancellable): Promise<void>;
 
   /** Returns a backend, if the service knows it. */

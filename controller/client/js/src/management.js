@@ -191,8 +191,8 @@ export class Management {
 
   /** @type {Client["revokeKeyTokens"]} */
   async revokeKeyTokens(name, options = {}) {
-    const { namespace, user, closeConnections, signal } = options;
-    await this.#changeKey("revoke", { name, namespace, user, close_connections: closeConnections || undefined }, signal);
+    const { namespace, user, signal } = options;
+    await this.#changeKey("revoke", { name, namespace, user, close_connections: true }, signal);
   }
 
   /** @type {Client["revokeBackendTokens"]} */

@@ -38,7 +38,7 @@ class ManagementTest(unittest.TestCase):
         keys = [request.headers["idempotency-key"] for request in fake.requests]
         self.assertEqual((keys[::2], len(set(keys))), (keys[1::2], 6))
         self.assertEqual(fake.requests[2].body, {"to": 3, "from": 5})
-        self.assertEqual(fake.requests[-1].body, {"name": "k", "namespace": "", "user": ""})
+        self.assertEqual(fake.requests[-1].body, {"name": "k", "namespace": "", "user": "", "close_connections": True})
 
     def test_an_alarm_is_sent_with_the_time_that_was_given_also_if_that_is_zero(self) -> None:
         with FakeController(lambda _: (200, {"at": "2027-01-31T12:00:00Z", "due": False, "template": "app"})) as fake:

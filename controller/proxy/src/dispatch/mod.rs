@@ -8,6 +8,7 @@ mod response_body;
 
 use crate::backend::Connection;
 use crate::backend::forward::{Delivery, ForwardError, forward};
+use crate::http::cookie_scope::KeyCookies;
 use crate::http::prefix::{self, Prefix};
 use crate::http::request::{self, Origin, REQUEST_ID, Refusal};
 use crate::http::request_body::RequestBody;
@@ -109,7 +110,7 @@ impl Proxy {
 
     async fn try_answer(
         self: &Arc<Self>,
-        parts: Parts,
+        mut parts: Parts,
         body: RequestBody,
         from: Origin,
         hold: Duration,
@@ -140,6 +141,7 @@ impl Proxy {
         }
         record.set_backend(&route.backend.id);
 
+        let cookies = KeyCookies::filter(&mut parts.headers, &route.key_id, token, uri.path());
         let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
             prefix::hide_other_tokens(&mut parts.headers, token);
             request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
@@ -148,6 +150,7 @@ impl Proxy {
         let responded = self.forward(token, &route, until, request).await?;
         let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
+        cookies.confine(response.headers_mut());
         Ok(response)
     }
 

@@ -23,7 +23,7 @@ pub(crate) enum Jar {
 }
 
 /// Other cookies may hold any bytes.
-fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+pub(super) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lines = headers.get_all(header::COOKIE).iter();
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }

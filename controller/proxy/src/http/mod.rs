@@ -1,6 +1,7 @@
 //! Reads and rewrites the HTTP messages that pass through the proxy, and makes the proxy's own responses.
 
 pub(crate) mod cookie;
+pub(crate) mod cookie_scope;
 pub(crate) mod headers;
 pub(crate) mod location;
 pub(crate) mod page;

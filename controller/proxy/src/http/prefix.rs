@@ -158,7 +158,7 @@ impl<'a> Prefix<'a> {
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// `Path=/` stays: it covers the prefix, `__Host-` cookies require it, and cookies outlive tokens.
+    /// Leaves `Path=/` to [`crate::http::cookie_scope`], since such a cookie must outlive the token.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

@@ -3,6 +3,8 @@
 use crate::backend::Backend;
 use crate::closing::Holder;
 use crate::saves::Writer;
+use holdfast_api::KeyConfig;
+use holdfast_api::key_url::label;
 use holdfast_api::proxy::RouteInfo;
 use hyper::header::{HeaderName, HeaderValue};
 use std::sync::Arc;
@@ -19,6 +21,8 @@ const FIXED_BYTES: usize = 512;
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) backend: Arc<Backend>,
+    /// Names the owner of the cookies that are set under `/TOKEN/`.
+    pub(crate) key_id: String,
     /// The cluster, whose name requests must be sent to.
     pub(crate) cluster: String,
     /// If set, requests must be sent to this subdomain of the cluster.
@@ -50,8 +54,12 @@ impl Route {
         headers.push((SECRET, header_value(&info.secret_token)));
         // Even an empty one replaces the secret of the backend that a request has tried before.
         headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
+        // A controller of 0.7 names no key, so cookies belong to the backend. No key has this namespace.
+        let of_backend =
+            || KeyConfig { name: info.backend_id.clone(), namespace: "\0".into(), tag: String::new() };
         Self {
             backend,
+            key_id: info.key_id.unwrap_or_else(|| label(&of_backend())),
             holder: None,
             cluster: info.cluster,
             subdomain: info.subdomain,
@@ -145,6 +153,7 @@ pub(crate) mod tests {
             saves_always: false,
             proxy_secret: None,
             allowed_origins: Vec::new(),
+            key_id: None,
             holder: None,
         }
     }

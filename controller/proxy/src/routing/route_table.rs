@@ -666,7 +666,13 @@ mod tests {
     #[test]
     fn a_holder_is_in_use_while_its_route_may_be_used_or_a_request_is_open() {
         let mut routes = with_routes(&[("a", "ba-1"), ("b", "ba-1")]);
-        let holder = TokenHolder { backend: "ba-1".into(), user: None, issuer: None, issued_index: 1 };
+        let holder = TokenHolder {
+            backend: "ba-1".into(),
+            user: None,
+            issuer: None,
+            issued_index: 1,
+            is_key_url: false,
+        };
         for token in ["a", "b"] {
             let route = info("ba-1").map(|route| RouteInfo { holder: Some(holder.clone()), ..route });
             routes.answered(token, route, 0);

@@ -62,6 +62,7 @@ pub fn route(address: SocketAddr) -> Option<RouteInfo> {
         saves_always: false,
         proxy_secret: None,
         allowed_origins: Vec::new(),
+        key_id: None,
         holder: None,
     })
 }

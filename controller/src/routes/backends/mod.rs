@@ -104,7 +104,11 @@ pub fn routes() -> Vec<Route> {
     let revoking = |path, id, answer| {
         Operation::post(path, id, "Revoke a user's connection tokens for a backend")
             .body::<RevokeRequest>()
-            .answers_with(JSON, of_type(answer), "The tokens are invalid from the next route lookup.")
+            .answers_with(
+                JSON,
+                of_type(answer),
+                "The tokens are invalid, and proxies close their connections.",
+            )
             .recorded()
             .refuses(404, NO_BACKEND)
     };
@@ -319,7 +323,7 @@ async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<
             name: key.name,
             user: Some(request.user),
             issuer: None,
-            closes: false,
+            closes: true,
         };
         if let Outcome::Refused(refusal) = app.propose(command, None).await?.outcome {
             return Err(refusal.into());

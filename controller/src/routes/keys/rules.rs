@@ -1,6 +1,6 @@
 //! What outlasts a key's backends: keeping it running, and issuing and revoking its URLs.
 
-use super::check_key;
+use super::{check_files_owner, check_key};
 use crate::app::{App, Consistency};
 use crate::connect::{check_user, issue_key_url};
 use crate::drones::schedule::DroneList;
@@ -45,6 +45,7 @@ pub fn routes() -> Vec<Route> {
             .about("The current holder keeps the key until it terminates.")
             .body::<KeepKey>()
             .refuses(404, NO_TEMPLATE)
+            .refuses(409, "`ChangeUnsafe`: the key's files belong to another template.")
             .serve(Users::Admins, keep),
         change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
             .about("Also deletes the key's alarm if that is due.")
@@ -63,8 +64,8 @@ pub fn routes() -> Vec<Route> {
             "Revoke the key URLs and connection tokens of a key",
         )
         .about(
-            "A `connect` token revokes only those that it has issued. Connections stay open without \
-                 `close_connections`. Rejected with 400 while the key's backend has a static token.",
+            "A `connect` token revokes only those that it has issued. Proxies close their connections. \
+                 Rejected with 400 while the key's backend has a static token.",
         )
         .body::<RevokeKeyTokens>()
         .answers::<DrainResult>(UPDATED)
@@ -81,7 +82,7 @@ async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result
     check_text("tag", &request.tag, KEY_TAG_BYTES_MAX)?;
     check_name("template", &request.template)?;
     caller.check_namespace(&request.namespace)?;
-    caller.check_template(Some(&request.template))?;
+    caller.check_start(&app, &request.template).await?;
     issue_key_url(&app, request, caller.digest()).await.map(Json)
 }
 
@@ -90,8 +91,9 @@ async fn keep(State(app): State<App>, write: Write) -> Updated {
     check_key(&name, &namespace)?;
     check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
     check_name("template", &template)?;
-    update(&app, Command::Keep { key: KeyConfig { name, namespace, tag }, template: Some(template) }, write)
-        .await
+    let key = KeyConfig { name, namespace, tag };
+    check_files_owner(&app.read(Consistency::Linearizable).await?.view, &key, &template)?;
+    update(&app, Command::Keep { key, template: Some(template) }, write).await
 }
 
 async fn unkeep(State(app): State<App>, write: Write) -> Updated {
@@ -102,7 +104,7 @@ async fn unkeep(State(app): State<App>, write: Write) -> Updated {
 }
 
 async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated {
-    let RevokeKeyTokens { name, namespace, user, close_connections: closes, .. } = write.json()?;
+    let RevokeKeyTokens { name, namespace, user, .. } = write.json()?;
     check_key(&name, &namespace)?;
     user.as_deref().map_or(Ok(()), check_user)?;
     caller.check_namespace(&namespace)?;
@@ -120,7 +122,7 @@ async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated
             format!("is held by {id}, whose static token cannot be revoked; terminate that backend first");
         return Err(Failure::invalid("the key", problem));
     }
-    update(&app, Command::RevokeKeyTokens { namespace, name, user, issuer, closes }, write).await
+    update(&app, Command::RevokeKeyTokens { namespace, name, user, issuer, closes: true }, write).await
 }
 
 fn info(

@@ -23,6 +23,12 @@ pub fn label(key: &KeyConfig) -> String {
     data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16]).to_ascii_lowercase()
 }
 
+/// Whether the text has the shape of a [`label`], in any case.
+pub fn is_label(text: &str) -> bool {
+    text.len() == LABEL_BYTES
+        && text.bytes().all(|byte| matches!(byte.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7'))
+}
+
 /// `HOST[:PORT]` as browsers compare it for cookies: in lower case, without the port or a final dot.
 pub fn host_name(authority: &str) -> String {
     let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
@@ -48,9 +54,7 @@ pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldErr
 /// works at a key's origin, whatever the proxy knows of templates.
 pub fn is_key_host(host: &str, cluster: &str) -> bool {
     let Some((label, domain)) = host.split_once('.') else { return false };
-    label.len() == LABEL_BYTES
-        && label.bytes().all(|byte| matches!(byte.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7'))
-        && ![host_name(host), host_name(domain)].contains(&host_name(cluster))
+    is_label(label) && ![host_name(host), host_name(domain)].contains(&host_name(cluster))
 }
 
 /// What a proxy asks about the token of a key URL. Its text takes the place of the token in a

@@ -89,6 +89,9 @@ pub struct TokenHolder {
     pub issuer: Option<String>,
     /// The log index as of which it was issued.
     pub issued_index: u64,
+    /// Whether the token is a key URL's, which the revocation of its issuer voids too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_key_url: bool,
 }
 
 /// See [`MessageFromProxy::SaveRequest`].
@@ -177,7 +180,7 @@ pub enum MessageToProxy {
         /// Whether all that the backend wrote before the request is committed. `false` means unknown.
         saved: bool,
     },
-    /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked with `close_connections`.
+    /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked.
     Close(Vec<TokenHolder>),
     /// Ours: further hosts that serve the URLs of connects after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
@@ -239,6 +242,9 @@ pub struct RouteInfo {
     /// Ours: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
+    /// Ours: for a connection token, the [`crate::key_url::label`] of the backend's key, which owns the cookies that it sets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<String>,
     /// Ours: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
@@ -384,6 +390,7 @@ mod tests {
             saves_always: false,
             proxy_secret: None,
             allowed_origins: Vec::new(),
+            key_id: None,
             holder: None,
         };
         is(

@@ -34,7 +34,8 @@ pub struct TemplateConfig {
     /// URLs. None may be under a key domain or a cluster's name.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
-    /// The only namespaces for whose keys the template exists; by default all.
+    /// The only namespaces for whose keys the template exists, and whose tenants may start it. By default it exists for
+    /// all, and a tenant may start it only if its token names it.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
     /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
@@ -251,7 +252,7 @@ pub struct RevokeKeyTokens {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Also closes the WebSockets and streams that were opened with these tokens.
+    /// Has no effect, since every revocation closes connections. A controller of 0.7 closes them only if it is `true`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub close_connections: bool,
 }
@@ -259,7 +260,7 @@ pub struct RevokeKeyTokens {
 impl RevokeKeyTokens {
     /// Revokes the tokens of all users of the key of this name in the default namespace.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), ..Self::default() }
+        Self { name: name.into(), close_connections: true, ..Self::default() }
     }
 
     builders! {

@@ -12,7 +12,18 @@ pub impl<R: ReadState> View<R> {
         Ok(self.0.get(Table::RetiredIssuers, digest.as_bytes())?.is_some())
     }
 
-    /// The rows of such tokens of all machines that had this name.
+    /// Whether an access token, or a retired one, has this [`crate::access::issuer_id`].
+    fn has_issuer(&self, issuer: &str) -> Result<bool, StateError> {
+        for table in [Table::AccessTokens, Table::RetiredIssuers] {
+            let next = self.0.scan(table, issuer.as_bytes(), None, 1)?;
+            if next.iter().any(|(digest, _)| digest.starts_with(issuer.as_bytes())) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The rows of the retired tokens of all machines that had this name.
     fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
         let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
         Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())

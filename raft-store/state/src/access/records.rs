@@ -30,7 +30,7 @@ pub struct KeyRevocation {
     pub index: u64,
     /// The time under which `key_revocation_ends` has it.
     pub forget_at_ms: u64,
-    /// Proxies close the connections of tokens that were issued before this log index. It is at most `index`.
+    /// Controllers of 0.7 close only the connections of tokens that were issued before this log index. It is at most `index`.
     pub closes_below: u64,
     /// The [`issuer_id`] against whose quota it counts. `None` for an administrator's.
     pub issuer: Option<String>,

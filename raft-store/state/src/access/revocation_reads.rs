@@ -35,17 +35,6 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<bool, StateError> {
         Ok(revocations_of(self, key, user, issuer)?.iter().any(|it| issued_index < it.index))
     }
-
-    /// As [`Self::is_revoked`], but only for revocations that close connections.
-    fn must_close(
-        &self,
-        key: &KeyConfig,
-        user: Option<&str>,
-        issuer: Option<&str>,
-        issued_index: u64,
-    ) -> Result<bool, StateError> {
-        Ok(revocations_of(self, key, user, issuer)?.iter().any(|it| issued_index < it.closes_below))
-    }
 }
 
 /// The up to four revocations that cover a token. While there are none at all, reads only the counts.

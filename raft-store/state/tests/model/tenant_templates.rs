@@ -95,7 +95,6 @@ struct Url {
     scope: Scope,
     issued_index: u64,
     is_revoked: bool,
-    must_close: bool,
 }
 
 #[derive(Default)]
@@ -169,7 +168,7 @@ impl World {
             }
             &Op::Issue(scope) => {
                 let issued_index = self.fleet.replica.index;
-                self.urls.push(Url { scope, issued_index, is_revoked: false, must_close: false });
+                self.urls.push(Url { scope, issued_index, is_revoked: false });
             }
             Op::Visit(_) if self.urls.is_empty() => {}
             Op::Visit(which) => self.visit(self.urls[which.index(self.urls.len())]),
@@ -248,15 +247,11 @@ impl World {
             if namespace == by.namespace && (by.user.is_none() || by.user == user) {
                 let is_covered = by.digest.is_none() || by.digest == digest;
                 url.is_revoked |= is_covered;
-                url.must_close |= is_covered && closes;
                 self.events.push(if is_covered { "revoked" } else { "spared as another issuer's" });
             }
             let (key, issuer) = (key_in(namespace), digest.map(issuer_id));
-            let found = (
-                view.is_revoked(&key, user, issuer, url.issued_index).unwrap(),
-                view.must_close(&key, user, issuer, url.issued_index).unwrap(),
-            );
-            assert_eq!(found, (url.is_revoked, url.must_close), "{:?} after {by:?}", url.scope);
+            let found = view.is_revoked(&key, user, issuer, url.issued_index).unwrap();
+            assert_eq!(found, url.is_revoked, "{:?} after {by:?}", url.scope);
         }
     }
 }

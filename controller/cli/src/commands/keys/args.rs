@@ -119,14 +119,14 @@ Example:
     Revoke(KeyArgs),
     /// Print a key URL without starting the key; the first request to it does that
     Url(UrlArgs),
-    /// Revoke the key URLs and connection tokens that were issued for a key; a connect token revokes only those that it has issued
+    /// Revoke the key URLs and connection tokens that were issued for a key, and close their connections; a connect token revokes only those that it has issued
     RevokeTokens {
         #[command(flatten)]
         key: KeyArgs,
         /// Only those of this user; by default everyone's
         #[arg(long)]
         user: Option<String>,
-        /// Also close the WebSockets and streams that were opened with them; by default those continue
+        /// Has no effect: connections are always closed
         #[arg(long)]
         close_connections: bool,
     },

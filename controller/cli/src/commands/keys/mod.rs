@@ -71,18 +71,15 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             done(out, &of, "is free")
         }
         KeysCommand::Url(args) => url::run(client, args, out).await,
-        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, close_connections } => {
+        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, .. } => {
             let whose =
                 user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
-            let closing = if close_connections { ", and proxies close their connections" } else { "" };
             let text = format!(
-                "revoked the key URLs and connection tokens of {whose} for {}{closing}\n\
+                "revoked the key URLs and connection tokens of {whose} for {}, and proxies close their connections\n\
                  A token with the role connect revokes only those that it has issued.",
                 key(&namespace, &name)
             );
-            let mut request = RevokeKeyTokens::new(name)
-                .with_namespace(namespace)
-                .with_close_connections(close_connections);
+            let mut request = RevokeKeyTokens::new(name).with_namespace(namespace);
             request.user = user;
             client.revoke_tokens_of_key(&request).await?;
             out.result(&request, &text)

@@ -190,16 +190,16 @@ class Management:
         body |= _given({"user": user, "auth": None if auth is None else dict(auth)})
         return self._run(Call("POST", ("ctrl", "key", "url"), body=body)).read(KeyUrlInfo.of)
 
-    def revoke_key_tokens(self, name: str, *, namespace: str = "", user: str | None = None, close_connections: bool = False) -> None:
+    def revoke_key_tokens(self, name: str, *, namespace: str = "", user: str | None = None, close_connections: bool = True) -> None:
         """Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all.
 
-        With the role `connect`, it revokes only those that this access token has issued. `close_connections` also closes their
-        WebSockets and streams.
+        With the role `connect`, it revokes only those that this access token has issued. Their WebSockets and streams are
+        closed, whatever `close_connections` says.
         """
-        self._change_key("revoke", name=name, namespace=namespace, user=user, close_connections=close_connections or None)
+        self._change_key("revoke", name=name, namespace=namespace, user=user, close_connections=True)
 
     def revoke_backend_tokens(self, backend_id: str, user: str) -> None:
-        """Revokes the connection tokens that `user` has for a backend."""
+        """Revokes the connection tokens that `user` has for a backend, and closes their connections."""
         self._run(Call("POST", ("ctrl", "b", "revoke"), body={"backend_id": backend_id, "user": user}))
 
     def backend(self, backend_id: str) -> Backend | None:

@@ -2,6 +2,7 @@
 
 use super::access::{Access, Action};
 use crate::http::cookie::{self, Jar};
+use crate::http::cookie_scope::confine_to_host;
 use crate::http::headers::{mentions, remove_values};
 use crate::http::response::{self, Own};
 use crate::routing::route_table::Valid;
@@ -63,9 +64,10 @@ pub(super) fn ask_for_whole(request: &mut HeaderMap) {
     request.remove(header::IF_MODIFIED_SINCE);
 }
 
-/// Keeps a backend from setting the proxy's cookie, and from clearing the cookies of all keys of its site.
+/// Keeps a backend from setting the proxy's cookie, and from setting or clearing the cookies of all keys of its site.
 pub(super) fn protect_cookies(headers: &mut HeaderMap) {
     cookie::protect(headers);
+    confine_to_host(headers);
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
 }
 
