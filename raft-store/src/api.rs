@@ -37,6 +37,8 @@ pub struct StoreConfig {
     pub state_memory: StateMemory,
     /// Certificates for connections between members. All members have some, or none.
     pub peer_tls: Option<PeerTls>,
+    /// Whether only the processes of this machine's user may connect as peers.
+    pub owner_only: bool,
 }
 
 impl StoreConfig {
@@ -53,6 +55,7 @@ impl StoreConfig {
             disk_reserve_bytes: 0,
             state_memory: StateMemory::default(),
             peer_tls: None,
+            owner_only: false,
         }
     }
 }

@@ -58,7 +58,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
 /// What an opened data directory is.
@@ -148,8 +147,7 @@ async fn start(
     if let Some(held) = snapshots.current().and_then(|(meta, _)| meta.last_log_id) {
         log.finish_install(held).await.map_err(storage("opening the log", &dir.join("log")))?;
     }
-    let listener = TcpListener::bind(config.peer_listen)
-        .await
+    let listener = holdfast_sockets::listen(config.peer_listen)
         .map_err(|error| OpenError::Listen { addr: config.peer_listen, error })?;
 
     let applied = watch::Sender::new(AppliedTo::default());
@@ -224,7 +222,7 @@ async fn start(
             snapshots,
             disk_reserve_bytes: replica.config.disk_reserve_bytes,
         },
-        openings: Openings::new(replica.config.peer_tls.clone()),
+        openings: Openings::new(replica.config.peer_tls.clone(), replica.config.owner_only),
     });
     let Lifetime { tasks, cancel, .. } = &replica.life;
     let cancel = cancel.clone();

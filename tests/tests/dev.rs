@@ -3,7 +3,7 @@
 use crate::cli::{for_controllers, said};
 use crate::support::repository;
 use holdfast_test_support::dev_base_port;
-use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, lacks_root, wait_until};
 use std::path::Path;
 use std::process::{Output, Stdio};
 use tempfile::TempDir;
@@ -121,6 +121,31 @@ async fn the_backends_of_a_drone_that_has_crashed_are_killed_too() {
 }
 
 #[tokio::test]
+async fn another_user_is_refused_on_both_ports_of_a_controller() {
+    if lacks_root() {
+        return;
+    }
+    let cluster = DevCluster::start(1, 0);
+    cluster.succeed("holdfast cluster ready").await;
+    let as_other = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+    let keys = format!("curl -qsS http://127.0.0.1:{}/ctrl/keys", cluster.base_port + 1);
+    cluster.succeed(&format!("{keys} --fail")).await;
+    let said = cluster.succeed(&format!("{as_other} {keys}")).await;
+    assert!(said.contains("serves only the user who runs it"), "{said}");
+
+    // The log shows whether the peer port has read a connection's first bytes.
+    let peer = format!("curl -qsS https://127.0.0.1:{} 2>&1 || true", cluster.base_port + 101);
+    let log = || std::fs::read_to_string(cluster.dir.path().join("controller-1.log")).unwrap();
+    cluster.succeed(&format!("{as_other} {peer}")).await;
+    let logged = |text: &str| log().contains(text).then_some(()).ok_or_else(log);
+    wait_until("the refusal", LONG, async || logged("comes from another user")).await;
+    assert!(!log().contains("it connects with TLS"), "{}", log());
+    cluster.succeed(&peer).await;
+    wait_until("the greeting", LONG, async || logged("it connects with TLS")).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn nothing_is_killed_that_dev_has_not_started() {
     let cluster = DevCluster::start(1, 0);
     cluster.succeed("holdfast cluster ready; holdfast lock acquire nightly").await;
@@ -138,6 +163,8 @@ async fn nothing_is_killed_that_dev_has_not_started() {
     by_hand.args([
         "--name=dr-a",
         "--shared-user=true",
+        "--isolate-backends=false",
+        "--backend-user=root",
         "--cluster",
         &format!("localhost:{}", cluster.base_port),
     ]);

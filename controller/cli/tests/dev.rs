@@ -71,7 +71,7 @@ async fn stand_in() {
         .route("/ctrl/cluster/init", post(init))
         .route("/ctrl/ready", get(|| async { "{}" }))
         .route("/ctrl/drones", get(move || async move { drones }));
-    let listener = tokio::net::TcpListener::bind(listen).await.unwrap();
+    let listener = holdfast_sockets::listen(listen.parse().unwrap()).unwrap();
     axum::serve(listener, app).await.unwrap();
 }
 

@@ -242,7 +242,7 @@ impl App {
         spawn_until(&tasks, &stopping, key_feed.clone().run(wakeups.clone()));
         let forward_auth = match &settings.access {
             Access::Forward(url) => Some(url.to_string()),
-            Access::Open | Access::Tokens { .. } => None,
+            Access::Open | Access::Owner | Access::Tokens { .. } => None,
         };
         spawn_until(&tasks, &stopping, keep_names_resolved(store.clone(), forward_auth));
         let (names, follow_names) = shared_settings::follow(settings.authority_dir.clone());

@@ -22,7 +22,6 @@ use std::future::Future;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// Pauses between trial writes.
@@ -59,7 +58,7 @@ pub async fn wait(settings: &Settings, failure: &str, restarts: u32, stop: impl 
         *reason.lock() = format!("{failure}; the disk still refuses writes: {cause}");
     });
     let served = async {
-        match TcpListener::bind(settings.listen).await {
+        match holdfast_sockets::listen(settings.listen) {
             Ok(listener) => {
                 let never = CancellationToken::new();
                 let router = access::guard(router(settings, reason.clone()), Arc::default(), settings, None);

@@ -39,7 +39,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
         Access::Tokens { bootstrap_file: None } => {
             return Err("--auth tokens needs --bootstrap-token-file".into());
         }
-        Access::Open | Access::Forward(_) => None,
+        Access::Open | Access::Owner | Access::Forward(_) => None,
     };
     let lease = settings.expected.lease.unwrap_or_default();
     let request = InitRequest { members: members.for_init(), lease, max_ttl_ms: None, admin_digest };

@@ -5,7 +5,7 @@ use crate::lifecycle::initial_cluster;
 use crate::lifecycle::waiting;
 use crate::routes;
 use crate::server::listener::{self, Limits};
-use crate::settings::config::Settings;
+use crate::settings::config::{Access, OWNER_MARK, Settings};
 use futures::future::OptionFuture;
 use holdfast_api::FieldError;
 use holdfast_files::{DirectoryError, DirectoryUse, check_directory};
@@ -14,7 +14,7 @@ use holdfast_raft_store::{OpenError, Opened, Store};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// How long a starting controller waits for a leader, and to catch up with it, before it listens anyway.
@@ -56,7 +56,11 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
     // that until then a client is refused at once and tries another controller.
     let listen = settings.listen;
     let cannot_listen = |error| ServeError::Listen { addr: listen, error };
-    let socket = bound(listen).map_err(cannot_listen)?;
+    let socket = holdfast_sockets::bind(listen).map_err(cannot_listen)?;
+    if settings.access == Access::Owner {
+        holdfast_sockets::check_owners_are_known()
+            .map_err(|error| FieldError::new("auth", format!("owner is not usable: {error}")))?;
+    }
     // At every start, since the directory may have moved to another file system.
     check_directory(&settings.store.data_dir, &[DirectoryUse::Controller])?;
     let mut stop = std::pin::pin!(stop);
@@ -83,6 +87,13 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
             }
         }
         Opened::Waiting(waiting) => {
+            let mark = settings.store.data_dir.join(OWNER_MARK);
+            if settings.access == Access::Owner
+                && let Err(error) = std::fs::write(&mark, "")
+            {
+                waiting.close().await;
+                return Err(ServeError::Failed(format!("creating {}: {error}", mark.display())));
+            }
             // Keep the socket when this controller becomes a member, so that no client is refused.
             let listener = socket.listen(BACKLOG).and_then(TcpListener::into_std).map_err(cannot_listen)?;
             let waiting_listener =
@@ -104,15 +115,6 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
     let served = serve_on(listener, store.clone(), settings, stop).await;
     store.stop().await;
     served
-}
-
-/// Takes an address without listening on it.
-fn bound(addr: SocketAddr) -> std::io::Result<TcpSocket> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // As `TcpListener::bind` does, so that connections of an earlier process don't block the address.
-    socket.set_reuseaddr(true)?;
-    socket.bind(addr)?;
-    Ok(socket)
 }
 
 /// Like [`serve`], on a listener and an open store. The caller closes the store.

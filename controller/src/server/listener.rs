@@ -61,6 +61,10 @@ const CONNECTIONS_MIN: u64 = 16;
 /// A connection is closed after this time if its peer accepts no data or is gone.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An extension of each request on a connection that the user who runs this controller has opened.
+#[derive(Clone, Copy)]
+pub struct FromOwner;
+
 /// Bounds of one listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
@@ -110,6 +114,7 @@ pub async fn serve(
             continue;
         };
         set_options(&stream);
+        let owner = holdfast_sockets::is_from_owner(&stream).then_some(FromOwner);
         let early = Arc::new(EarlyBytes::default());
         let socket = Socket::new(stream, early.clone(), slot);
         let connection = Arc::new(Connection::new(id, all.clone()));
@@ -120,7 +125,7 @@ pub async fn serve(
             let Some(stream) = secure(socket, from, tls.as_ref(), &connection, &stopping).await else {
                 return;
             };
-            serve_connection(stream, from, early, router, connection, stopping).await;
+            serve_connection(stream, from, owner, early, router, connection, stopping).await;
         });
     }
     drop(listener);
@@ -339,6 +344,7 @@ async fn secure(
 async fn serve_connection(
     socket: Stream<Socket>,
     from: SocketAddr,
+    owner: Option<FromOwner>,
     early: Arc<EarlyBytes>,
     router: Router,
     connection: Arc<Connection>,
@@ -355,6 +361,9 @@ async fn serve_connection(
         }
         request.extensions_mut().insert(ConnectInfo(from));
         request.extensions_mut().insert(early.clone());
+        if let Some(owner) = owner {
+            request.extensions_mut().insert(owner);
+        }
         let response = router.call(request.map(|body| RequestBody { body, connection: connection.clone() }));
         async move {
             let response: Response<Body> = response.await?;

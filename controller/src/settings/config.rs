@@ -26,6 +26,9 @@ use std::path::{Path, PathBuf};
 
 /// The variable that names the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_CONTROLLER_CONFIG";
+/// Marks a data directory that was first used with `--auth owner`, which then stays its default. Without this file the
+/// default is `none`, because other users may depend on a controller that an earlier release has set up.
+pub const OWNER_MARK: &str = "auth-owner";
 /// With a shorter election time-out a slow disk looks like a dead leader.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=60_000;
 /// Log entries between two snapshots.
@@ -107,7 +110,8 @@ pub struct Flags {
     /// Domain of key URLs for templates that do not specify a key_domain
     #[arg(long, value_name = "HOST[:PORT]", value_parser = checked("default-key-domain", check_key_domain))]
     default_key_domain: Option<String>,
-    /// Who may use /ctrl [default: forward with --forward-auth, tokens with --bootstrap-token-file, otherwise none]
+    /// Who may use /ctrl [default: forward with --forward-auth, tokens with --bootstrap-token-file, none with
+    /// --insecure or on data from before 0.8, otherwise owner]
     #[arg(long, value_name = "MODE")]
     auth: Option<AuthMode>,
     /// HTTP service that authorizes each request to /ctrl from its headers; a 2xx response allows it. With https:// its
@@ -138,6 +142,10 @@ pub struct Flags {
     /// drones
     #[arg(long, value_name = "BOOL")]
     insecure: bool,
+    /// Serve without TLS beyond loopback, as behind a proxy that ends TLS. --auth still applies to the API, but without peer TLS
+    /// anyone who can reach --peer-listen is an administrator
+    #[arg(long, value_name = "BOOL")]
+    plain_text: bool,
     /// Origins whose web pages may use /ctrl, and additional names of this controller [always: --advertise-url]
     #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = origin_url)]
     allowed_origin: Vec<Url>,
@@ -202,6 +210,8 @@ pub struct Flags {
 enum AuthMode {
     /// Anyone who can reach this controller
     None,
+    /// The user who runs this controller, and root, on this machine
+    Owner,
     /// Holders of access tokens: see `holdfast tokens`
     Tokens,
     /// Anyone whom the --forward-auth service allows
@@ -212,6 +222,7 @@ impl AuthMode {
     fn name(self) -> &'static str {
         match self {
             Self::None => "none",
+            Self::Owner => "owner",
             Self::Tokens => "tokens",
             Self::Forward => "forward",
         }
@@ -223,6 +234,8 @@ impl AuthMode {
 pub enum Access {
     /// Everyone.
     Open,
+    /// The user who runs the controller, as [`holdfast_sockets::is_from_owner`] decides.
+    Owner,
     /// An HTTP service at this URL is asked about each request.
     Forward(Url),
     /// Holders of access tokens.
@@ -247,21 +260,23 @@ fn forward_url(text: &str) -> Result<Url, FieldError> {
 /// Who may use `/ctrl`. A flag of one mode stands for that mode, and is refused with another.
 fn access(
     mode: Option<AuthMode>,
+    default: AuthMode,
     forward_url: Option<Url>,
     bootstrap_file: Option<PathBuf>,
 ) -> Result<Access, FieldError> {
     let implied = match (&forward_url, &bootstrap_file) {
         (Some(_), _) => AuthMode::Forward,
         (None, Some(_)) => AuthMode::Tokens,
-        (None, None) => AuthMode::None,
+        (None, None) => default,
     };
     let mode = mode.unwrap_or(implied);
     let unused =
         |flag| Err(FieldError::new(flag, format!("can't be given together with --auth {}", mode.name())));
     match (mode, forward_url, bootstrap_file) {
-        (AuthMode::None | AuthMode::Tokens, Some(_), _) => unused("forward-auth"),
-        (AuthMode::None | AuthMode::Forward, _, Some(_)) => unused("bootstrap-token-file"),
+        (AuthMode::None | AuthMode::Owner | AuthMode::Tokens, Some(_), _) => unused("forward-auth"),
+        (AuthMode::None | AuthMode::Owner | AuthMode::Forward, _, Some(_)) => unused("bootstrap-token-file"),
         (AuthMode::None, None, None) => Ok(Access::Open),
+        (AuthMode::Owner, None, None) => Ok(Access::Owner),
         (AuthMode::Tokens, None, bootstrap_file) => Ok(Access::Tokens { bootstrap_file }),
         (AuthMode::Forward, Some(url), None) => Ok(Access::Forward(url)),
         (AuthMode::Forward, None, None) => {
@@ -342,23 +357,8 @@ pub struct Settings {
     pub connects_per_client: usize,
 }
 
-impl Settings {
-    /// What gets past `--auth` with these settings, for the log.
-    pub fn exposures(&self) -> Vec<&'static str> {
-        let is_exposed = |addr: SocketAddr| !addr.ip().to_canonical().is_loopback();
-        let mut found = Vec::new();
-        if is_exposed(self.store.peer_listen) && self.tls.peers.is_none() {
-            found.push(
-                "anyone who can reach --peer-listen can change the cluster, regardless of --auth: set --peer-tls-cert, \
-                 --peer-tls-key and --peer-ca, or make it reachable only by controllers",
-            );
-        }
-        if is_exposed(self.listen) && self.access != Access::Open && self.advertise_url.starts_with("http://")
-        {
-            found.push("access tokens cross the network unencrypted: set --tls-cert and --tls-key");
-        }
-        found
-    }
+fn is_loopback(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback()
 }
 
 impl Flags {
@@ -427,7 +427,9 @@ impl Flags {
         // A shared settings file may have the list, but a controller that joins must never form a cluster.
         let members = if self.join.is_empty() { self.initial_cluster } else { None };
         members.as_ref().map(|members| members.address_of(self.id)).transpose()?;
-        let access = access(self.auth, self.forward_auth, self.bootstrap_token_file)?;
+        let was_open = has_log(&self.data_dir) && !self.data_dir.join(OWNER_MARK).exists();
+        let default = if self.insecure || was_open { AuthMode::None } else { AuthMode::Owner };
+        let access = access(self.auth, default, self.forward_auth, self.bootstrap_token_file)?;
         if self.protect_metrics && access == Access::Open {
             return Err(FieldError::new("protect-metrics", "can't be given together with --auth none"));
         }
@@ -440,12 +442,28 @@ impl Flags {
                 "needs --tls-cert: joiners get secrets, and recognise the cluster by its CA",
             ));
         }
-        if access == Access::Open && !self.insecure && !listen.ip().to_canonical().is_loopback() {
+        let needs_loopback = access == Access::Owner || (access == Access::Open && !self.insecure);
+        if needs_loopback && !is_loopback(listen) {
             let problem = format!(
                 "must be a loopback address, got {listen}: without authentication anyone who can reach it can run commands \
                  on all drones. Use --auth tokens, or --insecure if only trusted clients can reach it"
             );
             return Err(FieldError::new("listen", problem));
+        }
+        for (flag, address, has_tls) in [
+            ("listen", Some(listen), tls.api.is_some()),
+            ("pub-listen", pub_listen, tls.api.is_some()),
+            ("peer-listen", Some(peer_listen), tls.peers.is_some()),
+        ] {
+            if let Some(address) = address.filter(|it| !has_tls && !self.plain_text && !is_loopback(*it)) {
+                let problem = format!(
+                    "{address} needs TLS, since other machines can reach it. Set --tls-cert and --tls-key for the API, and \
+                     --peer-tls-cert, --peer-tls-key and --peer-ca for the peers; `holdfast certs` makes the files. To upgrade \
+                     a cluster that runs without TLS, or behind a proxy that ends TLS, set HOLDFAST_PLAIN_TEXT=true on every \
+                     controller"
+                );
+                return Err(FieldError::new(flag, problem));
+            }
         }
         let files = self.files_dir.map(|dir| {
             Ok::<_, FieldError>(ReplicaSettings {
@@ -469,6 +487,7 @@ impl Flags {
                 disk_reserve_bytes: self.disk_reserve_bytes,
                 state_memory: self.state_memory,
                 peer_tls: tls.peers.clone(),
+                owner_only: access == Access::Owner && is_loopback(peer_listen),
             },
             listen,
             pub_listen,
@@ -567,8 +586,24 @@ mod tests {
     }
 
     #[test]
+    fn only_the_owner_is_served_by_default_unless_the_data_was_open_to_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = format!("--data-dir={}", dir.path().display());
+        let served = |flags: &[&str]| {
+            let settings = complete(&[flags, &[&data_dir]].concat()).unwrap();
+            (settings.access, settings.store.owner_only)
+        };
+        assert_eq!(served(&[]), (Access::Owner, true));
+        assert_eq!(served(&["--insecure"]), (Access::Open, false));
+        std::fs::create_dir(dir.path().join("log")).unwrap();
+        assert_eq!(served(&[]), (Access::Open, false));
+        assert_eq!(served(&["--auth=owner"]), (Access::Owner, true));
+        std::fs::write(dir.path().join(OWNER_MARK), "").unwrap();
+        assert_eq!(served(&[]), (Access::Owner, true));
+    }
+
+    #[test]
     fn the_flag_of_a_mode_stands_for_that_mode() {
-        assert_eq!(complete(&[]).unwrap().access, Access::Open);
         assert_eq!(complete(&["--auth=none"]).unwrap().access, Access::Open);
         let url = "http://127.0.0.1:9/auth/?x=1";
         let forward = Access::Forward(url.parse().unwrap());
@@ -593,9 +628,10 @@ mod tests {
             &[listen, "--auth=tokens"],
             &["--listen=[::1]:1"],
         ] {
-            assert!(complete(fine).is_ok(), "{fine:?}");
+            assert!(complete(&[fine, &["--plain-text"]].concat()).is_ok(), "{fine:?}");
         }
-        assert!(complete(&[listen, "--insecure=false"]).is_err());
+        let error = complete(&[listen, "--plain-text", "--insecure=false"]).unwrap_err();
+        assert!(error.contains("Use --auth tokens"), "{error}");
         let settings = complete(&["--allowed-origin=https://a.example,http://b:80/"]).unwrap();
         assert_eq!(settings.allowed_origins.len(), 2);
     }
@@ -665,7 +701,10 @@ mod tests {
             (&["--auth=tokens", "--forward-auth=http://a/"], "with --auth tokens"),
             (&["--auth=none", "--bootstrap-token-file=f"], "bootstrap-token-file can't be given together"),
             (&["--forward-auth=http://a/", "--bootstrap-token-file=f"], "with --auth forward"),
-            (&["--protect-metrics"], "protect-metrics can't be given together with --auth none"),
+            (
+                &["--auth=none", "--protect-metrics"],
+                "protect-metrics can't be given together with --auth none",
+            ),
             (&["--connects-per-client=0"], "connects-per-client must be 1..=1000000, got 0"),
             (&["--forward-auth=ftp://a/"], "forward-auth must be http(s)://HOST:PORT/PATH"),
             (&["--forward-auth=http://u@a/"], "forward-auth must not include a user name"),
@@ -678,13 +717,40 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_beyond_loopback_without_tls_is_warned_of() {
-        let exposures = |listen: &str, peers: &str| {
-            let args = ["c", "--data-dir=d", "--auth=tokens", "--listen", listen, "--peer-listen", peers];
-            Flags::read(args, |_| None).unwrap().settle().unwrap().exposures().concat()
+    fn each_listener_beyond_loopback_needs_its_own_tls_or_the_choice_of_plain_text() {
+        let dir = tempfile::tempdir().unwrap();
+        let until = std::time::SystemTime::now() + std::time::Duration::from_secs(600);
+        let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
+        let issued = authority.issue(&["10.0.0.1"], until).unwrap();
+        let file = |flag: &str, text: &str| {
+            let path = dir.path().join(flag);
+            std::fs::write(&path, text).unwrap();
+            format!("--{flag}={}", path.display())
         };
-        assert_eq!(exposures("127.0.0.1:1", "[::1]:2"), "");
-        assert!(exposures("127.0.0.1:1", "0.0.0.0:2").contains("--peer-ca"));
-        assert!(exposures("10.0.0.1:1", "[::1]:2").starts_with("access tokens"));
+        let api = vec![file("tls-cert", &issued.certificate), file("tls-key", &issued.key)];
+        let peers = vec![
+            file("peer-tls-cert", &issued.certificate),
+            file("peer-tls-key", &issued.key),
+            file("peer-ca", &ca.certificate),
+        ];
+        for (name, address, own, other) in [
+            ("listen", "10.0.0.1:1", &api, &peers),
+            ("pub-listen", "[::]:1", &api, &peers),
+            ("peer-listen", "0.0.0.0:1", &peers, &api),
+        ] {
+            let listener = format!("--{name}={address}");
+            let with = |more: &[String]| {
+                let flags = [listener.as_str(), "--auth=tokens"];
+                complete(&Vec::from_iter(flags.into_iter().chain(more.iter().map(String::as_str))))
+            };
+            for lacking in [&[][..], other, &["--insecure".to_owned()]] {
+                let error = with(lacking).unwrap_err();
+                assert!(error.starts_with(&format!("{name} {address} needs TLS")), "{error}");
+                assert!(error.contains("HOLDFAST_PLAIN_TEXT=true"), "{error}");
+            }
+            with(own).unwrap();
+            with(&["--plain-text".to_owned()]).unwrap();
+        }
+        complete(&["--peer-listen=[::ffff:127.0.0.1]:1", "--pub-listen=[::1]:2"]).unwrap();
     }
 }

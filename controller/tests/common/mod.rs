@@ -355,6 +355,7 @@ impl Prepared {
             disk_reserve_bytes: 0,
             state_memory: Default::default(),
             peer_tls: None,
+            owner_only: false,
         };
         let settings = Settings {
             files: None,

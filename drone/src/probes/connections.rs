@@ -12,9 +12,9 @@
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
 
-use crate::probes::socket_diag::SocketDiag;
 use crate::probes::usage::{ProbeLog, Socket, Usage};
 use holdfast_agent::{PortActivity, ScanTarget};
+use holdfast_sockets::SocketDiag;
 use parking_lot::Mutex;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -4,5 +4,4 @@ pub mod connections;
 pub mod liveness;
 pub mod prober;
 pub mod readiness;
-mod socket_diag;
 mod usage;

@@ -97,15 +97,14 @@ impl Waiting {
                  remove the member and give it an empty data directory",
             ));
         }
-        let listener = TcpListener::bind(config.peer_listen)
-            .await
+        let listener = holdfast_sockets::listen(config.peer_listen)
             .map_err(|error| OpenError::Listen { addr: config.peer_listen, error })?;
         let shared = Arc::new(WaitingInner {
             config: config.clone(),
             log,
             naming: watch::Sender::new(naming),
             is_expected: AtomicBool::new(false),
-            openings: Openings::new(config.peer_tls.clone()),
+            openings: Openings::new(config.peer_tls.clone(), config.owner_only),
             initiating: tokio::sync::Mutex::default(),
             life: Lifetime::default(),
             _lock: lock,

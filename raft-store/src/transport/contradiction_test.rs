@@ -33,6 +33,7 @@ async fn lone_member(dir: &TempDir) -> Store {
         disk_reserve_bytes: 0,
         state_memory: Default::default(),
         peer_tls: None,
+        owner_only: false,
     };
     let Opened::Waiting(waiting) = Store::open(config.clone()).await.unwrap() else {
         panic!("it has a name")

@@ -139,13 +139,15 @@ enum ReceiveError {
 pub struct Openings {
     /// With it, only connections by TLS are accepted.
     tls: Option<PeerTls>,
+    /// Whether the connections of other users are refused.
+    owner_only: bool,
     /// Why connections from an address were refused, and when that was logged.
     logged: Mutex<BTreeMap<(IpAddr, String), Instant>>,
 }
 
 impl Openings {
-    pub fn new(tls: Option<PeerTls>) -> Self {
-        Self { tls, logged: Mutex::default() }
+    pub fn new(tls: Option<PeerTls>, owner_only: bool) -> Self {
+        Self { tls, owner_only, logged: Mutex::default() }
     }
 
     /// Frames a connection and receives what it opens with.
@@ -172,6 +174,11 @@ impl Openings {
     }
 
     async fn open(&self, socket: TcpStream) -> Result<(Frames, Greeting<Opening>), ReceiveError> {
+        if self.owner_only && !holdfast_sockets::is_from_owner(&socket) {
+            return Err(ReceiveError::Refused(
+                "it is closed already, or comes from another user, whom --auth owner refuses",
+            ));
+        }
         let stream = match &self.tls {
             None => Stream::Plain(socket),
             Some(tls) => {

@@ -141,6 +141,9 @@ impl Cluster {
                 flags.push(flag("--bootstrap-token-file", token_file.display()));
                 // For those that join later.
                 process.set_env("HOLDFAST_TOKEN", token);
+            } else {
+                // Some tests run drones, backends and commands as another user.
+                process.set_flag("--auth", "none");
             }
             controllers.push(process);
         }

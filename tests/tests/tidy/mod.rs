@@ -21,11 +21,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-members", &["api", "resolver"]),
     ("holdfast-link", &["api", "members", "resolver", "tls"]),
     ("holdfast-metrics", &[]),
+    ("holdfast-sockets", &[]),
     ("holdfast-tables", &["types"]),
     ("holdfast-keys", &["tables", "types"]),
     ("holdfast-state", &["keys", "tables", "types"]),
     ("holdfast-backup", &["keys", "state", "tables", "types"]),
-    ("holdfast-raft-store", &["backup", "keys", "resolver", "state", "tables", "tls", "types"]),
+    ("holdfast-raft-store", &["backup", "keys", "resolver", "sockets", "state", "tables", "tls", "types"]),
     ("holdfast-acme", &["resolver", "tls", "types"]),
     ("holdfast-joining", &["api", "tls", "types"]),
     ("holdfast-proxy", &["api", "link", "logging", "metrics", "settings", "tls", "types"]),
@@ -34,7 +35,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "holdfast-cli",
         &[
             "api", "backup", "client", "files", "guard", "joining", "logging", "resolver", "settings",
-            "tables", "tls",
+            "sockets", "tables", "tls",
         ],
     ),
     (
@@ -52,6 +53,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "raft-store",
             "resolver",
             "settings",
+            "sockets",
             "state",
             "tables",
             "tls",
@@ -65,7 +67,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-files", &["members", "resolver", "tls", "types"]),
     (
         "holdfast-drone",
-        &["agent", "api", "files", "guard", "link", "logging", "metrics", "network", "settings", "types"],
+        &[
+            "agent", "api", "files", "guard", "link", "logging", "metrics", "network", "settings", "sockets",
+            "types",
+        ],
     ),
     ("holdfast-model", &["agent", "api", "keys", "state", "tables", "types"]),
     (

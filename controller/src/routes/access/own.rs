@@ -20,7 +20,7 @@ pub fn routes() -> Vec<Route> {
 /// GET `/ctrl/access`: what the caller may do.
 async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
     let auth = match &app.settings.access {
-        Access::Open => "none",
+        Access::Open | Access::Owner => "none",
         Access::Forward(_) => "forward",
         Access::Tokens { .. } => "tokens",
     };

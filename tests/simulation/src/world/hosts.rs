@@ -234,6 +234,7 @@ impl World {
             disk_reserve_bytes: 0,
             state_memory: Default::default(),
             peer_tls: None,
+            owner_only: false,
         };
         let mut config = raft_config(&config).expect("the settings are in bounds");
         if !self.options.checks_identity {

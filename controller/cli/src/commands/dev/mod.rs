@@ -30,10 +30,14 @@ use holdfast_client::{Client, RequestOptions};
 use holdfast_settings::{duration_ms, number};
 use kill::KillCommand;
 use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use plan::{DIRECTORY_STORE, Plan};
+use std::fs::DirBuilder;
 use std::io::{Read, Seek, SeekFrom};
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use summary::Summary;
@@ -179,8 +183,13 @@ async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
     };
     let dir = DataDir::new(args.data_dir.as_deref())?;
     let plan = Plan::new(&args, &dir.path, dir.path.join(DIRECTORY_STORE).is_dir())?;
-    check_ports(&plan)?;
-    std::fs::create_dir_all(&plan.mount_base)
+    let _reserved = reserve_ports(&plan)?;
+    // Under root, a backend may run as another user, who must reach its mount.
+    let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
+    DirBuilder::new()
+        .recursive(true)
+        .mode(mode)
+        .create(&plan.mount_base)
         .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
     let mut signals =
         Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
@@ -324,14 +333,18 @@ async fn end(plan: &Plan, children: &mut [Running], signals: &mut Signals, out: 
     stop(controllers, CONTROLLER_STOP, signals.next()).await;
 }
 
-fn check_ports(plan: &Plan) -> Result<(), CliError> {
-    let of_controllers = plan.controllers.iter().flat_map(|c| [c.listen, c.peer_listen]);
-    for address in of_controllers.chain([plan.proxy.listen]) {
-        TcpListener::bind(address).map_err(|error| {
+/// Checks that all ports are free, and reserves those of the controllers. Otherwise another user could take the port of
+/// a controller that is down, and send commands to the drones.
+fn reserve_ports(plan: &Plan) -> Result<Vec<OwnedFd>, CliError> {
+    let reserve = |address: SocketAddr| {
+        holdfast_sockets::reserve(address).map_err(|error| {
             CliError::Failed(format!("{address} cannot be used: {error}; choose another --base-port"))
-        })?;
-    }
-    Ok(())
+        })
+    };
+    let reserved = plan.controllers.iter().flat_map(|c| [c.listen, c.peer_listen]).map(reserve);
+    let reserved = reserved.collect::<Result<_, _>>()?;
+    drop(reserve(plan.proxy.listen)?);
+    Ok(reserved)
 }
 
 /// The last lines of a process's log, with its label in front of each.

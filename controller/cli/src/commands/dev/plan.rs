@@ -90,8 +90,7 @@ impl Plan {
                 ("--advertise-url", url.clone()),
                 ("--default-cluster", cluster.clone()),
                 ("--default-key-domain", format!("keys.{cluster}")),
-                // Only this machine reaches it.
-                ("--auth", "none".to_owned()),
+                ("--auth", "owner".to_owned()),
             ];
             if !has_directory_store {
                 flags.push(("--files-dir", path(&format!("files-{id}"))));
@@ -104,8 +103,6 @@ impl Plan {
         let mount_base = dir.join("mounts");
         let store_url =
             if has_directory_store { file_url(&dir.join(DIRECTORY_STORE)) } else { CLUSTER_STORE.to_owned() };
-        // With --shared-user a drone starts without root too.
-        let sandbox = if args.isolate_backends { "--isolate-backends" } else { "--shared-user" };
         let mut drones = Vec::new();
         for (number, letter) in (1..=args.drones).zip('a'..='z') {
             let name = format!("dr-{letter}");
@@ -119,7 +116,10 @@ impl Plan {
                 ("--files-store", store_url.clone()),
                 ("--runtime", "process".to_owned()),
                 ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                (sandbox, "true".to_owned()),
+                // All backends are one person's, so they run as that person, who needs no privileges.
+                ("--backend-user", "root".to_owned()),
+                ("--isolate-backends", args.isolate_backends.to_string()),
+                ("--shared-user", (!args.isolate_backends).to_string()),
             ];
             let log = dir.join(format!("{directory}.log"));
             let process = Process { label: format!("drone {name}"), args: words(flags), log };
@@ -193,14 +193,15 @@ mod tests {
             first.process.args.join(" "),
             "--data-dir /d/controller-1 --listen 127.0.0.1:7101 --peer-listen 127.0.0.1:7201 \
              --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 \
-             --default-key-domain keys.localhost:7100 --auth none --files-dir /d/files-1"
+             --default-key-domain keys.localhost:7100 --auth owner --files-dir /d/files-1"
         );
         assert_eq!(plan.init().members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
              --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts \
-             --files-store cluster:// --runtime process --ip 127.0.0.1 --shared-user true"
+             --files-store cluster:// --runtime process --ip 127.0.0.1 --backend-user root \
+             --isolate-backends false --shared-user true"
         );
         assert_eq!(plan.drones[1].process.log, Path::new("/d/drone-2.log"));
         assert_eq!(
@@ -223,7 +224,7 @@ mod tests {
         let plan =
             Plan::new(&DevArgs { isolate_backends: true, ..args(7100) }, Path::new("/d"), false).unwrap();
         let flags = plan.drones[1].process.args.join(" ");
-        assert!(flags.ends_with("--ip 127.0.0.1 --isolate-backends true"), "{flags}");
+        assert!(flags.ends_with("--isolate-backends true --shared-user false"), "{flags}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads from `sock_diag(7)` how much a TCP connection has sent, which `/proc/net/tcp` does not show.
+//! Reads from `sock_diag(7)` which user owns one end of a TCP connection, and how much that end has sent.
 
 use nix::sched::{CloneFlags, setns};
 use socket2::{Socket, Type};
@@ -18,6 +18,12 @@ const RESPONSE_BYTES_MAX: usize = 4096;
 const ATTRIBUTE_HEAD_BYTES: usize = 4;
 /// Offset of `tcpi_bytes_acked` in `tcp_info`.
 const BYTES_ACKED_AT: usize = 120;
+/// Offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in a response.
+const STATE_AT: usize = 16 + 1;
+const UID_AT: usize = 16 + 64;
+const INODE_AT: usize = 16 + 68;
+/// `TCP_ESTABLISHED`, and the two states of an end that has finished writing.
+const CONNECTED_STATES: [u8; 3] = [1, 4, 5];
 
 /// A netlink socket in one network namespace.
 pub struct SocketDiag(Socket);
@@ -44,11 +50,27 @@ impl SocketDiag {
 
     /// The bytes that `peer` has acknowledged to `local`, if the connection exists and the kernel tells.
     pub fn bytes_acked(&self, local: SocketAddr, peer: SocketAddr) -> Option<u64> {
+        let response = self.look_up(local, peer)?;
+        Some(u64::from_ne_bytes(*tcp_info(&response)?.get(BYTES_ACKED_AT..)?.first_chunk()?))
+    }
+
+    /// The user who created the socket at `local`, if it is connected to `peer` and a process still has it open.
+    pub(crate) fn owner(&self, local: SocketAddr, peer: SocketAddr) -> Option<u32> {
+        let response = self.look_up(local, peer)?;
+        let u32_at = |at: usize| Some(u32::from_ne_bytes(*response.get(at..)?.first_chunk()?));
+        // Without such a connection the kernel describes a listener at `local`. A closed socket has no inode, and may
+        // be reported as root's.
+        let is_open = CONNECTED_STATES.contains(response.get(STATE_AT)?) && u32_at(INODE_AT)? != 0;
+        u32_at(UID_AT).filter(|_| is_open)
+    }
+
+    /// Returns `None` if the kernel responds with an error.
+    fn look_up(&self, local: SocketAddr, peer: SocketAddr) -> Option<Vec<u8>> {
         self.0.send(&request(local, peer)).ok()?;
-        let mut response = [0; RESPONSE_BYTES_MAX];
+        let mut response = vec![0; RESPONSE_BYTES_MAX];
         let length = (&self.0).read(&mut response).ok()?;
-        let info = tcp_info(&response[..length])?;
-        Some(u64::from_ne_bytes(*info.get(BYTES_ACKED_AT..)?.first_chunk()?))
+        response.truncate(length);
+        (*response.get(4..6)? == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(response)
     }
 }
 
@@ -77,12 +99,8 @@ fn request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     .concat()
 }
 
-/// `None` if the response is an error.
 fn tcp_info(response: &[u8]) -> Option<&[u8]> {
     let u16_at = |at: usize| Some(u16::from_ne_bytes(*response.get(at..)?.first_chunk()?));
-    if u16_at(4)? != SOCK_DIAG_BY_FAMILY {
-        return None;
-    }
     let mut at = RESPONSE_HEAD_BYTES;
     loop {
         let (length, kind) = (usize::from(u16_at(at)?), u16_at(at + 2)?);

@@ -1,0 +1,62 @@
+//! Reserves a port for the processes of one user, so that no other user can pose as a server while it is down.
+//!
+//! The kernel lets sockets share a port only if all have `SO_REUSEPORT` and the same owner. A reservation is such a socket
+//! that does not listen, so clients are refused while no server runs.
+
+use socket2::Socket;
+use std::io;
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::OwnedFd;
+use tokio::net::{TcpListener, TcpSocket};
+
+/// Connections that wait to be accepted.
+const BACKLOG: u32 = 1024;
+
+/// Reserves `address` until the result is dropped. Only [`bind`] can take it meanwhile.
+pub fn reserve(address: SocketAddr) -> io::Result<OwnedFd> {
+    // Listening once ends the kernel's shortcut that admits every socket with `SO_REUSEADDR`.
+    let socket = Socket::from(std::net::TcpListener::bind(address)?);
+    socket.set_reuse_address(false)?;
+    socket.set_reuse_port(true)?;
+    socket.shutdown(Shutdown::Read)?;
+    Ok(socket.into())
+}
+
+/// Takes an address that is free or [reserved](reserve) for this user, without listening on it.
+pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Otherwise the connections of an earlier process block the address.
+    socket.set_reuseaddr(true)?;
+    // `SO_REUSEPORT` is set only on the second attempt, so that two servers never share an unreserved port.
+    if socket.bind(address).is_err() {
+        socket.set_reuseport(true)?;
+        socket.bind(address)?;
+    }
+    Ok(socket)
+}
+
+/// Listens on an address as [`bind`] takes it.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    bind(address)?.listen(BACKLOG)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_is_shared_with_a_reservation_but_not_with_another_server() {
+        let first = listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = first.local_addr().unwrap();
+        assert_eq!(listen(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        drop(first);
+
+        let _reserved = reserve(address).unwrap();
+        for _ in 0..2 {
+            assert_eq!(std::net::TcpListener::bind(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+            assert!(std::net::TcpStream::connect(address).is_err());
+            let _server = listen(address).unwrap();
+            std::net::TcpStream::connect(address).unwrap();
+        }
+    }
+}
