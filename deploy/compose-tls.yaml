@@ -1,4 +1,4 @@
-# TLS for the cluster of compose.yaml. docs/operating/containers.md says how to use it.
+# TLS for the API of the cluster of compose.yaml. docs/operating/containers.md says how to use it.
 
 x-client: &client
   environment:
@@ -10,9 +10,7 @@ services:
     environment: &controller
       HOLDFAST_TLS_CERT: /certs/cert.pem
       HOLDFAST_TLS_KEY: /certs/key.pem
-      HOLDFAST_PEER_TLS_CERT: /certs/cert.pem
-      HOLDFAST_PEER_TLS_KEY: /certs/key.pem
-      HOLDFAST_PEER_CA: /certs/ca.pem
+      HOLDFAST_PLAIN_TEXT: "false"
       # By which controllers trust each other's API.
       HOLDFAST_CA: /certs/ca.pem
     volumes:

@@ -71,9 +71,9 @@ leader() { holdfast cluster status --json 2>/dev/null | json_field leader; }
 
 cluster_ready() {
     local status ended
-    # The service that forms the cluster ends, with 0.
+    # The services that write the secrets and form the cluster end, with 0.
     ended=$(docker ps -a --filter "label=com.docker.compose.project=$project" --filter status=exited \
-        --format '{{.Label "com.docker.compose.service"}} {{.Status}}' | grep -v '^init Exited (0)' || true)
+        --format '{{.Label "com.docker.compose.service"}} {{.Status}}' | grep -vE '^(init|secrets) Exited \(0\)' || true)
     [ -z "$ended" ] || fail "ended by themselves: $ended"
     status=$(holdfast cluster status --json 2>/dev/null) || return 1
     [ -n "$(json_field leader <<<"$status")" ] && [ "$(json_count ready true < <(holdfast drones list --json 2>/dev/null))" -eq "$DRONES" ]
@@ -164,7 +164,8 @@ work=$(mktemp -d "${TMPDIR:-/tmp}/holdfast-compose.XXXXXXXX")
 : >"$work/compose.log"
 export HOLDFAST_IMAGE=holdfast:$project HOLDFAST_LEASE=$LEASE
 HOLDFAST_NET_PREFIX=$(free_prefix)
-export HOLDFAST_NET_PREFIX
+HOLDFAST_TOKEN=$(openssl rand -hex 32)
+export HOLDFAST_NET_PREFIX HOLDFAST_TOKEN
 trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
@@ -176,6 +177,7 @@ done
 
 say "1. Image and containers ($project, $HOLDFAST_NET_PREFIX.0/24)"
 deploy/image.sh "$HOLDFAST_IMAGE" "$BIN" >"$work/image.log" 2>&1 || fail "no image: $(cat "$work/image.log")"
+(unset HOLDFAST_TOKEN && ! compose up -d) || fail "compose starts without a token"
 compose up -d || fail "compose up failed"
 wait_until "$READY_TIMEOUT_S" cluster_ready || fail "the cluster is not ready after $READY_TIMEOUT_S s"
 ok "$CONTROLLERS controllers and $DRONES drones are ready"
@@ -184,6 +186,10 @@ formed=$(cluster_id)
 compose up -d || fail "compose up failed when everything was up"
 init_done
 check "a second 'up' changed nothing" "$(cluster_id)" "$formed"
+check "a request without a token is refused" \
+    "$(curl -s -o /dev/null -w '%{http_code}' "http://$HOLDFAST_NET_PREFIX.11:7101/ctrl/keys")" 401
+check "the backends' user cannot read the drones' tokens" \
+    "$(docker exec -u 65533 "$(container dr-a)" cat /tokens/dr-a 2>&1 | grep -c 'Permission denied')" 1
 
 say "2. Connect to $KEYS keys"
 declare -a backends tokens pages
@@ -233,7 +239,7 @@ since=$SECONDS
 same_holders "controller $cut cut off"
 wait_until "$READY_TIMEOUT_S" other_leader "$cut" || fail "no other leader after $READY_TIMEOUT_S s"
 ok "controller $(leader) leads, no longer $cut"
-if isolated=$(docker exec "$cut_container" /bin/busybox timeout "$ISOLATED_TIMEOUT_S" /usr/local/bin/holdfast \
+if isolated=$(docker exec -e HOLDFAST_TOKEN "$cut_container" /bin/busybox timeout "$ISOLATED_TIMEOUT_S" /usr/local/bin/holdfast \
     --controller http://127.0.0.1:7101 connect --key isolated --json -- /bin/sh -c "$BACKEND" 2>&1); then
     fail "controller $cut, cut off, acknowledged an acquisition: $isolated"
 fi

@@ -9,7 +9,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 unset "${!HOLDFAST_@}"
 
 readonly WAIT_S=120
-[ ! -e deploy/certs ] || fail "deploy/certs exists, and this test would delete it"
+for made in deploy/certs deploy/admin-token; do
+    [ ! -e "$made" ] || fail "$made exists, and this test would delete it"
+done
 ! curl -s http://127.0.0.1:7101/pub/health || fail "a cluster runs on the ports of holdfast dev"
 command -v docker-compose >/dev/null || docker-compose() { docker compose "$@"; }
 
@@ -19,10 +21,11 @@ cleanup() {
     [ $? -eq 0 ] || cat "$work/said" >&3
     jobs -p | xargs -r kill || true
     wait
+    export HOLDFAST_TOKEN=unused
     docker-compose -f deploy/compose.yaml --profile monitoring down --volumes --timeout 2 &>/dev/null
     docker ps -aq --filter ancestor=holdfast-hello | xargs -r docker rm -f >/dev/null
     docker image rm -f holdfast-hello "$PROMETHEUS_IMAGE" &>/dev/null
-    rm -rf "$work" deploy/certs target/dr-docker target/demo.toml target/diary.tar
+    rm -rf "$work" deploy/certs deploy/admin-token target/dr-docker target/demo.toml target/diary.tar
 }
 exec 3>&2
 trap cleanup EXIT
