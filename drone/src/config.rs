@@ -111,13 +111,15 @@ pub struct Config {
         value_parser = duration_ms("files-overdue-after", FILES_OVERDUE_MS)
     )]
     pub files_overdue_after_ms: u64,
-    /// Run every backend as this user of this machine, by name or number; a request cannot choose another
+    /// Run every backend as this user of this machine, by name or number; a request cannot choose another. A
+    /// root drone's default is holdfast-backend, or else nobody. With root, backends run as the drone's user,
+    /// unless their request or image names another
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
     /// Give each backend its own network, /tmp, terminals and IPC. It then reaches only DNS, the internet and
-    /// the proxies, and only proxies reach it
+    /// the proxies, and only proxies reach it. On unless set to false
     #[arg(long, value_name = "BOOL")]
-    pub isolate_backends: bool,
+    pub isolate_backends: Option<bool>,
     /// With --isolate-backends: addresses or networks that reach backends' ports without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = inbound_network)]
     pub allow_inbound: Vec<IpNet>,
@@ -140,7 +142,8 @@ pub struct Config {
     /// With --runtime docker: remove this drone's exited containers, and all images that no container uses, after this time
     #[arg(long = "prune-after", value_name = "DURATION", value_parser = duration_ms("prune-after", PRUNE_AFTER_MS))]
     pub prune_after_ms: Option<u64>,
-    /// Start even if backends can access the drone's files and guards, which is the case without root
+    /// With --isolate-backends=false: start even if backends can access the drone's files and guards, which is
+    /// the case without root
     #[arg(long, value_name = "BOOL")]
     pub shared_user: bool,
     /// Refuse to run commands in backends for `holdfast keys exec`
@@ -195,6 +198,11 @@ impl Config {
                 "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             ))),
         }
+    }
+
+    /// Whether new backends are isolated.
+    pub fn isolates_backends(&self) -> bool {
+        self.isolate_backends.unwrap_or(true)
     }
 }
 

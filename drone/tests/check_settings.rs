@@ -24,7 +24,7 @@ struct Unit {
 
 fn program(env: &[(&'static str, String)]) -> Command {
     let mut command = Command::new(DRONE);
-    command.env_clear().env("PATH", "/usr/bin:/bin").envs(env.iter().cloned());
+    command.env_clear().env("PATH", "/usr/bin:/bin").envs(UNISOLATED).envs(env.iter().cloned());
     command
 }
 
@@ -45,7 +45,6 @@ impl Unit {
             ("HOLDFAST_NAME", "dr-test".to_owned()),
             ("HOLDFAST_CLUSTER", "c:1".to_owned()),
             ("HOLDFAST_CONTROLLER", fake.url.clone()),
-            ("HOLDFAST_SHARED_USER", "true".to_owned()),
             ("HOLDFAST_METRICS_LISTEN", format!("127.0.0.1:{}", free_port())),
             ("HOLDFAST_DRONE_CONFIG", dir.path().join("drone.toml").display().to_string()),
         ];

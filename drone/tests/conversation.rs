@@ -505,7 +505,7 @@ fn wrong_use_exits_with_2_and_names_the_flag() {
             Some(at) => flags[at + 1] = extra[1],
             None => flags.extend(extra),
         }
-        let output = command.args(&flags).output().unwrap();
+        let output = command.envs(UNISOLATED).args(&flags).output().unwrap();
         let message = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{message}");
         assert!(message.contains(flag.trim_start_matches("--")), "{flag} in {message}");

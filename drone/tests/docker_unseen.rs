@@ -153,6 +153,7 @@ async fn nor_is_one_whose_guard_is_killed() {
 fn refused(ground: &Ground, surroundings: &str) -> (Option<i32>, String) {
     let data_dir = ground.dir.path().join("data");
     let output = Command::new("sh")
+        .envs(UNISOLATED)
         .args(["-c", surroundings, "sh", DRONE])
         .args([
             "--name",

@@ -24,7 +24,7 @@ async fn a_drone_that_waits_for_a_name_server_exits_at_once() {
         .arg(&resolv_conf)
         .arg(drone.get_program())
         .args(drone.get_args())
-        .env("HOLDFAST_SHARED_USER", "true");
+        .envs(UNISOLATED);
     let mut drone = Drone { process: command.spawn().unwrap(), data_dir };
     soon("it asks for the controller's address", name_server.recv_from(&mut [0; 512])).await.unwrap();
     drone.signal(Signal::SIGHUP);

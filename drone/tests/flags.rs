@@ -12,7 +12,8 @@ async fn a_drone_without_a_name_keeps_the_one_drawn_for_its_directory() {
     for dir in [&one, &other, &one] {
         let mut fake = Fake::start(short_lease()).await;
         let process = Command::new(DRONE)
-            .args(["--cluster=c:1", "--shared-user", "--labels=zone=a", "--max-backends=2"])
+            .envs(UNISOLATED)
+            .args(["--cluster=c:1", "--labels=zone=a", "--max-backends=2"])
             .args(["--controller", &fake.url, "--data-dir"])
             .arg(dir.path())
             .spawn();

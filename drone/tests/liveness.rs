@@ -152,7 +152,7 @@ async fn children_that_are_no_guards_do_not_stay_zombies() {
     let program = Drone::command(&fake.url, dir.path());
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", "for n in 1 2 3; do sleep 60 & done; exec \"$@\"", "sh"]);
-    shell.arg(program.get_program()).args(program.get_args()).env("HOLDFAST_SHARED_USER", "true");
+    shell.arg(program.get_program()).args(program.get_args()).envs(UNISOLATED);
     let drone = Drone { process: shell.spawn().unwrap(), data_dir: dir.path().to_owned() };
     let _conn = fake.conn().await;
     let children = drone.guards();

@@ -245,6 +245,59 @@ async fn a_reload_turns_isolation_on_and_off_for_new_backends_only() {
     exit(drone, conn, Signal::SIGTERM).await;
 }
 
+/// Starts a drone whose settings name neither isolation nor a user.
+async fn start_with_defaults(fake: &mut Fake, data_dir: &Path) -> (Drone, Conn) {
+    let process = Command::new(DRONE).args(Drone::command(&fake.url, data_dir).get_args()).spawn().unwrap();
+    (Drone { process, data_dir: data_dir.to_owned() }, fake.conn().await)
+}
+
+#[tokio::test]
+async fn by_default_a_backend_is_isolated_and_not_root_also_after_a_reload() {
+    if !is_in_own_namespace() {
+        return;
+    }
+    let mut fake = controller().await;
+    let dir = tempfile::tempdir().unwrap();
+    let (_service, service) = service();
+    for (backend, signal) in [("ba-own-default", Signal::SIGHUP), ("ba-own-default-next", Signal::SIGTERM)] {
+        let (drone, mut conn) = start_with_defaults(&mut fake, dir.path()).await;
+        let mut client = Client::to(ready(&mut conn, backend, json!({})).await).await;
+        assert!(!client.reaches(service).await);
+        assert_eq!(client.eval("os.getuid() == 0").await, "False");
+        let (code, says) = outcome(&mut check_settings(&fake, dir.path()));
+        assert_eq!(code, Some(0), "{says}");
+        exit(drone, conn, signal).await;
+    }
+}
+
+#[tokio::test]
+async fn a_drone_of_0_7_keeps_its_defaults_and_refuses_reloads_until_its_operator_has_chosen() {
+    if !is_in_own_namespace() {
+        return;
+    }
+    let mut fake = controller().await;
+    let dir = tempfile::tempdir().unwrap();
+    let (_service, service) = service();
+    let note = json!({"pid": 1, "name": "dr-test", "cluster": "c.example:1", "runs_containers": false});
+    std::fs::write(dir.path().join("settings"), note.to_string()).unwrap();
+    // The drone of the second round reads the note of the first.
+    for (backend, signal) in [("ba-own-old", Signal::SIGHUP), ("ba-own-old-next", Signal::SIGTERM)] {
+        let (code, says) = outcome(&mut check_settings(&fake, dir.path()));
+        assert_eq!(code, Some(2), "{says}");
+        for step in ["HOLDFAST_ISOLATE_BACKENDS=false", "HOLDFAST_BACKEND_USER=root"] {
+            assert!(says.contains(step), "{says}");
+        }
+        let (code, says) = outcome(check_settings(&fake, dir.path()).envs(UNISOLATED));
+        assert_eq!(code, Some(0), "{says}");
+
+        let (drone, mut conn) = start_with_defaults(&mut fake, dir.path()).await;
+        let mut client = Client::to(ready(&mut conn, backend, json!({})).await).await;
+        assert!(client.reaches(service).await);
+        assert_eq!(client.eval("os.getuid()").await, "0");
+        exit(drone, conn, signal).await;
+    }
+}
+
 fn check_settings(fake: &Fake, data_dir: &Path) -> Command {
     let mut command = Command::new(DRONE);
     command.arg("--check-settings").args(Drone::command(&fake.url, data_dir).get_args());
@@ -256,11 +309,11 @@ fn outcome(command: &mut Command) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// As under a systemd unit that lacks `CAP_NET_ADMIN`.
+/// With the default settings, as under a systemd unit that lacks `CAP_NET_ADMIN`.
 fn without_net_admin(command: &Command) -> Command {
     let mut limited = Command::new("setpriv");
     limited.args(["--bounding-set=-net_admin", "--inh-caps=-net_admin"]);
-    limited.arg(command.get_program()).args(command.get_args()).arg(ON);
+    limited.arg(command.get_program()).args(command.get_args());
     limited
 }
 
@@ -274,10 +327,9 @@ async fn a_drone_that_cannot_isolate_says_why_and_starts_only_to_keep_running_ba
     for command in [Drone::command(&fake.url, dir.path()), check_settings(&fake, dir.path())] {
         let (code, says) = outcome(&mut without_net_admin(&command));
         assert_eq!(code, Some(2), "{says}");
-        assert!(
-            says.contains("--isolate-backends does not work") && says.contains("CAP_NET_ADMIN"),
-            "{says}"
-        );
+        for part in ["--isolate-backends does not work", "CAP_NET_ADMIN", OFF] {
+            assert!(says.contains(part), "{says}");
+        }
     }
     let (drone, mut conn) = start(&mut fake, dir.path(), OFF).await;
     let mut earlier = Client::to(ready(&mut conn, "ba-own-earlier", json!({})).await).await;

@@ -286,7 +286,7 @@ async fn a_drone_on_a_copy_leaves_the_containers_of_the_original_alone() {
     sh(ground.dir.path(), "cp -a data copy");
     let mut command = Command::new(DRONE);
     command.args(["--name", "dr-test", "--cluster", &ground.cluster, "--controller", &fake.url]);
-    command.args(["--runtime", "docker", "--data-dir"]).arg(ground.dir.path().join("copy"));
+    command.envs(UNISOLATED).args(["--runtime", "docker", "--data-dir"]).arg(ground.dir.path().join("copy"));
     lets_expire(&mut fake, command, "a copy that is used at the same time").await;
     assert_eq!(alive(backend), 1);
 }

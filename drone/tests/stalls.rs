@@ -213,6 +213,7 @@ async fn a_backend_that_gets_no_pid_namespace_is_not_started() {
         .args(["-Urpf", "--mount-proc", "--kill-child"])
         .arg(plain.get_program())
         .args(plain.get_args())
+        .envs(UNISOLATED)
         .spawn()
         .unwrap();
     let drone = Drone { process, data_dir: dir.path().to_owned() };

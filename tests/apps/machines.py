@@ -60,7 +60,8 @@ class Cluster:
             ip link set lo up
             ip address add {address}/24 dev eth0
             holdfast-drone --name {name} --controller {self.api.url} --cluster {CLUSTER} --ip {address} \
-                --data-dir "$PWD/{name}" --mount-base "$PWD/mounts" --files-store "file://$PWD/store" --shared-user""")
+                --data-dir "$PWD/{name}" --mount-base "$PWD/mounts" --files-store "file://$PWD/store" \
+                --shared-user --isolate-backends=false --backend-user root""")
         token = self.create_token(name, role="drone", drone=name)
         command = f"unshare --net --pid --mount-proc --kill-child sh -e {name}.sh"
         machine = self.machine.start(name, *command.split(), HOLDFAST_TOKEN=token)

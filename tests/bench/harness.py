@@ -332,8 +332,11 @@ class Drone:
         flags = f"""--name {name} --labels name={name} --controller {cluster.urls} --cluster {cluster.name}
             --metrics-listen 127.0.0.1:{self.http.port}""".split()
         flags += ["--files-store", f"s3://{BUCKET}/{prefix}"] if prefix else []
-        flags += [] if os.geteuid() == 0 else ["--shared-user"]
-        self.process = machine.start(name, cluster.programs / "holdfast-drone", "--data-dir", self.directory, *flags)
+        # Unless a benchmark's variables say otherwise, the drone leaves this machine's network alone.
+        user = {"HOLDFAST_BACKEND_USER": "root"} if os.geteuid() == 0 else {"HOLDFAST_SHARED_USER": "true"}
+        variables = {"HOLDFAST_ISOLATE_BACKENDS": "false"} | user | machine.variables
+        program = cluster.programs / "holdfast-drone"
+        self.process = machine.start(name, program, "--data-dir", self.directory, *flags, **variables)
 
         def is_ready() -> bool:
             return any(it["name"] == name and it["ready"] for it in api.get("/ctrl/drones")["drones"])
@@ -444,6 +447,8 @@ class Controller:
         self.command += f"--listen {api.host}:{api.port} --peer-listen {self.peer} --default-cluster {cluster.name}".split()
         self.command += ["--files-dir", replica] if replica else []
         self.command += ["--bootstrap-token-file", "token"] if api.access else []
+        # Earlier releases refuse the flag, and ignore the variable.
+        self.variables = {} if has_tls else {"HOLDFAST_PLAIN_TEXT": "true"}
         if has_tls:
             self.command += ["--peer-ca", "certs/ca.pem"]
             for flag in ("--tls", "--peer-tls"):
@@ -451,7 +456,7 @@ class Controller:
         self.start()
 
     def start(self) -> None:
-        self.process = self.machine.start(self.name, *self.command)
+        self.process = self.machine.start(self.name, *self.command, **self.variables)
 
     def export(self, key: str, save: str) -> list[str | Path]:
         """The command that reads a save from this controller's replica alone."""

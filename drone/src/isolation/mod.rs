@@ -119,7 +119,7 @@ impl Isolation {
     ) -> Result<Option<Self>, CannotIsolate> {
         let settings = network_config(config, data_id);
         let survivors = Survivors::find(dirs.clone());
-        if !config.isolate_backends {
+        if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
         // Running backends would end if this drone refused to start, or kept them waiting.

@@ -7,9 +7,12 @@ use sha2::{Digest, Sha256};
 use std::io;
 use std::net::Ipv4Addr;
 
-/// Why a drone with the flag does not start.
+/// Why a drone that is to isolate backends does not start.
 #[derive(Debug, thiserror::Error)]
-#[error("--isolate-backends does not work on this machine: {0}")]
+#[error(
+    "--isolate-backends does not work on this machine: {0}. Repair that, or accept with --isolate-backends=false \
+     that backends reach each other and the private network"
+)]
 pub struct CannotIsolate(#[from] pub io::Error);
 
 /// The network's id follows from `data_id`, so it stays the same for as long as backends can be adopted.

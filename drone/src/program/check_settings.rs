@@ -10,6 +10,7 @@ use crate::disk::small_files;
 use crate::files::{FilesSettings, StoreVariables};
 use crate::isolation::{check_isolation, network_config};
 use crate::program::check::probe_isolation;
+use crate::program::defaults;
 use crate::program::last_settings::{LastSettings, command_line};
 use crate::program::run::{
     EXIT_USAGE, MOUNT_BASE_WAIT, check_container_kills, drone_name, examine_mount_base, find_backend_user,
@@ -49,7 +50,7 @@ pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> 
     };
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
-            let problems = runtime.block_on(problems(&config, store_variables, pid));
+            let problems = runtime.block_on(problems(config, store_variables, pid));
             // A thread that waits for a name server is not waited for.
             runtime.shutdown_background();
             problems
@@ -66,10 +67,12 @@ pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> 
     ExitCode::from(EXIT_USAGE)
 }
 
-async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<i32>) -> Vec<String> {
-    let mut problems = Vec::new();
+async fn problems(mut config: Config, store_variables: StoreVariables, pid: Option<i32>) -> Vec<String> {
     let data_dir = config.data_dir.canonicalize().unwrap_or_else(|_| config.data_dir.clone());
     let last = LastSettings::find(&data_dir, pid);
+    let mut problems =
+        Vec::from_iter(defaults::apply(&mut config, last.as_ref()).into_iter().map(str::to_owned));
+    let config = &config;
     let backends = journals(&data_dir);
     let data_id = data_id::boot_id().and_then(|boot_id| data_id::kept(&data_dir, &Machine::read(&boot_id)));
     let data_id = data_id.unwrap_or_else(|e| {
@@ -180,7 +183,7 @@ async fn check_runtime(config: &Config, data_dir: &Path) -> Result<(), String> {
 }
 
 async fn check_isolate_backends(config: &Config, data_id: &str) -> Result<(), String> {
-    if !config.isolate_backends {
+    if !config.isolates_backends() {
         return Ok(());
     }
     check_isolation(&network_config(config, data_id)).map_err(|refusal| refusal.to_string())?;

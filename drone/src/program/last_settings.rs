@@ -31,6 +31,9 @@ pub struct LastSettings {
     pub files_store: Option<String>,
     pub mount_base: Option<PathBuf>,
     pub metrics_listen: Option<SocketAddr>,
+    /// False while the drone has the [defaults](super::defaults) of 0.7, or if that is unknown.
+    #[serde(default)]
+    pub has_safe_defaults: bool,
     #[serde(skip)]
     pub data_dir: PathBuf,
 }
@@ -46,13 +49,14 @@ impl LastSettings {
             files_store: config.files_store.as_deref().map(|url| url.trim_end_matches('/').to_owned()),
             mount_base: config.mount_base.clone(),
             metrics_listen: config.metrics_listen,
+            has_safe_defaults: false,
             data_dir: config.data_dir.clone(),
         }
     }
 
-    /// Writes the note. It is not synced, since no backend outlives the machine's boot.
+    /// Writes the note durably, because the next drone's defaults depend on it.
     pub fn note(&self) -> io::Result<()> {
-        std::fs::write(self.data_dir.join(FILE), serde_json::to_vec(self)?)
+        small_files::replace(&self.data_dir, FILE, &serde_json::to_vec(self)?)
     }
 
     /// The settings of the drone with this `pid`, or without one, of the last drone on `data_dir`.

@@ -2,5 +2,6 @@
 
 pub mod check;
 pub mod check_settings;
+mod defaults;
 mod last_settings;
 pub mod run;

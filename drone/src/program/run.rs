@@ -8,6 +8,7 @@ use crate::disk::earlier_guards::EarlierGuards;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::files::{FilesSettings, StoreVariables, WithFiles, start_keeper};
 use crate::isolation::{CannotIsolate, Isolation};
+use crate::program::defaults;
 use crate::program::last_settings::LastSettings;
 use crate::random_id::random_id;
 use crate::reporting::condition::Checks;
@@ -81,13 +82,17 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     }
     let data_dir = DataDir::open(&config.data_dir).map_err(|e| e.to_string())?;
     let data_dir = data_dir.with_output_bytes_max(config.output_bytes_max);
+    let open_choices = defaults::apply(&mut config, LastSettings::find(data_dir.path(), None).as_ref());
+    for choice in &open_choices {
+        warn!("{choice}");
+    }
     // Whether it is to be hidden from backends, and whether that is possible.
     let (hides_data_dir, can_hide) = match config.runtime {
         // A container sees nothing of it.
         RuntimeKind::Docker => (false, false),
         RuntimeKind::Process => match probe(data_dir.path(), data_dir.backends().path()) {
             Ok(()) => (true, true),
-            Err(e) if config.shared_user && !config.isolate_backends => {
+            Err(e) if config.shared_user && !config.isolates_backends() => {
                 warn!(
                     "--shared-user, since backends cannot have mounts of their own ({e}): {SHARED_USER_LOSS}"
                 );
@@ -100,7 +105,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
                 );
                 (true, false)
             }
-            Err(e) if config.isolate_backends => {
+            Err(e) if config.isolates_backends() => {
                 let cause = format!("it needs root with CAP_SYS_ADMIN and CAP_NET_ADMIN ({e})");
                 return Err(CannotIsolate(io::Error::other(cause)).to_string());
             }
@@ -112,8 +117,8 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
     config.ip_is_local |= !own_ip(config.ip).is_unspecified();
-    config.isolate_containers &= !config.isolate_backends;
-    if !config.ip_is_local && !config.isolate_backends {
+    config.isolate_containers &= !config.isolates_backends();
+    if !config.ip_is_local && !config.isolates_backends() {
         warn!(
             "--ip {} is not an address of this machine: assuming NAT, backends listen on all addresses, so restrict ports \
              20000-29999 with a firewall",
@@ -134,7 +139,8 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         }
     };
     let files = FilesSettings::read(&config, &members, variables, data_dir.path())?;
-    let settings = LastSettings::of(&config);
+    let mut settings = LastSettings::of(&config);
+    settings.has_safe_defaults = open_choices.is_empty();
     let is_adopting = || data_dir.backends().has_unfinished().unwrap_or(true);
     let wait =
         if config.mount_base.is_some() && is_adopting() { MOUNT_BASE_WAIT_ADOPTING } else { MOUNT_BASE_WAIT };
@@ -240,7 +246,7 @@ pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String>
     let changes_user = user.is_some() && config.runtime == RuntimeKind::Process;
     if changes_user && !processes::may_change_user().unwrap_or(false) {
         return Err("--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, \
-                    CAP_SETGID and CAP_CHOWN, or omit the flag"
+                    CAP_SETGID and CAP_CHOWN, or let backends run as the drone's user with --backend-user root"
             .to_owned());
     }
     Ok(user)
@@ -261,8 +267,8 @@ fn take_precedence(config: &Config) {
     if config.runtime == RuntimeKind::Process {
         let problems = prepare_groups(&ResourceLimits {
             group: format!("holdfast-probe-{}", random_id()),
-            may_be_sibling: config.sibling_cgroups || config.isolate_backends,
-            processes_default: config.isolate_backends.then_some(ISOLATED_PROCESSES_DEFAULT),
+            may_be_sibling: config.sibling_cgroups || config.isolates_backends(),
+            processes_default: config.isolates_backends().then_some(ISOLATED_PROCESSES_DEFAULT),
             ..ResourceLimits::default()
         });
         if !problems.is_empty() {
@@ -331,7 +337,8 @@ async fn run_on(
     let exiting = CancellationToken::new();
     let _cancelled_on_return = exiting.clone().drop_guard();
     let isolation = Isolation::start(&config, &data_id, data_dir.backends(), exiting).await?;
-    let for_new_backends = if config.isolate_backends { isolation.clone() } else { None };
+    let isolates_backends = config.isolates_backends();
+    let for_new_backends = if isolates_backends { isolation.clone() } else { None };
     let test_port = test_port::start(config.ip, for_new_backends.clone());
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let mut labels: Labels = config.labels.into_iter().collect();
@@ -358,7 +365,7 @@ async fn run_on(
     let backends: Arc<dyn Runtime> = match docker {
         None => {
             let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
-            backends.sibling_cgroups = config.sibling_cgroups || config.isolate_backends;
+            backends.sibling_cgroups = config.sibling_cgroups || isolates_backends;
             backends.isolation = for_new_backends;
             backends.mount_base.clone_from(&config.mount_base);
             backends.backend_user = config.backend_user;
@@ -388,7 +395,7 @@ async fn run_on(
         memory_bytes: config.max_memory.or_else(|| memory.bytes()),
         limits_memory: config.max_memory.is_some(),
         ip: Some(config.ip),
-        isolates_backends: config.isolate_backends,
+        isolates_backends,
         mounts_code: files.is_some(),
         public_addresses: public_addresses(),
         ..DroneCondition::default()

@@ -36,6 +36,12 @@ pub const TOKEN: u64 = 42;
 /// How late a kill may be seen on a loaded machine, in milliseconds.
 pub const LATE_MS: i64 = 1_500;
 pub const DRONE: &str = env!("CARGO_BIN_EXE_holdfast-drone");
+/// The variables of a drone that leaves this machine's network alone, runs backends as the test's user, and starts without root.
+pub const UNISOLATED: [(&str, &str); 3] = [
+    ("HOLDFAST_ISOLATE_BACKENDS", "false"),
+    ("HOLDFAST_BACKEND_USER", "root"),
+    ("HOLDFAST_SHARED_USER", "true"),
+];
 /// User and group id of `nobody`.
 pub const UNPRIVILEGED: u32 = 65_534;
 
@@ -577,8 +583,7 @@ impl Drone {
             .arg("--data-dir")
             .arg(data_dir)
             .env("RUST_LOG", "holdfast_drone=debug,info")
-            // For tests that run it, or are run, without root.
-            .env("HOLDFAST_SHARED_USER", "true")
+            .envs(UNISOLATED)
             .env("HOLDFAST_SIBLING_CGROUPS", "true")
             .stdin(Stdio::null());
         command

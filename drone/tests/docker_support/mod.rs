@@ -202,6 +202,7 @@ impl Ground {
         let data_dir = self.dir.path().join("data");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let process = Command::new(DRONE)
+            .envs(UNISOLATED)
             .args(["--name", "dr-test", "--cluster", &self.cluster, "--controller", &fake.url])
             .args(["--runtime", "docker"])
             .args(flags)

@@ -8,7 +8,7 @@ use holdfast_test_support::wait_until_stopped;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, User};
+use nix::unistd::{Pid, Uid, User};
 use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -141,15 +141,19 @@ impl Process {
         Self::ours("holdfast-controller", label, dir, controller_flags(&dir.join(label), url, peer))
     }
 
-    /// A drone with its data and log below `dir`.
+    /// A drone with its data and log below `dir`. It leaves the network and the firewall alone, and runs
+    /// backends as the test's user.
     pub(crate) fn drone(name: &str, dir: &Path, controllers: &[String], cluster: &str, ip: &str) -> Self {
-        let flags = vec![
+        let mut flags = vec![
             flag("--name", name),
             flag("--controller", controllers.join(",")),
             flag("--cluster", cluster),
             flag("--data-dir", dir.join(name).display()),
             flag("--ip", ip),
+            flag("--isolate-backends", false),
         ];
+        // Without root, a drone of 0.7 refuses this flag.
+        flags.extend(Uid::effective().is_root().then(|| flag("--backend-user", "root")));
         Self::ours("holdfast-drone", name, dir, flags)
     }
 

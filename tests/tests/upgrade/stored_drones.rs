@@ -35,7 +35,8 @@ async fn assert_drone_continues(machine: &mut StoredMachine, commit: &str, drone
     );
     let drone = format!(
         "exec holdfast-drone --data-dir /var/lib/holdfast/drone --controller http://127.0.0.1:7101 \
-         --name dr-a --cluster localhost:9090 --backend-user holdfast-backend {drone_flags}"
+         --name dr-a --cluster localhost:9090 --backend-user holdfast-backend --isolate-backends=false \
+         {drone_flags}"
     );
     machine.start("drone", &drone);
 

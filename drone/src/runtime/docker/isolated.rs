@@ -22,7 +22,10 @@ pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
     if engine.is_docker().await {
         return Ok(());
     }
-    Err(io::Error::other("--isolate-backends needs Docker, but --docker-socket leads to another engine"))
+    Err(io::Error::other(
+        "--isolate-backends needs Docker, but --docker-socket leads to another engine: use Docker, or \
+         --isolate-backends=false",
+    ))
 }
 
 /// Writes [`RESOLV_CONF`] into the backend's directory, and returns its path.

@@ -141,15 +141,16 @@ pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
 }
 
 /// Makes a flag with `value_name = "BOOL"` a switch: off by default, on if given alone, and with an optional value, so that the
-/// command line can turn off what the file turns on.
+/// command line can turn off what the file turns on. An `Option<bool>` gets no default.
 fn as_switch(arg: Arg) -> Arg {
     if !matches!(arg.get_value_names(), Some([name]) if name.as_str() == "BOOL") {
         return arg;
     }
+    let default = matches!(arg.get_action(), ArgAction::SetTrue).then_some("false");
     arg.action(ArgAction::Set)
         .num_args(0..=1)
         .default_missing_value("true")
-        .default_value("false")
+        .default_value(default)
         .hide_possible_values(true)
         .value_parser(BoolishValueParser::new())
 }
