@@ -61,7 +61,7 @@ class Workspace:
         self.file = machine.directory / "data"
         self.file.write_bytes(self.data)
         place = ("--dir", machine.directory / "one", "--name", "one", "--address", ADDRESS)
-        made = json.loads(machine.run(self.cli, "init", "--domain", "example.test", "--json", *place))
+        made = json.loads(machine.run(self.cli, "init", "--domain", "example.test", "--json", "--isolate-backends=false", *place))
         for unit in made["start"]:
             if re.search("controller|drone|proxy", unit["unit"]):
                 machine.start(unit["unit"], "sh", "-c", unit["command"])

@@ -41,7 +41,8 @@ class Cluster:
         self.client.check_hostname = False
         self.client.verify_mode = ssl.CERT_NONE
         init = f"init --json --domain example.test --name one --address {address} --proxy-listen {address}:443"
-        made = json.loads(machine.run(programs / "holdfast", *init.split(), "--dir", machine.directory / "one"))
+        more = ("--isolate-backends=false", "--dir", machine.directory / "one")
+        made = json.loads(machine.run(programs / "holdfast", *init.split(), *more))
         self.commands: dict[str, str] = {unit["unit"]: unit["command"] for unit in made["start"]}
         self.start("controller")
         self.proxy = self.start("proxy")

@@ -63,6 +63,13 @@ quietly cli hosts add shop.example.net --key shop --template app --public
 
 step "The upgrade"
 quietly on 1 'dpkg -i /mnt/shared/new.deb'
+processes() { on 1 'systemctl show --value --property MainPID holdfast-{controller@1,drone,proxy,renew}'; }
+before=$(processes)
+show 1 'holdfast upgrade' && fail "a cluster without isolation is upgraded before its operator has chosen"
+said 'holdfast machines isolate-backends --off'
+on 1 'systemctl reload holdfast-drone' 2>/dev/null && fail "its drone is reloaded"
+check "the released programs keep running" "$(processes)" "$before"
+quietly cli machines isolate-backends --off
 under_visits cli upgrade
 check "no visit was refused" "$(grep -c "^000 $CURL_REFUSED " "$work/visits")" 0
 

@@ -17,7 +17,8 @@ fn assert_cannot_isolate(machine: &Machine, words: &str) {
         setup = limited;
     }
     let refusal = run(&mut setup).unwrap_err();
-    assert!(refusal.contains("cannot run with --isolate-backends: "), "{refusal}");
+    assert!(refusal.contains("cannot isolate backends: "), "{refusal}");
+    assert!(refusal.contains("--isolate-backends=false"), "{refusal}");
     assert!(machine.contents().is_empty(), "files have changed: {refusal}");
 }
 
@@ -31,11 +32,10 @@ async fn isolation_reaches_a_machine_after_its_upgrade_and_keeps_out_one_that_ca
     one.wait_for_voters(1).await;
     let join = format!("join {token} --roles drone");
     let mut two = site.machine("two", 2);
-    let joined = two.setup(&join).output().unwrap();
-    let warning = String::from_utf8_lossy(&joined.stderr);
-    assert!(warning.contains("processes share /tmp"), "{warning}");
-    two.printed = serde_json::from_slice(&joined.stdout).unwrap();
-    let before = two.read("drone.env");
+    two.set_up(&join);
+    let off = "HOLDFAST_ISOLATE_BACKENDS=false\n";
+    assert!(two.read("drone.env").contains(off));
+    let before = two.read("drone.env").replace(off, "");
 
     let isolate = format!("machines isolate-backends --dir {}", one.dir.display());
     let refusal = run(&mut one.cli_command(&format!("{isolate} --allow-inbound 10.0.0.0/33"))).unwrap_err();
@@ -64,5 +64,5 @@ async fn isolation_reaches_a_machine_after_its_upgrade_and_keeps_out_one_that_ca
     assert_eq!(one.client().list_machines().await.unwrap().len(), 2);
 
     one.cli(&format!("{isolate} --off --allow-inbound none"));
-    assert_eq!(two.read("drone.env"), before);
+    assert_eq!(two.read("drone.env"), format!("{before}{off}"));
 }

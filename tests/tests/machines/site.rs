@@ -104,11 +104,20 @@ impl Machine {
         holdfast
     }
 
-    /// `init` or `join` with the flags that describe this machine.
+    /// `init` or `join` with the flags that describe this machine. Isolation would change the firewall of the
+    /// test's own network, so a cluster there has none unless `words` ask for it. A namespace is a mock
+    /// internet, in which addresses are public.
     pub fn setup(&self, words: &str) -> Command {
         let Self { name, address, .. } = self;
+        let choice = match self.namespace {
+            Some(_) => "--allow-public-address",
+            None if words.starts_with("init") && !words.contains("--isolate-backends") => {
+                "--isolate-backends=false"
+            }
+            None => "",
+        };
         self.local(&format!(
-            "{words} --json --name {name} --address {address} --proxy-listen {}",
+            "{words} {choice} --json --name {name} --address {address} --proxy-listen {}",
             self.at(PROXY_PORT)
         ))
     }

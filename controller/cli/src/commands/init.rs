@@ -42,11 +42,9 @@ const OWN_TOKEN: &str = "init";
 const BOOTSTRAP_NAME: &str = "bootstrap";
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  holdfast init --domain example.net --isolate-backends --acme you@example.net\n  \
-                  holdfast init --domain example.net --isolate-backends --files-backup s3://BUCKET/holdfast\n  \
-                  holdfast init --roles controller    # only the key store, for locks and watches"
-)]
+#[command(after_help = "Examples:\n  holdfast init --domain example.net --acme you@example.net\n  \
+                  holdfast init --domain example.net --files-backup s3://BUCKET/holdfast\n  \
+                  holdfast init --roles controller    # only the key store, for locks and watches")]
 pub(crate) struct InitArgs {
     /// Domain of the cluster's URLs; point *.DOMAIN at the proxies. Required, except with --roles controller
     #[arg(long, value_parser = domain)]
@@ -57,9 +55,6 @@ pub(crate) struct InitArgs {
     /// Directory of the CA for --acme; by default that of Let's Encrypt
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
-    /// Give each backend its own /tmp, terminals and network, also on the machines that join
-    #[arg(long)]
-    isolate_backends: bool,
     /// Networks that reach the ports of isolated backends without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = isolation::network)]
     allow_inbound: Vec<String>,
@@ -125,9 +120,8 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
                 problems.push(repeat(&format!("--files-store {store}")));
             }
             // So may its drone.
-            if earlier.settings.isolation != shared.isolation {
-                problems.push(repeat(&isolation_flags(earlier.settings.isolation.as_ref())));
-            }
+            let flags = isolation_flags(&earlier.settings);
+            problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
             AuthorityDir { settings: shared, ..earlier }
         }
         None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
@@ -155,12 +149,10 @@ fn repeat(flags: &str) -> String {
     format!("an interrupted init had {flags}; repeat that, or give it up with `holdfast leave --force`")
 }
 
-fn isolation_flags(isolation: Option<&IsolationSettings>) -> String {
-    match isolation.map(|isolation| isolation.allow_inbound.as_slice()) {
-        None => "no --isolate-backends".to_owned(),
-        Some([]) => "--isolate-backends".to_owned(),
-        Some(networks) => format!("--isolate-backends --allow-inbound {}", networks.join(",")),
-    }
+fn isolation_flags(shared: &SharedSettings) -> String {
+    let IsolationSettings { is_on, allow_inbound, .. } = shared.isolation.clone().unwrap_or_default();
+    let inbound = if allow_inbound.is_empty() { "" } else { " --allow-inbound " };
+    format!("--isolate-backends={is_on}{inbound}{}", allow_inbound.join(","))
 }
 
 /// Who this machine will be, and whether an earlier run has decided that.
@@ -172,9 +164,6 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
         return Err(CliError::Usage(format!(
             "files-backup is for the files of {CLUSTER_STORE}, and cannot be combined with another --files-store"
         )));
-    }
-    if !args.allow_inbound.is_empty() && !args.isolate_backends {
-        return Err(CliError::Usage("allow-inbound needs --isolate-backends".to_owned()));
     }
     let given = &args.machine;
     let roles = (!given.roles.is_empty()).then(|| given.roles.iter().copied().collect());
@@ -233,12 +222,11 @@ async fn shared_settings(
         let StoreAccess { variables, ca } = check_store("--files-backup", url, problems).await;
         shared.files_backup = Some(BackupStore { url: url.clone(), variables, ca, rotated_in: 0 });
     }
-    if args.isolate_backends {
-        let allow_inbound = args.allow_inbound.clone();
-        shared.isolation = Some(IsolationSettings { is_on: true, allow_inbound, set_in: 0 });
-        if machine.has(MachineRole::Drone) {
-            problems.extend(isolation::problem().await);
-        }
+    let is_on = args.machine.isolate_backends.unwrap_or(true);
+    shared.isolation =
+        Some(IsolationSettings { is_on, allow_inbound: args.allow_inbound.clone(), set_in: 0 });
+    if is_on && machine.has(MachineRole::Drone) {
+        problems.extend(isolation::problem().await);
     }
     shared
 }

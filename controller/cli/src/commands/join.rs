@@ -103,7 +103,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     problems.extend(checks::loopback_problem(machine.address, source));
     if machine.has(MachineRole::Drone) {
         problems.extend(terms.files_store.as_deref().and_then(|url| checks::store_problem(&layout, url)));
-        if terms.isolates_backends {
+        if given.isolate_backends.unwrap_or(terms.isolates_backends) {
             problems.extend(isolation::problem().await);
         }
     }

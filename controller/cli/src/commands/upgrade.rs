@@ -3,6 +3,7 @@
 use crate::common::format::clean;
 use crate::common::{CliError, Out, every, progress};
 use crate::machine::args::DirArgs;
+use crate::machine::isolation;
 use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
 use crate::machine::record::Machine;
 use crate::machine::self_checks::{address_in, is_ready};
@@ -63,6 +64,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     }
     let own_url = machine.has(MachineRole::Controller).then(|| machine.url());
     check_format_level(client, own_url.as_deref(), args.force).await?;
+    isolation::require_choices(&layout).await?;
     let mut turn = None;
     let mut replaced = Vec::new();
     let upgraded = async {

@@ -10,8 +10,8 @@ pub(crate) const WHAT_IS_SHARED: &str = "they reach each other and the private n
      token, and processes share /tmp, terminals and localhost";
 /// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
 pub(crate) const SILENT_MS: u64 = 5_000;
-/// How many drones a warning names.
-const NAMED_MAX: usize = 3;
+/// How many drones a warning or the status names.
+const NAMED_MAX: usize = 10;
 
 /// Whether the drone is running. One that is full or draining has backends, although it is not ready.
 pub(crate) fn is_running(drone: &DroneInfo) -> bool {
@@ -25,16 +25,20 @@ pub(crate) async fn drones(client: &Client) -> Vec<DroneInfo> {
     sharing.try_collect().await.unwrap_or_default()
 }
 
+/// Lists the names of `drones`, up to [`NAMED_MAX`].
+pub(crate) fn names(drones: &[DroneInfo]) -> String {
+    let names = Vec::from_iter(drones.iter().take(NAMED_MAX).map(|drone| clean(&drone.name))).join(", ");
+    match drones.len().saturating_sub(NAMED_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
+
 /// Says what the backends of these drones share, if there are any.
 pub(crate) fn warning(drones: &[DroneInfo]) -> Option<String> {
-    let names = Vec::from_iter(drones.iter().take(NAMED_MAX).map(|drone| clean(&drone.name))).join(", ");
-    let more = match drones.len() {
-        0 => return None,
-        1..=NAMED_MAX => String::new(),
-        all => format!(" and {} more", all - NAMED_MAX),
-    };
-    Some(format!(
-        "backends on {names}{more} are not isolated: {WHAT_IS_SHARED}. Run `holdfast machines \
-         isolate-backends`, or pass --isolate-backends to `holdfast dev` or to a drone that you start yourself"
+    (!drones.is_empty()).then(|| format!(
+        "backends on {} are not isolated: {WHAT_IS_SHARED}. Run `holdfast machines isolate-backends`, or pass \
+         --isolate-backends to `holdfast dev` or to a drone that you start yourself",
+        names(drones)
     ))
 }

@@ -1,6 +1,7 @@
 //! The flags that several commands have to describe this machine.
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use holdfast_api::FieldError;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{check_address, connect_host};
@@ -27,6 +28,9 @@ pub(crate) struct MachineArgs {
     /// IP address at which the other machines reach this one; by default the one that it uses to reach them
     #[arg(long, value_name = "IP", value_parser = address)]
     pub(crate) address: Option<IpAddr>,
+    /// Let a drone or proxy have a public --address, although traffic from proxies to backends is not encrypted
+    #[arg(long)]
+    pub(crate) allow_public_address: bool,
     /// Name of this machine; by default its host name. Its drone is called dr-NAME
     #[arg(long, value_parser = checked("name", check_machine_name))]
     pub(crate) name: Option<String>,
@@ -36,6 +40,17 @@ pub(crate) struct MachineArgs {
     /// Whether the drone runs backends as processes or as containers
     #[arg(long, value_name = "process|docker", default_value = "process", value_parser = ["process", "docker"], hide_possible_values = true)]
     pub(crate) runtime: String,
+    /// Give each backend its own /tmp, terminals and network. On unless set to false; the choice of init is the
+    /// default of join
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new(),
+        hide_possible_values = true
+    )]
+    pub(crate) isolate_backends: Option<bool>,
     /// Pool of the drone; requests that specify no pool go to drones without one
     #[arg(long, value_parser = checked("pool", check_pool))]
     pub(crate) pool: Option<String>,

@@ -13,6 +13,7 @@ use crate::common::{CliError, Out, beside_this};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
+use holdfast_api::network::is_public;
 use holdfast_files::{DirectoryUse, check_directory};
 use nix::unistd::Uid;
 use std::io::ErrorKind;
@@ -135,6 +136,9 @@ pub(crate) async fn local_problems(
     }
     if args.labels.len() >= LABELS_MAX {
         problems.push(format!("--labels must have fewer than {LABELS_MAX} labels"));
+    }
+    if !args.allow_public_address && (machine.has(MachineRole::Drone) || machine.has(MachineRole::Proxy)) {
+        problems.extend(public_address_problem(machine.address));
     }
     problems.extend(port_problems(args, machine, is_resumed));
     problems.extend(disk_problem(&layout.data).or_else(|| file_system_problem(&layout.data, machine)));
@@ -260,6 +264,17 @@ fn file_system_problem(data: &Path, machine: &Machine) -> Option<String> {
     let mut used = directories.into_iter().filter(|(role, ..)| machine.has(*role));
     let error = used.find_map(|(_, name, purpose)| check_directory(&data.join(name), &[purpose]).err())?;
     Some(format!("{error}; use another file system, such as ext4 or XFS"))
+}
+
+/// Refuses a public `address` for a drone or a proxy, since users' requests travel between them unencrypted.
+fn public_address_problem(address: IpAddr) -> Option<String> {
+    is_public(address).then(|| {
+        format!(
+            "{address} is a public address, and traffic from proxies to backends is not encrypted. Pass the --address \
+             that this machine has in a private network or a VPN, or 127.0.0.1 if the cluster will have no other \
+             machine. If nobody else can read the traffic between your machines, pass --allow-public-address"
+        )
+    })
 }
 
 /// Refuses a loopback `address` for a machine that reaches its cluster from another address, `source`.

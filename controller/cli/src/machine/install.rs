@@ -12,10 +12,9 @@ use super::settings_files::{Entry, Plan};
 use super::shared::Applied;
 use crate::common::certificates::acme_requirements;
 use crate::common::format::{clean, count, shell_word};
-use crate::common::{CliError, Out, fields, progress, sharing};
+use crate::common::{CliError, Out, fields, progress};
 use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::machine::{MachineRole, roles_text};
-use holdfast_api::network::is_public;
 use holdfast_client::Client;
 use serde_json::json;
 use std::time::Duration;
@@ -121,21 +120,6 @@ pub(crate) fn finish(
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, controllers, .. } = *plan;
     let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
-    if !shared.isolates_backends() && (has_domain || machine.has(MachineRole::Drone)) {
-        out.note(&format!(
-            "warning: backends are not isolated: {}. To isolate them, run `holdfast machines isolate-backends` \
-             on a controller's machine",
-            sharing::WHAT_IS_SHARED
-        ));
-    }
-    if machine.has(MachineRole::Drone) && is_public(machine.address) {
-        let risk = if shared.isolates_backends() {
-            "traffic from proxies to backends is not encrypted. Use a private network or a VPN"
-        } else {
-            "backends listen on it without authentication. Let only the proxies reach them"
-        };
-        out.note(&format!("warning: {} is a public address, and {risk}", machine.address));
-    }
     if !has_domain && machine.roles != [MachineRole::Controller].into() {
         out.note(&format!(
             "warning: the cluster has no domain, so its URLs are under {PLACEHOLDER_DOMAIN}. To give it one, \
@@ -146,7 +130,7 @@ pub(crate) fn finish(
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
         ("URLs", if has_domain { urls_text(plan, acme) } else { String::new() }),
-        ("backends", if shared.isolates_backends() { "isolated".to_owned() } else { String::new() }),
+        ("backends", if plan.isolation().is_on { "isolated" } else { "not isolated" }.to_owned()),
         ("files", files_text(plan)),
         ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
     ]);

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
 pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
-const ISOLATE_VARIABLE: &str = "HOLDFAST_ISOLATE_BACKENDS";
+pub(super) const ISOLATE_VARIABLE: &str = "HOLDFAST_ISOLATE_BACKENDS";
 const INBOUND_VARIABLE: &str = "HOLDFAST_ALLOW_INBOUND";
 /// Stands above each list of the controllers' URLs.
 pub(super) const KEPT_CURRENT: &str =
@@ -62,6 +62,12 @@ impl Plan<'_> {
             files.push((PROXY_ENV, self.proxy()));
         }
         files
+    }
+
+    /// The cluster's settings for isolation, with this machine's `--isolate-backends` if it was given.
+    pub(crate) fn isolation(&self) -> IsolationSettings {
+        let is_on = self.args.isolate_backends.unwrap_or(self.shared.isolates_backends());
+        IsolationSettings { is_on, ..self.shared.isolation.clone().unwrap_or_default() }
     }
 
     fn path(&self, name: &str) -> String {
@@ -147,9 +153,7 @@ impl Plan<'_> {
         if self.layout.trial_dir.is_none() {
             text += &lines([("SIBLING_CGROUPS", "true".to_owned())]);
         }
-        if let Some(isolation) = &self.shared.isolation {
-            text = with_isolation(&text, isolation);
-        }
+        text = with_isolation(&text, &self.isolation());
         text += &lines(self.args.pool.clone().map(|pool| ("POOL", pool)));
         text += &lines((!self.args.labels.is_empty()).then(|| ("LABELS", self.args.labels.join(","))));
         text += &lines(self.shared.files_store.clone().map(|url| ("FILES_STORE", url)));
@@ -213,10 +217,7 @@ pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> Stri
 
 /// Returns the text of a drone's settings with `isolation` in place of what they say about it.
 pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
-    let mut new = BTreeMap::new();
-    if isolation.is_on {
-        new.insert(ISOLATE_VARIABLE.to_owned(), "true".to_owned());
-    }
+    let mut new = BTreeMap::from([(ISOLATE_VARIABLE.to_owned(), isolation.is_on.to_string())]);
     // Backends that are still isolated need it after isolation is turned off.
     if !isolation.allow_inbound.is_empty() {
         new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));

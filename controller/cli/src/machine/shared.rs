@@ -35,7 +35,7 @@ pub(crate) struct Applied {
     #[serde(default)]
     pub(crate) level: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    isolation: Option<IsolationSettings>,
+    pub(super) isolation: Option<IsolationSettings>,
 }
 
 impl Applied {

@@ -357,9 +357,9 @@ impl SharedSettings {
         self.files_store.as_deref().is_some_and(is_cluster_store)
     }
 
-    /// Whether drones get `--isolate-backends`.
+    /// Whether the drone of a machine that joins isolates backends, unless its operator chooses otherwise.
     pub fn isolates_backends(&self) -> bool {
-        self.isolation.as_ref().is_some_and(|isolation| isolation.is_on)
+        self.isolation.as_ref().is_none_or(|isolation| isolation.is_on)
     }
 
     /// Removes the credentials that a machine with these roles does not need.

@@ -62,7 +62,7 @@ async fn ten_thousand_starts_with_killed_drones_and_guards_leave_nothing_behind(
     let mut random = StdRng::seed_from_u64(seed());
     let (_internet, [mut one]) = Internet::with_machines(["one"]);
     let untouched = LISTINGS.map(|(_, script)| one.sh(script));
-    one.start_cluster("--isolate-backends").await;
+    one.start_cluster("").await;
     // Its guard keeps the router's namespace alive, and with it whatever leaks there.
     let survivor = ProbeBackend::start(&one, "one", "survivor", json!({})).await;
     let client = one.client();

@@ -20,7 +20,7 @@ async fn a_firewall_between_one_proxy_and_one_drone_is_a_problem_until_it_is_rem
         return;
     }
     let (_internet, [mut one, mut two]) = Internet::with_machines(["one", "two"]);
-    let token = one.start_cluster("--isolate-backends").await;
+    let token = one.start_cluster("").await;
     two.join_cluster(&token, "drone,proxy");
     let client = one.client();
     wait_slowly("all pairs work without any backend", LONG, async || match client.proxy_paths().await {

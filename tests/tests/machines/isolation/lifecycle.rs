@@ -20,7 +20,7 @@ async fn connections_outlast_the_drone_and_idle_detection_and_saves_work() {
         return;
     }
     let (internet, [mut one, mut two]) = Internet::with_machines(["one", "two"]);
-    let token = one.start_cluster("--isolate-backends").await;
+    let token = one.start_cluster("").await;
     two.join_cluster(&token, "drone");
     let busy = ProbeBackend::start(&one, "two", "busy", json!({"max_idle_seconds": IDLE_SECONDS})).await;
     // No proxy reports this connection, so the drone must see it.

@@ -20,10 +20,18 @@ async fn one_command_isolates_the_next_backends_of_a_running_cluster() {
     two.sh(&format!("ip addr add {second_address}/24 dev wan"));
     one.serve("0.0.0.0");
     two.serve("0.0.0.0");
-    let token = one.start_cluster("").await;
+    let token = one.start_cluster("--isolate-backends=false").await;
     two.join_cluster(&token, "drone");
     let shared = ProbeBackend::start(&one, "two", "shared", json!({})).await;
     stranger.assert_reaches(&[shared.port()]).await;
+    wait_slowly("the status names both drones", LONG, async || {
+        let status = one.cli_command("cluster status").output().unwrap();
+        let status = String::from_utf8(status.stdout).unwrap();
+        let line = status.lines().find(|line| line.starts_with("isolation")).unwrap_or_default();
+        let is_named = ["off on", "dr-one", "dr-two"].iter().all(|part| line.contains(part));
+        if is_named { Ok(()) } else { Err(status) }
+    })
+    .await;
 
     let words = format!("machines isolate-backends --allow-inbound {}/32", monitor.address);
     let mut command = one.cli_command(&words).arg("--dir").arg(&one.dir).spawn().unwrap();
@@ -95,7 +103,7 @@ async fn a_machine_that_has_just_joined_keeps_out_the_backends_beside_a_proxy() 
     }
     let (_internet, [mut one, mut new]) = Internet::with_machines(["one", "new"]);
     new.serve("0.0.0.0");
-    let token = one.start_cluster("--isolate-backends").await;
+    let token = one.start_cluster("").await;
     let early = ProbeBackend::start(&one, "one", "early", json!({})).await;
 
     // Without its drone, the first machine takes the new one for a part of the internet.

@@ -26,7 +26,7 @@ async fn backends_work_with_a_firewall_local_resolvers_a_taken_subnet_and_a_smal
     one.sh(&format!(
         "iptables -A INPUT -i wan -p tcp -m multiport --dports {API_PORT},{PROXY_PORT} -j ACCEPT"
     ));
-    let token = one.start_cluster("--isolate-backends").await;
+    let token = one.start_cluster("").await;
     let first = ProbeBackend::start(&one, "one", "first", json!({})).await;
 
     // The second drone would choose the same subnet as the first.
@@ -90,7 +90,7 @@ async fn a_flushed_ruleset_opens_nothing_and_the_machine_never_routes_for_others
     stranger.assert_reaches(&behind).await;
     one.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
 
-    one.start_cluster("--isolate-backends").await;
+    one.start_cluster("").await;
     let (backend, neighbour) = tokio::join!(
         ProbeBackend::start(&one, "one", "watching", json!({})),
         ProbeBackend::start(&one, "one", "neighbour", json!({})),
@@ -149,7 +149,7 @@ async fn machines_with_only_ipv6_isolate_backends_and_keep_their_advertised_rout
         machine.serve(address);
         advertise_route(gateway, machine).await;
     }
-    let token = one.start_cluster("--isolate-backends").await;
+    let token = one.start_cluster("").await;
     two.join_cluster(&token, "drone");
     let (first, second) = tokio::join!(
         ProbeBackend::start(&one, "one", "first", json!({})),
@@ -176,4 +176,25 @@ async fn advertise_route(gateway: &Machine, machine: &Machine) {
         if routes.contains("proto ra") { Ok(()) } else { Err(routes) }
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_drone_or_a_proxy_is_refused_a_public_address() {
+    if lacks_root() {
+        return;
+    }
+    let (_internet, [mut one, two]) = Internet::with_machines(["one", "two"]);
+    let token = one.init("--roles controller");
+    one.start();
+    one.wait_for_voters(1).await;
+    let join = |role| format!("join {token} --roles {role}");
+    for words in ["init --domain example.test".to_owned(), join("drone"), join("proxy")] {
+        let before = two.contents();
+        let refusal = run(&mut two.local(&format!("{words} --name two"))).unwrap_err();
+        for part in [&format!("{} is a public address", two.address), "a VPN", "--allow-public-address"] {
+            assert!(refusal.contains(part), "{words}: {refusal}");
+        }
+        assert!(two.contents() == before, "files have changed: {refusal}");
+    }
+    run(&mut two.local(&format!("{} --name two", join("controller")))).unwrap();
 }

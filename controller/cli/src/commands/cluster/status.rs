@@ -377,14 +377,14 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     format!("{ready} of {expected}{more} ready, {backends}{more} backends")
 }
 
-/// How many of the running drones isolate their backends; empty if none is running.
+/// Names the running drones that do not isolate their backends; empty if none is running.
 fn isolation(drones: &[DroneInfo]) -> String {
-    let running = drones.iter().filter(|drone| sharing::is_running(drone));
-    match (running.clone().filter(|drone| drone.isolates_backends).count(), running.count()) {
-        (_, 0) => String::new(),
-        (0, _) => "off".to_owned(),
-        (isolating, running) if isolating == running => "on".to_owned(),
-        (isolating, running) => format!("only on {isolating} of {running} running drones"),
+    let running = drones.iter().filter(|drone| sharing::is_running(drone)).cloned();
+    let (isolating, others): (Vec<_>, Vec<_>) = running.partition(|drone| drone.isolates_backends);
+    match (isolating.len(), others.len()) {
+        (0, 0) => String::new(),
+        (_, 0) => "on".to_owned(),
+        _ => format!("off on {}", sharing::names(&others)),
     }
 }
 

@@ -6,7 +6,7 @@ mod risks;
 
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, certificates, confirm, sharing};
+use crate::common::{Cell, CliError, Out, certificates, confirm};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -79,9 +79,6 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
                 confirm(&risks.join("\n"), "Change it?", "to change it", out)?;
             }
             client.add_host(&request).await?;
-            if let Some(warning) = sharing::warning(&sharing::drones(client).await) {
-                out.note(&format!("warning: {warning}"));
-            }
             out.result(&request, &text)?;
             if let Some(note) = acme::note_for(client, &request.host).await {
                 out.note(&note);
