@@ -222,6 +222,20 @@ fn wrong_use_without_a_log_ends_with_its_exit_code() {
     }
 }
 
+#[test]
+fn a_controller_that_lacks_tls_names_the_step_before_it_writes_to_its_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    // No machine has this address, so a controller that did not refuse would fail to listen.
+    let flags = controller_flags(dir.path(), "http://192.0.2.1:7101", "192.0.2.1:7201");
+    let mut command = Command::new(CONTROLLER);
+    command.arg("--auth=tokens").args(flags.iter().flat_map(|(flag, value)| [flag, value]));
+    let output = command.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("HOLDFAST_PLAIN_TEXT=true"), "{stderr}");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
 #[tokio::test]
 async fn a_hangup_ends_a_controller_in_no_phase() {
     let dir = tempfile::tempdir().unwrap();

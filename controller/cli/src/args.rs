@@ -207,7 +207,7 @@ Examples:
   holdfast snapshot inspect cluster.backup"
     )]
     Snapshot(SnapshotCommand),
-    /// Create test certificates: a CA, and a certificate for each controller
+    /// Create a CA, and a certificate for each controller
     Certs(CertsArgs),
     /// Check this machine, and follow one request through each proxy to a backend and its save
     Doctor(DoctorArgs),

@@ -137,9 +137,6 @@ pub fn run_program() -> ExitCode {
             return holdfast_settings::report(&holdfast_settings::usage_error(&error));
         }
     };
-    for exposure in settings.exposures() {
-        tracing::warn!("{exposure}");
-    }
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

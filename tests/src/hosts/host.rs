@@ -157,6 +157,8 @@ impl Host {
         process.set_flag("--election-timeout", "400ms");
         // Only this test's hosts reach it.
         process.set_flag("--insecure", "true");
+        // The last release's controller refuses the flag, and ignores the variable.
+        process.set_env("HOLDFAST_PLAIN_TEXT", "true");
         Self::new(net, at, process)
     }
 

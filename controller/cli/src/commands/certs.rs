@@ -1,4 +1,4 @@
-//! `holdfast certs`: certificates for a trial, signed by their own CA, whose key stays in the directory.
+//! `holdfast certs`: controllers' certificates, signed by their own CA, whose key stays in the directory.
 
 use crate::common::{CliError, Out};
 use crate::guesses::is_verb;
@@ -34,8 +34,9 @@ To issue certificates for more controllers from the same CA, repeat the command 
 Example:
   holdfast certs 10.0.0.1 10.0.0.2 10.0.0.3")]
 pub(crate) struct CertsArgs {
-    /// Addresses at which other controllers, drones and clients reach the controllers
-    #[arg(value_name = "HOST", required = true, value_parser = host)]
+    /// Addresses at which other controllers, drones and clients reach the controllers. Hosts joined by commas share one
+    /// certificate, whose files are named after the first; *.DOMAIN is a wildcard
+    #[arg(value_name = "HOST", required = true, value_parser = hosts)]
     pub(crate) hosts: Vec<String>,
     /// Output directory; existing files are never overwritten
     #[arg(long, value_name = "DIR", default_value = "certs")]
@@ -49,7 +50,8 @@ struct Files {
 }
 
 impl Files {
-    fn new(dir: &Path, name: &str) -> Self {
+    fn new(dir: &Path, hosts: &str) -> Self {
+        let name = hosts.split_once(',').map_or(hosts, |(first, _)| first);
         Self { certificate: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) }
     }
 
@@ -90,7 +92,7 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
     };
     let until = SystemTime::now() + DAY * VALID_DAYS;
     for (host, files) in &files {
-        files.write(&authority.issue(&[host], until).map_err(made)?)?;
+        files.write(&authority.issue(&Vec::from_iter(host.split(',')), until).map_err(made)?)?;
     }
 
     let controllers: Vec<_> = files
@@ -134,13 +136,22 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     }
 }
 
+/// The hosts of one certificate, joined by commas.
+fn hosts(text: &str) -> Result<String, FieldError> {
+    let names = text.split(',').map(|name| match name.strip_prefix("*.") {
+        Some(domain) => host(domain).map(|domain| format!("*.{domain}")),
+        None => host(name),
+    });
+    Ok(names.collect::<Result<Vec<_>, _>>()?.join(","))
+}
+
 /// The host of a controller's address, which may have a port.
 fn host(text: &str) -> Result<String, FieldError> {
     if is_verb(&text.to_lowercase()) {
         return Err(FieldError::new(
             "certs",
             format!(
-                "has no subcommands: it creates a CA and test certificates for the hosts that you name. \
+                "has no subcommands: it creates a CA and certificates for the hosts that you name. \
                  `holdfast hosts certificate` lists or installs the cluster's certificates. If a host is really called {text}, \
                  write {text}:7201"
             ),
@@ -179,5 +190,15 @@ mod tests {
             assert_eq!(host(text).as_deref(), Ok(name));
         }
         assert!(host("a/b").is_err() && host("https://a").is_err() && host("").is_err());
+    }
+
+    #[test]
+    fn hosts_that_are_joined_by_commas_share_the_files_of_the_first() {
+        let joined = hosts("holdfast:7101,[::1],*.peers.test").unwrap();
+        assert_eq!(joined, "holdfast,::1,*.peers.test");
+        assert_eq!(Files::new(Path::new("d"), &joined).key, Path::new("d/holdfast-key.pem"));
+        for wrong in ["a,", "a,*", "a,*.", "a,b.*.test", "ca,a"] {
+            assert!(hosts(wrong).is_err(), "{wrong}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! A certificate authority: for `holdfast init`, for trials (`holdfast certs`) and for tests.
+//! A certificate authority: for `holdfast init`, `holdfast certs` and tests.
 
 pub use rcgen::Error;
 
