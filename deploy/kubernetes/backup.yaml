@@ -51,7 +51,8 @@ spec:
                   echo "the keys' files have no backup: set FILES_BACKUP in the Secret holdfast-backup" >&2
                   exit 1
               env:
-                - {name: HOLDFAST_CONTROLLER, value: "http://holdfast:7101"}
+                - {name: HOLDFAST_CONTROLLER, value: "https://holdfast:7101"}
+                - {name: HOLDFAST_CA, value: /etc/holdfast/ca.pem}
                 - name: HOLDFAST_TOKEN
                   valueFrom: {secretKeyRef: {name: holdfast-admin, key: token}}
               # FILES_BACKUP and the AWS_* variables.
@@ -62,6 +63,7 @@ spec:
               volumeMounts:
                 - {name: backups, mountPath: /backups}
                 - {name: tmp, mountPath: /tmp}
+                - {name: controllers-ca, mountPath: /etc/holdfast, readOnly: true}
                 # The image has no CA certificates.
                 - {name: ca, mountPath: /etc/ssl/certs, readOnly: true}
           volumes:
@@ -69,5 +71,7 @@ spec:
               persistentVolumeClaim: {claimName: holdfast-backups}
             - name: tmp
               emptyDir: {}
+            - name: controllers-ca
+              secret: {secretName: holdfast-admin, items: [{key: ca.pem, path: ca.pem}]}
             - name: ca
               configMap: {name: holdfast-backup-ca, optional: true}

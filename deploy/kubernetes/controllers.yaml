@@ -39,7 +39,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: holdfast-controller}
 ---
-# Access tokens protect the API alone. Without TLS, any pod that reaches the peer port can act as a controller.
+# Only controllers have reason to reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -104,13 +104,19 @@ spec:
             - --data-dir=/var/lib/holdfast/controller
             - --listen=0.0.0.0:7101
             - --peer-listen=0.0.0.0:7201
-            - --advertise-url=http://$(POD).holdfast-peers.$(NAMESPACE).svc:7101
+            - --advertise-url=https://$(POD).holdfast-peers.$(NAMESPACE).svc:7101
             - --advertise-peer=$(POD).holdfast-peers.$(NAMESPACE).svc:7201
+            # A cluster that runs without TLS turns it on in steps: see docs/reference/containers.md.
+            - --tls-cert=/etc/holdfast/holdfast.pem
+            - --tls-key=/etc/holdfast/holdfast-key.pem
+            - --peer-tls-cert=/etc/holdfast/holdfast.pem
+            - --peer-tls-key=/etc/holdfast/holdfast-key.pem
+            - --peer-ca=/etc/holdfast/ca.pem
             - --bootstrap-token-file=/etc/holdfast/token
             # A pod with an empty volume asks to be added. A member ignores this.
-            - --join=http://holdfast:7101
+            - --join=https://holdfast:7101
             # The console through `kubectl port-forward`.
-            - --allowed-origin=http://localhost:7101
+            - --allowed-origin=https://localhost:7101
             - --election-timeout=500ms
             - --log-format=json
           env:
@@ -121,23 +127,24 @@ spec:
             - name: HOLDFAST_DEFAULT_CLUSTER
               valueFrom: {configMapKeyRef: {name: holdfast, key: cluster}}
             # For --join, and for the command line in `kubectl exec`.
-            - {name: HOLDFAST_CONTROLLER, value: "http://127.0.0.1:7101"}
+            - {name: HOLDFAST_CONTROLLER, value: "https://127.0.0.1:7101"}
+            - {name: HOLDFAST_CA, value: /etc/holdfast/ca.pem}
             - {name: HOLDFAST_TOKEN_FILE, value: /etc/holdfast/token}
           ports:
             - {name: api, containerPort: 7101}
             - {name: peers, containerPort: 7201}
           # After a crash a controller reads its log again before it listens.
           startupProbe:
-            httpGet: {path: /pub/health, port: api}
+            httpGet: {path: /pub/health, port: api, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300
           # Not /ctrl/ready: restarts do not bring a majority back.
           livenessProbe:
-            httpGet: {path: /pub/health, port: api}
+            httpGet: {path: /pub/health, port: api, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /ctrl/ready, port: api}
+            httpGet: {path: /ctrl/ready, port: api, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           # No limit of CPU: a throttled leader looks dead.
@@ -146,9 +153,9 @@ spec:
             limits: {memory: 3Gi}
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            - {name: token, mountPath: /etc/holdfast, readOnly: true}
+            - {name: secrets, mountPath: /etc/holdfast, readOnly: true}
       volumes:
-        - name: token
+        - name: secrets
           secret: {secretName: holdfast-admin}
   volumeClaimTemplates:
     - metadata:

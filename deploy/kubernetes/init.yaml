@@ -28,7 +28,8 @@ spec:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: HOLDFAST_CONTROLLER
-              value: http://holdfast-0.holdfast-peers.$(NAMESPACE).svc:7101,http://holdfast-1.holdfast-peers.$(NAMESPACE).svc:7101,http://holdfast-2.holdfast-peers.$(NAMESPACE).svc:7101
+              value: https://holdfast-0.holdfast-peers.$(NAMESPACE).svc:7101,https://holdfast-1.holdfast-peers.$(NAMESPACE).svc:7101,https://holdfast-2.holdfast-peers.$(NAMESPACE).svc:7101
+            - {name: HOLDFAST_CA, value: /etc/holdfast/ca.pem}
             # The first three pods may be empty while later ones are members.
             - name: HEADLESS_SERVICE
               value: holdfast-peers.$(NAMESPACE).svc:7101
@@ -36,3 +37,8 @@ spec:
               valueFrom: {secretKeyRef: {name: holdfast-admin, key: token}}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: controllers-ca, mountPath: /etc/holdfast, readOnly: true}
+      volumes:
+        - name: controllers-ca
+          secret: {secretName: holdfast-admin, items: [{key: ca.pem, path: ca.pem}]}

@@ -46,10 +46,8 @@ spec:
             capabilities: {drop: [ALL]}
           command:
             - holdfast-proxy
-            - --controller=http://holdfast:7101
-            # The Ingress, whose X-Forwarded-For and X-Forwarded-Proto reach the backends. Any address in these private ranges
-            # can forge them, so narrow the list to your Ingress. Remove it if your load balancer forwards plain TCP.
-            - --trusted-proxies=10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7
+            - --controller=https://holdfast:7101
+            - --ca=/etc/holdfast/ca.pem
             - --metrics-listen=0.0.0.0:7190
             - --log-format=json
           env:
@@ -57,6 +55,9 @@ spec:
               valueFrom: {configMapKeyRef: {name: holdfast, key: cluster}}
             - name: HOLDFAST_TOKEN
               valueFrom: {secretKeyRef: {name: holdfast-proxy, key: token}}
+            # The addresses of your Ingress, whose X-Forwarded-For and X-Forwarded-Proto then reach the backends. Any pod at a
+            # listed address can forge them. Leave it empty if your load balancer forwards plain TCP.
+            - {name: HOLDFAST_TRUSTED_PROXIES, value: ""}
           ports:
             - {name: http, containerPort: 8080}
             - {name: metrics, containerPort: 7190}
@@ -74,3 +75,8 @@ spec:
               exec: {command: [sleep, "5"]}
           resources:
             requests: {cpu: 100m, memory: 128Mi}
+          volumeMounts:
+            - {name: controllers-ca, mountPath: /etc/holdfast, readOnly: true}
+      volumes:
+        - name: controllers-ca
+          secret: {secretName: holdfast-proxy, items: [{key: ca.pem, path: ca.pem}]}

@@ -32,6 +32,7 @@ END
     fi
     if [ "$(date +%s)" -ge "$until_s" ]; then
         echo "the update is not complete: of $replicas controllers ${updated:-0} are up to date, and ${ready:-0} are ready" >&2
+        echo "the log of a pod that does not start says why: kubectl logs POD" >&2
         exit 1
     fi
     sleep 2

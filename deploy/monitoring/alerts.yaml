@@ -27,6 +27,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Controller {{ $labels.instance }} has failed: {{ $labels.reason }}"
+      - alert: HoldfastControllerCertificateExpiring
+        expr: holdfast_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate {{ $labels.file }} of controller {{ $labels.instance }} expires within two weeks.
       - alert: HoldfastElectionsOften
         expr: max(changes(holdfast_term[15m])) > 5
         labels: {severity: warning}

@@ -10,6 +10,7 @@ rule_files:
   - alerts.yaml
 
 scrape_configs:
+  # Unless SSL_CERT_FILE names the controllers' CA, add:  tls_config: {ca_file: /etc/holdfast/ca.pem}
   # With --protect-metrics, add:  authorization: {credentials_file: /etc/prometheus/holdfast-token}
   - job_name: holdfast
     file_sd_configs:

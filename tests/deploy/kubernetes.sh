@@ -74,7 +74,7 @@ admin_token=$(kubectl get secret holdfast-admin -o 'jsonpath={.data.token}' | ba
 for number in 0 1 2; do
     kubectl port-forward "holdfast-$number" "711$number:7101" &>/dev/null &
     (
-        export HOLDFAST_CONTROLLER=http://127.0.0.1:711$number HOLDFAST_TOKEN=$admin_token
+        export HOLDFAST_CONTROLLER=https://127.0.0.1:711$number HOLDFAST_CA=$work/certs/ca.pem HOLDFAST_TOKEN=$admin_token
         holdfast cluster ready
         holdfast cluster status --check
         holdfast doctor
@@ -88,10 +88,14 @@ done
 
 say "A pod holds a key"
 kubectl run holder --image=holdfast:dev --restart=Never --overrides='{"spec": {"enableServiceLinks": false}}' \
-    --env=HOLDFAST_CONTROLLER=http://holdfast:7101 --env="HOLDFAST_TOKEN=$admin_token" \
-    --command -- holdfast run --key held --ttl "$TTL" -- sleep inf >/dev/null
+    --env=HOLDFAST_CONTROLLER=https://holdfast:7101 --env="HOLDFAST_TOKEN=$admin_token" --env="CA=$(cat "$work/certs/ca.pem")" \
+    --command -- sh -c "echo \"\$CA\" >ca.pem; exec holdfast --ca ca.pem run --key held --ttl $TTL -- sleep inf" >/dev/null
 eventually "it has acquired the key" fencing_token held
 token=$(fencing_token held)
+
+follow operating/containers "Renew the certificate"
+is_renewed() { kubectl exec holdfast-0 -- cat /etc/holdfast/holdfast.pem | cmp - "$work/certs/holdfast.pem"; }
+eventually "the pods get the new certificate" is_renewed
 
 say "Updates to settings that do not work (after $SECONDS s)"
 before=$(pod_ids)

@@ -17,7 +17,8 @@ import yaml
 NAMESPACE = "trial"
 PREFIX = f"holdfast-pods-{os.getpid()}"
 WAIT_S = 120
-FILES = (Path(__file__).resolve().parents[2] / "deploy/kubernetes").glob("*.yaml")
+ROOT = Path(__file__).resolve().parents[2]
+FILES = (ROOT / "deploy/kubernetes").glob("*.yaml")
 OBJECTS = {(it["kind"], it["metadata"]["name"]): it for file in FILES for it in yaml.safe_load_all(file.read_text())}
 SECRETS = {"holdfast-admin": {"token": secrets.token_hex(32)}}
 NUMBERS = itertools.count()
@@ -93,14 +94,18 @@ class Pod:
             return f"--tmpfs={mount['mountPath']}:mode=1777"
         folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "secret")
         folder.mkdir()
-        for key, value in SECRETS[volume["secret"]["secretName"]].items():
-            (folder / key).write_text(value)
+        secret = SECRETS[volume["secret"]["secretName"]]
+        for item in volume["secret"].get("items", [{"key": key, "path": key} for key in secret]):
+            (folder / item["path"]).write_text(secret[item["key"]])
         return f"--volume={folder}:{mount['mountPath']}:ro"
 
     def passes(self, probe):
         get = self.container[f"{probe}Probe"]["httpGet"]
         (port,) = (it["containerPort"] for it in self.container["ports"] if it["name"] == get["port"])
-        return docker("exec", self.id, "sh", "-c", f"wget -qO/dev/null http://127.0.0.1:{port}{get['path']}; echo $?") == "0"
+        # A kubelet verifies no certificate.
+        curl = ["nsenter", "--net", "--target", docker("inspect", "--format={{.State.Pid}}", self.id), "curl", "--noproxy", "*", "-fsk"]
+        url = f"{get.get('scheme', 'HTTP').lower()}://127.0.0.1:{port}{get['path']}"
+        return subprocess.run([*curl, url], check=False, capture_output=True, timeout=WAIT_S).returncode == 0
 
     def holdfast(self, arguments):
         return docker("exec", self.id, "holdfast", *arguments.split())
@@ -119,13 +124,19 @@ def check(cleanup):
         assert docker("wait", job.id) == "0"
         return docker("logs", job.id)
 
+    certs = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    names = f"holdfast,*.holdfast-peers.{NAMESPACE}.svc,127.0.0.1"
+    subprocess.run([ROOT / "target/release/holdfast", "certs", "--dir", certs, names], check=True, capture_output=True)
+    SECRETS["holdfast-admin"] |= {name: (certs / name).read_text() for name in ("ca.pem", "holdfast.pem", "holdfast-key.pem")}
+
     first, second, third = pods = [controller(number) for number in range(3)]
     wait("pods without a cluster are alive", lambda: all(pod.passes("startup") and pod.passes("liveness") for pod in pods))
     assert not first.passes("readiness")
     assert "already" not in init()
     wait("after the Job they are ready", lambda: all(pod.passes("readiness") for pod in pods))
 
-    SECRETS["holdfast-proxy"] = {"token": first.holdfast("tokens create proxies --role proxy")}
+    token = first.holdfast("tokens create proxies --role proxy")
+    SECRETS["holdfast-proxy"] = {"token": token, "ca.pem": (certs / "ca.pem").read_text()}
     proxy = Pod(cleanup, ("Deployment", "holdfast-proxy"), "holdfast-proxy")
     wait("the proxy is ready", lambda: proxy.passes("liveness") and proxy.passes("startup"))
 

@@ -88,6 +88,21 @@ send_requests &
 
 on 1 'holdfast snapshot save before.backup; holdfast cluster transfer-leader --to 1' >/dev/null
 for m in 1 2 3 5; do cp "${HOLDFAST_DEB:-target/holdfast.deb}" "$work/$m/root/holdfast.deb"; done
+
+step "The first upgraded controller refuses plain text, while the others serve"
+data='find /var/lib/holdfast/controller-1 -printf "%p %s %C@\n" | sort'
+on 3 'systemctl stop holdfast-controller@1; apt-get install -y --reinstall ./holdfast.deb' >/dev/null
+stored=$(on 3 "$data")
+on 3 'systemctl start holdfast-controller@1' 2>/dev/null && fail "it has started without TLS"
+eventually 3 "it names the step" 'journalctl --unit holdfast-controller@1 --grep HOLDFAST_PLAIN_TEXT=true'
+check "its data directory is untouched" "$(on 3 "$data")" "$stored"
+on 1 'holdfast lock acquire meanwhile' >/dev/null
+undisturbed
+for m in 1 2 3; do follow "$m" operating/upgrade "A cluster without TLS"; done
+on 3 'systemctl restart holdfast-controller@1; holdfast cluster ready'
+step "The last release starts with that setting"
+on 2 'systemctl restart holdfast-controller@1; holdfast cluster ready'
+
 for m in 3 2 1; do
     follow "$m" operating/upgrade "A cluster that was installed by hand"
     runs_installed "$m" holdfast-controller@1
@@ -140,7 +155,7 @@ restart_proxy on 5 'systemctl restart holdfast-proxy'
 step "Step 5: the peers"
 for m in 1 2 3; do
     restart_controller "$m" "PEER_TLS_CERT=/etc/holdfast/10.0.0.$m.pem" "PEER_TLS_KEY=/etc/holdfast/10.0.0.$m-key.pem" \
-        PEER_CA=/etc/holdfast/ca.pem
+        PEER_CA=/etc/holdfast/ca.pem PLAIN_TEXT=
     case $m in
         1) eventually 1 "the first has read its files" 'journalctl --unit holdfast-controller@1 --grep "not speak TLS"' ;;
         2) await_ready https://10.0.0.1:7101 ;;

@@ -240,6 +240,18 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "Backups keep failing, or do not run."}
 
+  - name: A controller's certificate is alerted two weeks before it expires.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_certificate_expiry_timestamp_seconds{instance="a", file="a.pem"}', values: '1209690x3'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: HoldfastControllerCertificateExpiring}
+      - eval_time: 2m
+        alertname: HoldfastControllerCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, file: a.pem}
+            exp_annotations: {summary: "The certificate a.pem of controller a expires within two weeks."}
+
   - name: A failing certificate is alerted with its latest reason.
     interval: 1m
     input_series:

@@ -257,7 +257,9 @@ async fn alerts_and_dashboard_show_a_failover() {
 
     // All that alerts and panels name exists. The rate of a clock is known after some seconds.
     let rules = read("deploy/monitoring/alerts.yaml");
-    let named = metric_names(&(panel_queries().join(" ") + &rules));
+    let mut named = metric_names(&(panel_queries().join(" ") + &rules));
+    // Only a controller with TLS exports it, which `access.rs` checks.
+    assert!(named.remove("holdfast_certificate_expiry_timestamp_seconds"));
     wait_slowly("all metrics are known", LONG, async || {
         let known = prometheus.ask("label/__name__/values", &[]).await?;
         let known: BTreeSet<String> = serde_json::from_value(known).map_err(|error| error.to_string())?;
