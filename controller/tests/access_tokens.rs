@@ -49,7 +49,7 @@ fn the_documentation_names_every_endpoint_with_its_roles() {
 async fn each_endpoint_is_for_its_documented_roles_alone() {
     let server = Server::start_with_tokens().await;
     let mut secrets = BTreeMap::from([("admin".to_owned(), ADMIN.to_owned())]);
-    for role in ["connect", "read", "proxy"] {
+    for role in ["connect", "lock", "read", "proxy"] {
         secrets.insert(role.to_owned(), create(&server, json!({"name": role, "role": role})).await);
     }
     let drone = json!({"name": "drone", "role": "drone", "drone": "dr-a"});
@@ -57,7 +57,7 @@ async fn each_endpoint_is_for_its_documented_roles_alone() {
     let revoked = create(&server, json!({"name": "revoked", "role": "admin"})).await;
     revoke(&server, "revoked").await;
     let expired = create(&server, json!({"name": "expired", "role": "admin", "expires_in_ms": 1})).await;
-    wait_until("the end of a token", || server.store.local().view.access_tokens().unwrap().len() == 5).await;
+    wait_until("the end of a token", || server.store.local().view.access_tokens().unwrap().len() == 6).await;
 
     let documented = documented();
     assert!(documented.len() > 20);

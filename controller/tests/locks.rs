@@ -2,6 +2,8 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Drone, Server, process};
+use crate::templates::Site;
+use crate::watch::Watch;
 use holdfast_keys::KeyReads;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
@@ -400,4 +402,31 @@ async fn a_standby_at_any_controller_gets_a_stopped_key_before_its_former_holder
     for server in servers {
         server.stop().await;
     }
+}
+
+#[tokio::test]
+async fn the_role_lock_neither_sees_nor_stops_nor_blocks_a_backend() {
+    let site = Site::start().await;
+    let token = create(&site.server, json!({"name": "cron", "role": "lock"})).await;
+    let mut watch = Watch::open(&site.server, &token, "").await;
+    let (_, backend) = site.connect(ADMIN, None).await;
+    site.ok(ADMIN, "POST /ctrl/hosts", json!({"host": "a.test", "name": "asleep", "template": "app"})).await;
+    for (line, body) in [
+        ("GET /ctrl/key?name=k", Value::Null),
+        ("POST /ctrl/key/stop", json!({"name": "k", "token": backend["fencing_token"]})),
+        ("POST /ctrl/key/acquire", json!({"name": "asleep", "holder": "cron"})),
+    ] {
+        assert_eq!(site.ask(&token, line, body).await.0, 403, "{line}");
+    }
+    let held = site.ok(&token, "POST /ctrl/key/acquire", json!({"name": "job", "holder": "cron"})).await;
+    let listed = site.ok(&token, "GET /ctrl/keys", Value::Null).await["keys"].take();
+    assert_eq!([&listed[0]["name"], &listed[1]], [&json!("job"), &Value::Null]);
+    let lock = json!({"name": "job", "token": held["token"]});
+    assert_eq!(site.ask(&token, "POST /ctrl/key/stop", lock.clone()).await.1["code"], "KeyHeld");
+    site.ok(&token, "POST /ctrl/key/release", lock).await;
+    for kind in ["acquired", "released"] {
+        let event = watch.next().await.unwrap();
+        assert_eq!([&event["name"], &event["kind"]], ["job", kind]);
+    }
+    site.server.stop().await;
 }

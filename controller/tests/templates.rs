@@ -196,7 +196,8 @@ async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key
     assert_eq!(back["spawn_config"], first);
     let trial = json!({"spawn_config": version(2), "key": {"name": "payroll"}});
     assert_eq!(site.ok(ADMIN, "POST /ctrl/templates/app/trial", trial).await["watch_ms"], 10_000);
-    let tenant = create(&site.server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;
+    let tenant = json!({"name": "own", "role": "connect", "namespace": "own", "templates": ["app"]});
+    let tenant = create(&site.server, tenant).await;
     for (token, seen) in [(ADMIN, 2), (&tenant, 0)] {
         assert_eq!(site.ok(token, VERSIONS, Value::Null).await.to_string().matches("payroll").count(), seen);
     }

@@ -1,7 +1,8 @@
 //! Tenants: a token for one namespace neither sees nor disturbs another.
 
 use crate::access_tokens::create;
-use crate::common::{ADMIN, Server, TOKENS, process};
+use crate::common::{ADMIN, CLUSTER, Server, TOKENS, process};
+use crate::templates::{Site, template};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
@@ -80,4 +81,28 @@ async fn a_tenant_at_its_limit_stops_no_other_at_the_same_address() {
         statuses = meanwhile => assert_eq!(statuses, [StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK]),
     }
     server.stop().await;
+}
+
+#[tokio::test]
+async fn a_tenant_runs_no_command_beside_the_secrets_of_a_granted_template() {
+    let site = Site::start().await;
+    let [a, _] = tenants(&site.server).await;
+    let plain = json!({"command": ["true"]});
+    for (name, executable, key_env, statuses) in [
+        ("env", template()["executable"].take(), json!([]), [200, 403]),
+        ("key-env", plain.clone(), json!(["PLAN"]), [200, 403]),
+        ("mount", json!({"command": ["true"], "env": {"A": "1"}, "mount": true}), json!([]), [403, 404]),
+        // The command is allowed, and waits for a backend that never becomes ready.
+        ("plain", plain, json!([]), [200, 409]),
+    ] {
+        let config =
+            json!({"cluster": CLUSTER, "executable": executable, "key_env": key_env, "namespaces": ["a"]});
+        site.ok(ADMIN, &format!("PUT /ctrl/templates/{name}"), config).await;
+        let connect = json!({"key": {"name": name, "namespace": "a"}, "template": name});
+        let exec = json!({"name": name, "namespace": "a", "command": ["env"]});
+        let connected = site.ask(&a, "POST /ctrl/connect", connect).await;
+        let executed = site.ask(&a, "POST /ctrl/key/exec", exec).await;
+        assert_eq!([connected.0, executed.0], statuses, "{name}: {connected:?} {executed:?}");
+    }
+    site.server.stop().await;
 }

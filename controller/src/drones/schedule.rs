@@ -135,6 +135,9 @@ impl DroneList {
         presence: &DronePresence<impl Fn(i32) -> bool>,
         rng: &mut impl RngExt,
     ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
+        if view.has_foreign_files(key, need.start.workload.template(), launch)? {
+            return Ok(Err(Shortage::ForeignFiles));
+        }
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
             let wanted = Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand };

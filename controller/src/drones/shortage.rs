@@ -53,6 +53,9 @@ pub enum Shortage {
     /// As [`Refusal::FilesNotAsked`]. No drone was considered.
     #[error("{}", Refusal::FilesNotAsked)]
     FilesNotAsked,
+    /// As [`Refusal::ForeignFiles`]. No drone was considered.
+    #[error("{}", Refusal::ForeignFiles)]
+    ForeignFiles,
 }
 
 impl From<Shortage> for Failure {
@@ -60,6 +63,7 @@ impl From<Shortage> for Failure {
         match shortage {
             Shortage::Files { cause, is_brief } => Refusal::FilesUnavailable { cause, is_brief }.into(),
             Shortage::FilesNotAsked => Refusal::FilesNotAsked.into(),
+            Shortage::ForeignFiles => Refusal::ForeignFiles.into(),
             _ => Self::new(ApiErrorKind::NoDroneAvailable, format!("{}: {shortage}", Refusal::NoDrone)),
         }
     }

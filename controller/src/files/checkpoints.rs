@@ -11,7 +11,7 @@ use holdfast_state::files::{CheckpointAction, FileReads, FilesAction, FilesComma
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, View};
 
-fn is_admin(caller: &Caller) -> bool {
+pub fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
 }
 

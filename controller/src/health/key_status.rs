@@ -110,6 +110,7 @@ fn why_free<R: ReadState>(
                             Some(Refusal::FilesUnavailable { cause, is_brief })
                         }
                         Some(Shortage::FilesNotAsked) => Some(Refusal::FilesNotAsked),
+                        Some(Shortage::ForeignFiles) => is_kept.then_some(Refusal::ForeignFiles),
                         Some(shortage) => return Ok(format!("waiting for a drone: {shortage}")),
                         None => None,
                     }
@@ -137,7 +138,9 @@ fn why_free<R: ReadState>(
             )
         }
         Some(Refusal::FilesUnavailable { cause, .. }) => format!("waiting for its files: {cause}"),
-        Some(refusal @ Refusal::FilesNotAsked) => format!("not started, because {refusal}"),
+        Some(refusal @ (Refusal::FilesNotAsked | Refusal::ForeignFiles)) => {
+            format!("not started, because {refusal}")
+        }
         Some(Refusal::NoSuchTemplate(_)) if is_kept => {
             "not started, because its template does not serve its namespace".to_owned()
         }

@@ -12,6 +12,7 @@ use holdfast_raft_store::{ReadError, Store};
 use holdfast_state::access::{AccessReads, AccessTokenRecord, FIRST_ACCESS_TOKEN};
 use holdfast_state::entry::Refusal;
 use holdfast_state::machines::MachineReads;
+use holdfast_tables::codec::FORMAT_LEVEL_GRANTS;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +101,10 @@ impl KnownTokens {
             );
         }
         let AccessTokenRecord { name, grant, templates, .. } = found.ok_or(UNKNOWN_TOKEN)?;
-        Ok(AccessToken { digest, name, grant, templates })
+        let needs_grants = grant.namespace.is_some()
+            && templates.is_none()
+            && self.store.local().view.format_level()? >= FORMAT_LEVEL_GRANTS;
+        Ok(AccessToken { digest, name, grant, templates, needs_grants })
     }
 
     /// The join token of a request, or else the machine whose token it has.
@@ -202,6 +206,7 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
         return Err(Refused::Unauthorized("this is not the token in --bootstrap-token-file"));
     }
     Ok(AccessToken {
+        needs_grants: false,
         digest,
         name: FIRST_ACCESS_TOKEN.to_owned(),
         grant: AccessGrant::ADMIN,

@@ -1,14 +1,15 @@
 //! Who has sent a request, as far as access tokens tell.
 
 use crate::app::{App, Consistency};
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
 use holdfast_state::access::AccessReads;
 use holdfast_state::backends::BackendReads;
-use holdfast_state::templates::Template;
+use holdfast_state::entry::Refusal;
+use holdfast_state::templates::{Template, TemplateReads};
 use std::sync::Arc;
 
 /// The holder of an access token; anyone, where the controller does not check access tokens.
@@ -29,6 +30,8 @@ pub struct AccessToken {
     pub grant: AccessGrant,
     /// The only templates that it may use.
     pub templates: Option<Vec<String>>,
+    /// Whether it is a tenant without `templates`, at a format level at which tenants need grants.
+    pub needs_grants: bool,
 }
 
 /// The holder of a join token, or of a machine's own token.
@@ -86,9 +89,49 @@ impl Caller {
         self.token().map(|token| token.digest.as_str())
     }
 
-    /// Whether a template exists for it. For a tenant only those do that serve its namespace.
+    /// Whether it has the role `lock`.
+    pub fn is_for_locks(&self) -> bool {
+        self.token().is_some_and(|token| token.grant.role == AccessRole::Lock)
+    }
+
+    /// The refusal of a backend's key to the role `lock`.
+    pub fn no_backends() -> Failure {
+        Failure::new(ApiErrorKind::Forbidden, "the key is for backends, and the role lock is only for locks")
+    }
+
+    /// See [`AccessToken::needs_grants`].
+    pub fn needs_grants(&self) -> bool {
+        self.token().is_some_and(|token| token.needs_grants)
+    }
+
+    /// Whether a template exists for it. A tenant sees only those that its token names, or that name its namespace.
     pub fn sees(&self, template: &Template) -> bool {
         self.namespace().is_none_or(|own| template.serves(own))
+            && (template.namespaces.is_some() || !self.needs_grants())
+    }
+
+    /// Refuses a template that it may not start, now or through a key URL, an alarm or a host name.
+    pub async fn check_start(&self, app: &App, name: &str) -> Result<(), Failure> {
+        self.check_template(Some(name))?;
+        if !self.needs_grants() {
+            return Ok(());
+        }
+        let mut found = app.store.local().view.template(name)?;
+        if !found.as_ref().is_some_and(|it| self.sees(&it.template) && !it.template.has_secrets_and_mount()) {
+            found = app.read(Consistency::Linearizable).await?.view.template(name)?;
+        }
+        match found.filter(|record| self.sees(&record.template)) {
+            Some(record) if record.template.has_secrets_and_mount() => Err(Failure::new(
+                ApiErrorKind::Forbidden,
+                "the template has `env`, `key_env` or code, and a `mount` to which a tenant's own programs can write; \
+                 use a token with --templates, or `files` in place of the mount",
+            )),
+            Some(_) => Ok(()),
+            None => Err(Failure::not_found(format!(
+                "{} for this tenant; an administrator grants one by its `namespaces`, or by a token's --templates",
+                Refusal::NoSuchTemplate(shortened(name))
+            ))),
+        }
     }
 
     /// The only namespace that it may use, if there is one.

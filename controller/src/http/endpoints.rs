@@ -19,6 +19,12 @@ pub enum Users {
     Connectors,
     /// As [`Self::Connectors`], but checked and audited as administrators are.
     AuditedConnectors,
+    /// As [`Self::Readers`], and the role `lock`, to which the handler shows no backend.
+    LockReaders,
+    /// As [`Self::Connectors`], and the role `lock`.
+    Lockers,
+    /// As [`Self::AuditedConnectors`], and the role `lock`, for which the handler ends no backend.
+    AuditedLockers,
     Drones,
     Proxies,
     /// What they do here is written to the audit log.
@@ -36,6 +42,8 @@ impl Users {
                     is(AccessRole::Read) || is(AccessRole::Connect) && grant.namespace.is_none()
                 }
                 Self::Connectors | Self::AuditedConnectors => is(AccessRole::Connect),
+                Self::LockReaders => is(AccessRole::Lock) || Self::Readers.include(grant),
+                Self::Lockers | Self::AuditedLockers => is(AccessRole::Lock) || is(AccessRole::Connect),
                 Self::Drones => is(AccessRole::Drone),
                 Self::Proxies => is(AccessRole::Proxy),
                 Self::Admins => false,
@@ -44,7 +52,7 @@ impl Users {
 
     /// Whether each request is written to the audit log, and its token is checked with the leader.
     pub fn are_audited(self) -> bool {
-        matches!(self, Self::Admins | Self::AuditedConnectors)
+        matches!(self, Self::Admins | Self::AuditedConnectors | Self::AuditedLockers)
     }
 
     /// The roles of the tokens that it includes if they are not limited to a namespace.

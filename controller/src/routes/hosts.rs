@@ -1,6 +1,6 @@
 //! The host names of keys.
 
-use super::keys::{check_is_callers, check_key};
+use super::keys::{check_files_owner, check_is_callers, check_key};
 use crate::app::{App, Consistency};
 use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
@@ -52,7 +52,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<DrainResult>(UPDATED)
             .recorded()
             .refuses(404, NO_TEMPLATE)
-            .refuses(409, "`KeyHeld`: another key has the name.")
+            .refuses(409, "`KeyHeld`: another key has the name. `ChangeUnsafe`: the key's files belong to another template.")
             .checks_templates()
             .serve(Users::AuditedConnectors, add),
         Operation::delete("/ctrl/hosts/{host}", "removeHost", "Remove a host name")
@@ -158,13 +158,15 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     check_key(&name, &namespace)?;
     check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
     check_name("template", &template)?;
-    caller.check_template(Some(&template))?;
+    caller.check_namespace(&namespace)?;
+    caller.check_start(&app, &template).await?;
     let key = KeyConfig { name, namespace, tag };
     let view = app.read(Consistency::Linearizable).await?.view;
     check_is_callers(&view, &caller, &key)?;
     let stored = view.template_in(&key.namespace, &template)?;
     let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
     check_may_change(&caller, &template, Some(&stored))?;
+    check_files_owner(&view, &key, &template)?;
     // What an administrator has set stays, also against a template that allows more.
     if let Some(known) =
         view.host(&host)?.filter(|it| it.key.namespace == key.namespace && it.key.name == key.name)

@@ -253,7 +253,7 @@ pub fn due_starts<R: ReadState>(
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
                 // `apply` has such a key wait for the next version, so it is proposed once.
-                if placed.shortage == Some(Shortage::FilesNotAsked) {
+                if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;
                 }

@@ -259,3 +259,44 @@ async fn a_key_goes_to_a_drone_with_room_for_its_save_and_status_names_a_short_d
     );
     server.stop().await;
 }
+
+#[tokio::test]
+async fn no_path_leads_a_template_to_the_files_of_another_until_an_administrator_gives_them() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let mut config = with_files(json!({"save": "interval"}));
+    config["allow"] = json!(["alarm"]);
+    config["checkpoints"] = json!(true);
+    for name in ["payroll", "notes"] {
+        ok(&server, &format!("PUT /ctrl/templates/{name}"), config.clone()).await;
+    }
+    ok(&server, "POST /ctrl/connect", json!({"key": key("k"), "template": "payroll"})).await;
+    let token = home.open("k", Value::Null, false).await;
+    home.end("k").await;
+    home.close("k", token).await;
+
+    let as_notes = json!({"key": key("k"), "template": "notes"});
+    for (line, body) in [
+        ("POST /ctrl/connect", as_notes.clone()),
+        ("POST /ctrl/connect", json!({"key": key("k"), "spawn_config": spawn_config(json!(true))})),
+        ("POST /ctrl/key/keep", json!({"name": "k", "template": "notes"})),
+        ("POST /ctrl/key/wake", json!({"name": "k", "template": "notes", "in_seconds": 1})),
+        ("POST /ctrl/hosts", json!({"host": "a.test", "name": "k", "template": "notes"})),
+    ] {
+        assert_refused(server.call(ADMIN, line, body).await, 409, "ChangeUnsafe", "--give-to");
+    }
+    let url =
+        ok(&server, "POST /ctrl/key/url", json!({"name": "k", "template": "notes", "ttl_ms": 600_000})).await;
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a"});
+    let path = format!("/ctrl/c/{CLUSTER}/proxy-socket");
+    let mut proxy = Client::open_with_token(&server, &path, ADMIN, Some(handshake)).await.unwrap();
+    proxy.send(&json!({"RouteInfoRequest": {"token": crate::templates::question(&url)}})).await;
+    assert_eq!(proxy.next("RouteInfoResponse").await["reason"], "held");
+
+    let give = json!({"name": "k", "give_to": "notes"});
+    let web = crate::access_tokens::create(&server, json!({"name": "web", "role": "connect"})).await;
+    assert_eq!(server.call(&web, "POST /ctrl/key/files/save", give.clone()).await.0, 403);
+    assert_eq!(ok(&server, "POST /ctrl/key/files/save", give).await["template"], "notes");
+    ok(&server, "POST /ctrl/connect", as_notes).await;
+    server.stop().await;
+}

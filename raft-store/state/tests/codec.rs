@@ -906,6 +906,13 @@ fn successors(out: &mut String) {
     line(out, "record", "successors", &record);
     part(out, "outcome", "superseded", &Outcome::Refused(Refusal::Superseded { by: text("new") }));
     part(out, "outcome", "files_not_asked", &Outcome::Refused(Refusal::FilesNotAsked));
+    part(out, "outcome", "foreign_files", &Outcome::Refused(Refusal::ForeignFiles));
+    line(out, "record", "backend_of_tenant", &BackendRecord { is_tenants_program: true, ..backend() });
+    let action = FilesAction::Checkpoint {
+        key: key(),
+        action: holdfast_state::files::CheckpointAction::GiveTo(Some(text("t"))),
+    };
+    line_at(out, "proposal", "give_files", &plain(files::command("s3://b/p", 2, action)), 7);
 }
 
 fn key_versions(out: &mut String) {
@@ -1241,6 +1248,7 @@ fn backend() -> BackendRecord {
         alarm_sequence: None,
         ended_alarm_ms: None,
         code: None,
+        is_tenants_program: false,
     }
 }
 

@@ -4,7 +4,7 @@
 //! [parent=]` · `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY
 //! DRONE [head=]` · `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` ·
 //! `collected KEY DRONE SAVE [again=SECONDS]` · `rebooted KEY DRONE TOKEN [head=]` · `code TEMPLATE
-//! begin|commit SAVE|release`.
+//! begin|commit SAVE|release` · `give KEY [TEMPLATE]` · `fork KEY SAVE TEMPLATE`.
 //!
 //! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@running`, `@resume`, `@restore` or `@delete` unless it was
 //! made at an end.
@@ -13,13 +13,15 @@ use crate::common::{Replica, code, files, key};
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
 use holdfast_state::backends::DroneReads;
-use holdfast_state::files::{CodeAction, FileReads, FilesAction, FilesStoreRecord};
+use holdfast_state::files::{CheckpointAction, CodeAction, FileReads, FilesAction, FilesStoreRecord};
 use holdfast_state::log::Command;
 use holdfast_tables::codec::encode_at;
 use holdfast_tables::{Table, Txn};
 use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, SaveProblemKind};
 
-pub const NAMES: [&str; 12] = [
+pub const NAMES: [&str; 14] = [
+    "give",
+    "fork",
     "own",
     "notes_listed",
     "reserve",
@@ -108,6 +110,16 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
                 other => return Err(format!("{other} is no action on code").into()),
             };
             FilesAction::Code { template, action }
+        }
+        "give" => {
+            let key = key(&next(args)?, "");
+            FilesAction::Checkpoint { key, action: CheckpointAction::GiveTo(next(args).ok()) }
+        }
+        "fork" => {
+            let key = key(&next(args)?, "");
+            let save = Save { kind: SaveKind::Import, ..save(&next(args)?)? };
+            let action = CheckpointAction::Fork { parent: None, save, template: Some(next(args)?) };
+            FilesAction::Checkpoint { key, action }
         }
         "reserve" => FilesAction::Reserve { key: key(&next(args)?, "") },
         _ => {

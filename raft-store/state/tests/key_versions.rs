@@ -162,6 +162,9 @@ impl Customer {
 
     /// Starts a backend without a template, which has the files when this returns.
     fn start_without_template(&mut self) -> String {
+        let give =
+            FilesAction::Checkpoint { key: key(&self.name, ""), action: CheckpointAction::GiveTo(None) };
+        self.fleet.apply(command(STORE, self.epoch, give));
         let spawn = Spawn { launch: executable("resume"), ..spawn(&self.fleet.new_name(), BOTH) };
         let id = self.fleet.acquired(acquire(key(&self.name, ""), Some(spawn))).unwrap();
         self.open(&id);

@@ -17,7 +17,7 @@
 //! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role=
 //! [ns= drone= expires=]` · `revoke_token NAME` · `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` ·
 //! `certificate CLUSTER PROXY lease ID|txt VALUE|release` · `put TEMPLATE [pool= labels= lifetime= max_idle=
-//! domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` · `start KEY TEMPLATE
+//! domain= env=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` · `start KEY TEMPLATE
 //! BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` · `tick` · `raise LEVEL
 //! MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
@@ -121,6 +121,9 @@ fn executable_arg(args: &mut ArgumentConsumer<'_>, level: u32) -> Launch {
         "exclude" => common::files::excluding(),
         on_loss => common::files::executable(on_loss),
     });
+    if let Some(name) = args.take_key("env") {
+        return Launch::new(serde_json::json!({"env": {name: "secret"}}), launch.options().clone());
+    }
     args.take_key("egress")
         .map_or_else(|| launch_at(&launch, level), |arg| templates::with_egress(&launch, arg))
 }

@@ -45,6 +45,12 @@ pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
 /// From this level on, a first start has an undo wherever its files came from, and only a restore ends an undo that is due.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
+/// From this level on, access tokens can have the role `lock`.
+pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
+/// From this level on, only the template that last had a key's files starts on them.
+pub const FORMAT_LEVEL_OWNED_FILES: u32 = 7;
+/// From this level on, a tenant starts only the templates that are granted to it, and runs no command beside their secrets.
+pub const FORMAT_LEVEL_GRANTS: u32 = 7;
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
 /// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.

@@ -91,7 +91,9 @@ async fn a_woken_server_stays_up_until_its_alarm_is_cancelled() {
 #[tokio::test]
 async fn two_tenants_keys_of_one_name_have_their_own_ids_and_alarms() {
     let site = AlarmSite::start(Cluster::builder().controllers(1).tokens()).await;
-    site.put_template(json!({"allow": ["alarm"], "key_domain": KEY_DOMAIN}), json!({})).await;
+    let fields =
+        json!({"allow": ["alarm"], "key_domain": KEY_DOMAIN, "namespaces": ["tenant-a", "tenant-b"]});
+    site.put_template(fields, json!({})).await;
     let mut ids = Vec::new();
     for (namespace, other) in [("tenant-a", "tenant-b"), ("tenant-b", "tenant-a")] {
         let token = site.cluster.create_token(namespace, AccessRole::Connect, Some(namespace)).await;

@@ -32,6 +32,7 @@ Roles:
   admin    everything
   connect  connect to keys, terminate backends and read their output; with --namespace only there
   drone    what one drone needs
+  lock     take, watch and stop locks; with --namespace only there
   proxy    what proxies and DNS servers need
   read     read everything but backups, output and access tokens
 
@@ -42,13 +43,13 @@ Examples:
 pub(crate) struct CreateArgs {
     /// Name of the access token, shown in listings and the audit log
     pub(crate) name: String,
-    /// Role of the token: admin, connect, drone, proxy or read
+    /// Role of the token: admin, connect, drone, lock, proxy or read
     #[arg(long)]
     pub(crate) role: AccessRole,
     /// With --role drone: name of the drone
     #[arg(long, value_name = "NAME")]
     pub(crate) drone: Option<String>,
-    /// With --role connect: restrict the token to keys in this namespace
+    /// With --role connect or lock: restrict the token to keys in this namespace
     #[arg(long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<String>,
     /// With --role connect: the token starts only these templates, sees only their backends, and takes no locks

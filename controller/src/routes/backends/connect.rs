@@ -53,7 +53,7 @@ pub fn routes() -> Vec<Route> {
                 "`KeyHeld`: the key is held by a program, with a different tag or template, or by a backend that is still \
                  terminating; or the key is kept for a template. \
                  `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before. \
-                 `ChangeUnsafe`: the key has files, and the start does not ask for them.",
+                 `ChangeUnsafe`: the key has files, and the start does not ask for them, or they belong to another template.",
             )
             .refuses(
                 503,
@@ -82,7 +82,10 @@ async fn connect(
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
     }
-    caller.check_template(request.template.as_deref())?;
+    match &request.template {
+        Some(name) => caller.check_start(&app, name).await?,
+        None => caller.check_template(None)?,
+    }
     let connecting = crate::connect::connect(
         &app,
         request,

@@ -1,6 +1,7 @@
 //! This controller and its cluster: members, leadership.
 
 pub mod clock;
+mod cut_offs;
 pub mod health;
 pub mod members;
 pub mod metrics;
@@ -14,7 +15,7 @@ use crate::http::args::{QueryArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{Operation, Route, UPDATED};
-use crate::http::responses::{Updated, update};
+use crate::http::responses::{Updated, scan, update};
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
@@ -25,13 +26,14 @@ use holdfast_api::http::{
     Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
     MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader,
 };
-use holdfast_api::schemas::words;
+use holdfast_api::schemas::{of_type, words};
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, OtherCluster, ReplicaStatus};
 use holdfast_state::cluster::SuccessorCommand;
 use holdfast_state::cluster::checksums::show_value;
 use holdfast_state::log::Command;
 use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
+use utoipa::openapi::Type;
 
 /// How long the leader may take to answer in place of this controller.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,11 +91,12 @@ pub fn routes() -> Vec<Route> {
             "raiseFormatLevel",
             "Raise the format level after an upgrade",
         )
+        .query("force", of_type(Type::Boolean), "Raise it although that may stop applications.")
         .body::<FormatLevel>()
         .answers::<DrainResult>(UPDATED)
         .refuses(
             409,
-            "`ChangeInProgress`. `ChangeUnsafe`: the message names the members that lack the level.",
+            "`ChangeInProgress`. `ChangeUnsafe`: the message names the members that lack the level, or the templates and keys that it may stop.",
         )
         .serve(Users::Admins, raise_format_level),
         Operation::post("/ctrl/cluster/max-ttl", "raiseMaxTtl", "Raise the longest ttl of a key")
@@ -207,8 +210,16 @@ async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<Dr
 }
 
 /// POST `/ctrl/cluster/format-level`: raises the format level once every member knows the new one.
-async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
+async fn raise_format_level(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Json<DrainResult>, Failure> {
     let FormatLevel { level } = write.json()?;
+    if !query.flag("force")? {
+        let view = app.store.local().view;
+        scan(move || cut_offs::check(&view, level)).await?;
+    }
     let updated = app.store.raise_format_level(level, ORDER_DEADLINE).await;
     let updated = updated.map_err(|error| explained(&app, error))?;
     Ok(Json(DrainResult { updated, remaining: None }))

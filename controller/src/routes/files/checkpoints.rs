@@ -3,7 +3,7 @@
 use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
 use crate::app::App;
 use crate::error::Failure;
-use crate::files::checkpoints::{check_access, check_template, propose, record_of};
+use crate::files::checkpoints::{check_access, check_template, is_admin, propose, record_of};
 use crate::files::choice::{SaveChoice, no_such_name};
 use crate::files::fork::{Fork, empty_target};
 use crate::files::jobs::StoreDrones;
@@ -17,6 +17,7 @@ use axum::extract::State;
 use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};
 use holdfast_api::files_record::{SaveFormat, check_checkpoint_name};
 use holdfast_api::files_socket::FilesJob;
+use holdfast_api::names::check_name;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::files::{CheckpointAction, FileReads};
 
@@ -49,12 +50,15 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, .. } = super::read_request(&write, &["checkpoint"])?;
+    let FilesRequest { name, namespace, checkpoint, give_to, .. } =
+        super::read_request(&write, &["checkpoint", "give_to"])?;
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
-    match checkpoint {
-        Some(checkpoint) => save_as(&app, key, checkpoint).await.map(Json),
-        None => {
+    match (checkpoint, give_to) {
+        (Some(_), Some(_)) => Err(Failure::invalid("give_to", "cannot be given together with checkpoint")),
+        (Some(checkpoint), None) => save_as(&app, key, checkpoint).await.map(Json),
+        (None, Some(template)) => give(&app, &caller, key, template).await.map(Json),
+        (None, None) => {
             let (info, _) = save_now(&app, key.clone()).await?;
             let _ = keep_head(&app, &key).await;
             Ok(Json(info))
@@ -85,6 +89,20 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
     }
     let epoch = owned_epoch(&store)?;
     propose(app, &key, (store.url.as_str(), epoch), CheckpointAction::Name(name)).await?;
+    info(&app.read_back().await?, key)
+}
+
+/// Saves the files, and makes them those of a template, or of none if its name is empty.
+async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> Result<FilesInfo, Failure> {
+    if !is_admin(caller) {
+        return Err(Failure::new(ApiErrorKind::Forbidden, "give_to needs an admin token"));
+    }
+    let template = Some(template).filter(|name| !name.is_empty());
+    template.iter().try_for_each(|name| check_name("give_to", name))?;
+    save_completely(app, &key).await?;
+    let (store, _) = find_store(app, Some(&key), None).await?;
+    propose(app, &key, (store.url.as_str(), owned_epoch(&store)?), CheckpointAction::GiveTo(template))
+        .await?;
     info(&app.read_back().await?, key)
 }
 

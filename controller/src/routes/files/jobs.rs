@@ -218,7 +218,8 @@ async fn replace_by_drone(
     write: Write,
     kind: SaveKind,
 ) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, save, store, checkpoint, at, restart, .. } = write.json()?;
+    let FilesRequest { name, namespace, save, store, checkpoint, at, restart, .. } =
+        super::read_request(&write, &["save", "store", "checkpoint", "at", "restart"])?;
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     let choice = SaveChoice::of(save, checkpoint, at)?;

@@ -40,6 +40,7 @@ fn read_request(write: &Write, takes: &[&str]) -> Result<FilesRequest, Failure> 
         ("checkpoint", request.checkpoint.is_some()),
         ("at", request.at.is_some()),
         ("restart", request.restart),
+        ("give_to", request.give_to.is_some()),
     ];
     match given.into_iter().find(|(field, is_given)| *is_given && !takes.contains(field)) {
         Some((field, _)) => Err(Failure::invalid(field, "is not a field of this request")),

@@ -1,6 +1,6 @@
 //! Setting and deleting a key's alarm from outside.
 
-use super::check_key;
+use super::{check_files_owner, check_key};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{Clients, Write};
@@ -39,7 +39,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(
                 409,
                 "`KeyHeld`: the key is kept with another template or tag, or its holder or alarm is not of a restricted \
-                 token's templates.",
+                 token's templates. `ChangeUnsafe`: its files belong to another template.",
             )
             .checks_templates()
             .serve(Users::Connectors, wake),
@@ -77,7 +77,7 @@ async fn wake(
     check_text("tag", &key.tag, KEY_TAG_BYTES_MAX)?;
     check_name("template", &template)?;
     caller.check_namespace(&key.namespace)?;
-    caller.check_template(Some(&template))?;
+    caller.check_start(&app, &template).await?;
     let point = app.read(Consistency::Linearizable).await?;
     let at_ms = resolve(&app, &time, &point)?;
     let record = point
@@ -98,6 +98,7 @@ async fn wake(
             return Err(belongs_to_another());
         }
     }
+    check_files_owner(&point.view, &key, &template)?;
     let is_same =
         earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });

@@ -27,6 +27,7 @@ use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
+use holdfast_state::templates::VersionReads;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -180,6 +181,15 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else {
         return Err(Failure::not_found("no backend of the key is running; start one from its template"));
     };
+    if caller.needs_grants()
+        && let Some(from) = view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?.template
+        // A version that is no longer stored may have had secrets.
+        && view.template_version(&from.name, from.version)?.is_none_or(|it| it.template.has_secrets())
+    {
+        let why = "a tenant cannot run commands in a backend whose template has `env`, `key_env` or code, because a \
+                   command could read those; use a token without --namespace, or a template without them";
+        return Err(Failure::new(ApiErrorKind::Forbidden, why));
+    }
     let backend = wait_until_ready(&app, id).await?;
     let started = ExecStarted { backend: id.to_owned(), id: ids::secret() };
     let query = query_about((id.to_owned(), started.id.clone()), ExecAction::Start(request));

@@ -38,7 +38,8 @@ use holdfast_state::hosts::HostReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
-use holdfast_state::templates::KeyVersionReads;
+use holdfast_state::starts::StartFilesReads;
+use holdfast_state::templates::{KeyVersionReads, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -116,13 +117,13 @@ pub fn routes() -> Vec<Route> {
             .paged()
             .answers::<KeyPage>("To follow changes, watch from the `index` of the first page.")
             .checks_templates()
-            .serve(Users::Readers, list),
+            .serve(Users::LockReaders, list),
         Operation::get("/ctrl/key", "getKey", "Get one key")
             .of_key()
             .reads()
             .answers::<KeyInfo>("The key is held.")
             .checks_templates()
-            .serve(Users::Readers, show),
+            .serve(Users::LockReaders, show),
         Operation::get(
             "/ctrl/key/status",
             "getKeyStatus",
@@ -191,7 +192,8 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
     // A restricted token must not learn from a cursor the name of a key that it does not see.
-    let secret = if caller.templates().is_some() { Some(app.cluster().await?.token_secret) } else { None };
+    let is_restricted = caller.templates().is_some() || caller.is_for_locks();
+    let secret = if is_restricted { Some(app.cluster().await?.token_secret) } else { None };
     let cursor = match query.cursor()? {
         Some(text) => {
             let text = match &secret {
@@ -218,6 +220,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         let mut drones = HashMap::new();
         let rows = rows
             .into_iter()
+            .filter(|key| !caller.is_for_locks() || key.record.backend_id().is_none())
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
         let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
@@ -293,11 +296,28 @@ pub fn check_is_callers<R: ReadState>(
     Err(Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another template or program"))
 }
 
+/// Refuses to arrange later starts of a template that the key's files would refuse.
+pub fn check_files_owner<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    template: &str,
+) -> Result<(), Failure> {
+    match view.template_in(&key.namespace, template)? {
+        Some(record) if view.has_foreign_files(key, Some(template), &record.template.launch)? => {
+            Err(Refusal::ForeignFiles.into())
+        }
+        _ => Ok(()),
+    }
+}
+
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
     let (namespace, name) = key_in_query(&query)?;
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
+    if caller.is_for_locks() && record.backend_id().is_some() {
+        return Err(Caller::no_backends());
+    }
     let alarm =
         shown_alarm(&point.view, &namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
     let key = NamedKey { namespace, name, record };

@@ -36,7 +36,7 @@ pub fn routes() -> Vec<Route> {
                 "`KeyHeld`: the holder has not ended within the wait, and the stop stays in force.",
             )
             .checks_templates()
-            .serve(Users::AuditedConnectors, stop),
+            .serve(Users::AuditedLockers, stop),
     ]
 }
 
@@ -74,6 +74,7 @@ async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool
     let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
     let command = match key.backend_id() {
+        Some(_) if caller.is_for_locks() => return Err(Caller::no_backends()),
         Some(id) => {
             caller.check_backend(app, id).await?;
             let kind = TerminationKind::Soft;

@@ -19,10 +19,11 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::schemas::{Position, of_type};
 use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::KeyEventReads;
+use holdfast_state::backends::BackendReads;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +39,8 @@ const POSITION_EVERY: Duration = Duration::from_secs(5);
 struct Watch {
     reader: FeedReader,
     with_files: bool,
+    /// Set if the caller sees only locks. Its state tells which tokens are those of backends.
+    hides_backends: Option<App>,
     due: VecDeque<Sent>,
     positions: Interval,
     interruption: BoxFuture<'static, &'static str>,
@@ -91,6 +94,9 @@ impl Watch {
             match self.reader.take() {
                 Ok(mut events) => {
                     events.retain(|event| self.with_files || matches!(**event, FeedEvent::Key(_)));
+                    if let Some(app) = &self.hides_backends {
+                        events.retain(|event| !is_of_backend(app, event));
+                    }
                     self.due.extend(events.into_iter().map(Sent::Event));
                 }
                 Err(FeedError::Overtaken) => {
@@ -108,6 +114,14 @@ impl Watch {
             }
         }
     }
+}
+
+/// Only an acquisition names its holder, so the token of any other event is looked up among the key's last backends.
+fn is_of_backend(app: &App, event: &FeedEvent) -> bool {
+    let FeedEvent::Key(KeyEvent { namespace, name, token, backend, .. }) = event else { return true };
+    let key = KeyConfig { namespace: namespace.clone(), name: name.clone(), tag: String::new() };
+    let last = app.store.local().view.backends_of_key(&key, super::STATUS_BACKENDS_MAX).unwrap_or_default();
+    backend.is_some() || last.iter().any(|(_, backend)| backend.token == *token)
 }
 
 /// Resolves with the reason once this controller must no longer serve the watch.
@@ -143,7 +157,7 @@ pub fn routes() -> Vec<Route> {
                 "The type of an event is its `kind`. An id without data reports the watch's current position.",
             )
             .refuses(410, "`Gone`: the events after that position are not retained. List the keys again.")
-            .serve(Users::Readers, watch),
+            .serve(Users::LockReaders, watch),
     ]
 }
 
@@ -180,6 +194,7 @@ async fn watch(
     let watch = Watch {
         reader: app.key_feed.reader(filter, at, next, with_renewals),
         with_files,
+        hides_backends: caller.is_for_locks().then(|| app.clone()),
         due: VecDeque::new(),
         positions,
         interruption: interruption(app, caller).boxed(),

@@ -26,7 +26,10 @@ use holdfast_api::lock::{
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_keys::{KeyReads, Lock, LockToken, RenewOutcome, Withdrawal};
+use holdfast_state::alarms::AlarmReads;
 use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::files::FileReads;
+use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
 use holdfast_tables::ClusterRecord;
 use std::time::Duration;
@@ -66,7 +69,7 @@ pub fn routes() -> Vec<Route> {
                 "`KeyHeld`: the key is still held after any wait. `NotHolder`: the key was acquired under this \
                  `Idempotency-Key`, and has since been released or expired.",
             )
-            .serve(Users::Connectors, acquire),
+            .serve(Users::Lockers, acquire),
         Operation::post("/ctrl/key/renew", "renewKey", "Renew a key")
             .about(
                 "Read `CLOCK_BOOTTIME` just before you send each attempt. If the attempt succeeds, count the deadlines from \
@@ -76,17 +79,17 @@ pub fn routes() -> Vec<Route> {
             .answers::<LockLease>("New deadlines, counted from when this attempt was sent.")
             .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
             .refuses(STOPPED_STATUS, "`RenewalPrevented`: the key was stopped. End the work gracefully, and then release it.")
-            .serve(Users::Connectors, renew),
+            .serve(Users::Lockers, renew),
         round::route(),
         Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
             .body::<ReleaseLock>()
             .answers::<ReleaseResult>("`updated` indicates whether the token was holding the key.")
-            .serve(Users::Connectors, release),
+            .serve(Users::Lockers, release),
         Operation::post("/ctrl/key/withdraw", "withdrawClaim", "Abandon an acquisition whose token never arrived")
             .about("Frees the key if the claim holds it, and rejects later attempts with the same claim.")
             .body::<WithdrawClaim>()
             .answers::<ReleaseResult>("`updated` indicates whether the claim was holding the key.")
-            .serve(Users::Connectors, withdraw),
+            .serve(Users::Lockers, withdraw),
     ]
 }
 
@@ -122,6 +125,10 @@ async fn acquire(
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
+    // A lock on the key of a sleeping application would keep that application from starting.
+    if caller.is_for_locks() && is_for_backends(&app, &key)? {
+        return Err(Caller::no_backends());
+    }
     let cluster = app.cluster_for(request.ttl_ms).await?;
     let level = app.store.local().view.format_level()?;
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster, level)).transpose()?;
@@ -132,6 +139,14 @@ async fn acquire(
         lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
     }
+}
+
+/// Whether the key has files, an alarm or a host name at this replica, which may lag.
+fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
+    let view = app.store.local().view;
+    Ok(view.files(key)?.is_some_and(|files| !files.is_deleted())
+        || view.alarm(&key.namespace, &key.name)?.is_some()
+        || !view.key_settings(&key.namespace, &key.name)?.hosts.is_empty())
 }
 
 /// The expiry of a key, in milliseconds of cluster time.

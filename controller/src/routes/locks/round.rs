@@ -31,7 +31,7 @@ pub fn route() -> Route {
         )
         .body::<RenewLocks>()
         .answers::<RenewedLocks>("The outcome for each key. Deadlines are measured from when this request was sent.")
-        .serve(Users::Connectors, renew_round)
+        .serve(Users::Lockers, renew_round)
 }
 
 async fn renew_round(

@@ -145,7 +145,7 @@ fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
 }
 
 /// Calls `visit` with the templates whose names follow `after`, for as long as it returns true.
-fn each_template<R: ReadState>(
+pub fn each_template<R: ReadState>(
     view: &View<R>,
     mut after: String,
     mut visit: impl FnMut(&str, TemplateRecord) -> Result<bool, Failure>,

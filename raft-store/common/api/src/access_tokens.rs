@@ -22,7 +22,7 @@ pub struct CreateAccessToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::DroneName>)]
     pub drone: Option<String>,
-    /// The only namespace whose keys the token can access. Only for the `connect` role.
+    /// The only namespace whose keys the token can access. Only for the roles `connect` and `lock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Namespace>)]
     pub namespace: Option<String>,

@@ -192,6 +192,10 @@ pub struct FilesRequest {
     /// meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
+    /// For `save`, by an administrator: the template to which the files belong from then on. `""` leaves them to
+    /// whatever starts the key next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub give_to: Option<String>,
 }
 
 impl FilesRequest {

@@ -21,10 +21,12 @@ pub enum AccessRole {
     Proxy,
     /// Reads everything but secrets and output.
     Read,
+    /// Takes, watches and stops locks.
+    Lock,
 }
 
 impl AccessRole {
-    pub const ALL: [Self; 5] = [Self::Admin, Self::Connect, Self::Drone, Self::Proxy, Self::Read];
+    pub const ALL: [Self; 6] = [Self::Admin, Self::Connect, Self::Drone, Self::Proxy, Self::Read, Self::Lock];
 
     /// As in JSON.
     pub fn as_str(self) -> &'static str {
@@ -34,6 +36,7 @@ impl AccessRole {
             Self::Drone => "drone",
             Self::Proxy => "proxy",
             Self::Read => "read",
+            Self::Lock => "lock",
         }
     }
 }
@@ -55,7 +58,7 @@ pub struct AccessGrant {
     /// The only drone that may use the token. Always set for the `drone` role, and never for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone: Option<String>,
-    /// The only namespace whose keys the token can access. Only for the `connect` role.
+    /// The only namespace whose keys the token can access. Only for the roles `connect` and `lock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -77,10 +80,10 @@ impl AccessGrant {
             (_, None) => {}
         }
         match (self.role, &self.namespace) {
-            (AccessRole::Connect, Some(namespace)) => {
+            (AccessRole::Connect | AccessRole::Lock, Some(namespace)) => {
                 check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)
             }
-            (_, Some(_)) => only("namespace", "connect"),
+            (_, Some(_)) => only("namespace", "connect or lock"),
             (_, None) => Ok(()),
         }
     }
@@ -107,7 +110,11 @@ mod tests {
                 "{role:?}"
             );
             let namespaced = check(role, is_drone.then_some("dr-a"), Some("n"));
-            assert_eq!(namespaced.is_ok(), role == AccessRole::Connect, "{role:?}");
+            assert_eq!(
+                namespaced.is_ok(),
+                matches!(role, AccessRole::Connect | AccessRole::Lock),
+                "{role:?}"
+            );
             assert_eq!(role.as_str().parse(), Ok(role));
         }
         assert_eq!(check(AccessRole::Drone, Some("a"), None), Err("drone"));

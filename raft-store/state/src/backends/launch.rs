@@ -163,6 +163,14 @@ impl Launch {
         self.has_mount
     }
 
+    /// Whether it has variables or code.
+    pub fn has_secrets(&self) -> bool {
+        let executable: Value = serde_json::from_str(&self.executable_json).unwrap_or_default();
+        executable["env"].as_object().is_some_and(|env| !env.is_empty())
+            || !self.options.key_env.is_empty()
+            || self.options.code.is_some()
+    }
+
     /// Whether it is a process or a container. `None` for a form that controllers do not know.
     pub fn kind(&self) -> Option<BackendKind> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&self.executable_json).ok()?;

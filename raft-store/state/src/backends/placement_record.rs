@@ -15,6 +15,15 @@ pub enum Workload {
     Program(String),
 }
 
+impl Workload {
+    pub fn template(&self) -> Option<&str> {
+        match self {
+            Self::Template(name) => Some(name),
+            Self::Program(_) => None,
+        }
+    }
+}
+
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

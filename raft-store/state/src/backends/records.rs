@@ -18,7 +18,8 @@ appended_field!(
     start: Option<StartRecord>,
     alarm_sequence: Option<u64>,
     ended_alarm_ms: Option<u64>,
-    code: Option<SaveId>
+    code: Option<SaveId>,
+    is_tenants_program: bool
 );
 
 impl OneVersion for SubdomainRecord {}
@@ -80,6 +81,8 @@ pub struct BackendRecord {
     pub ended_alarm_ms: Option<u64>,
     /// The save of its template's code, which stays pinned until the backend has terminated.
     pub code: Option<SaveId>,
+    /// A tenant has started it without a template. Recorded only for a backend with files.
+    pub is_tenants_program: bool,
 }
 
 /// The drone that a backend was given to.

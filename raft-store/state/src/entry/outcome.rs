@@ -255,6 +255,11 @@ pub enum Refusal {
          (--files), or delete them with `holdfast files delete`"
     )]
     FilesNotAsked,
+    #[error(
+        "the key's files belong to another template or program; use another key, or have an administrator run \
+         `holdfast files save KEY --give-to TEMPLATE`"
+    )]
+    ForeignFiles,
 }
 
 /// All reports are acknowledged to the drone, whatever became of them.

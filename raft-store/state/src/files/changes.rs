@@ -51,7 +51,7 @@ pub(super) fn change_files(
         return Ok(Outcome::Files(verdict, Box::new(record)));
     }
     keep_undo_point(cx, key, &before, &mut record)?;
-    update_checkpoints(cx, key, change, &mut record)?;
+    update_checkpoints(cx, key, change, &before, &mut record)?;
     let unchanged = store.clone();
     if before.generation.epoch == 0 {
         if store.keys >= FILES_KEYS_MAX {

@@ -1,4 +1,4 @@
-//! The names of saves, the pause around the restore of a running key, and the commit of a fork.
+//! The names of saves, the pause around the restore of a running key, the commit of a fork, and a change of the files' owner.
 //!
 //! ```text
 //!   pause ─▶ the backend ends ─▶ its final save ─▶ a drone restores under the pause's token, which ends the pause ─▶ next backend
@@ -16,7 +16,10 @@ use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::writes::put_files;
+use crate::backends::BackendReads;
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::kept::{KeptReads, end_back_off};
+use crate::templates::TemplateReads;
 use holdfast_keys::acquisition_blocker;
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
@@ -144,6 +147,22 @@ pub(super) fn apply_checkpoint(
         CheckpointAction::Fork { template, .. } => {
             record.format = record.format.max(SaveFormat::V2);
             record.checkpoints.template.clone_from(template);
+        }
+        CheckpointAction::GiveTo(template) => {
+            let view = cx.view();
+            if let Some(name) = template
+                && view.template_in(&key.namespace, name)?.is_none()
+            {
+                return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.clone())));
+            }
+            // A backend that opens the files afterwards would take them back.
+            if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
+                return refused("the key is starting or locked; try again, or stop it first");
+            }
+            record.checkpoints.template.clone_from(template);
+            if let Some(keep) = view.key_rules(&key.namespace, &key.name)?.keep {
+                end_back_off(cx, key, &keep.template)?;
+            }
         }
     }
     if record.checkpoints.saves != before.checkpoints.saves {

@@ -110,4 +110,6 @@ pub enum CheckpointAction {
         save: Save,
         template: Option<String>,
     },
+    /// Makes the files those of this template, or of none.
+    GiveTo(Option<String>),
 }

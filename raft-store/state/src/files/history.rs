@@ -2,11 +2,12 @@
 
 use super::last_saves::spared_saves;
 use super::limits::ASKED_SAVE_KEPT_MS;
-use super::records::RESERVED_BY;
+use super::records::{RESERVED_BY, TENANTS_PROGRAM};
 use crate::backends::BackendReads;
 use crate::entry::Context;
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_tables::StateError;
+use holdfast_tables::codec::FORMAT_LEVEL_OWNED_FILES;
 use holdfast_tables::old_levels::FORMAT_LEVEL_CHECKPOINTS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind, is_unnamed};
@@ -24,11 +25,12 @@ pub(super) fn is_reserved(cx: &Context, key: &KeyConfig) -> Result<bool, StateEr
         .is_some_and(|held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)))
 }
 
-/// Adds what a change that has yielded `record` means for its checkpoints.
+/// Adds what a change that has made `record` of `before` means for its checkpoints and its owner.
 pub(super) fn update_checkpoints(
     cx: &Context,
     key: &KeyConfig,
     change: &FilesChange,
+    before: &FilesRecord,
     record: &mut FilesRecord,
 ) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_CHECKPOINTS {
@@ -48,9 +50,17 @@ pub(super) fn update_checkpoints(
     match change {
         FilesChange::Open { token, .. } if record.generation.token == *token => {
             let backend = cx.view().last_backend(key)?.map(|(_, backend)| backend);
-            record.checkpoints.template = backend.and_then(|backend| backend.template).map(|from| from.name);
+            record.checkpoints.template = backend.and_then(|backend| match backend.template {
+                Some(from) => Some(from.name),
+                None => backend.is_tenants_program.then(|| TENANTS_PROGRAM.to_owned()),
+            });
         }
-        FilesChange::Replace { .. } => record.checkpoints.pause = None,
+        FilesChange::Replace { .. } => {
+            record.checkpoints.pause = None;
+            if before.is_deleted() && !record.is_deleted() && cx.format_level >= FORMAT_LEVEL_OWNED_FILES {
+                record.checkpoints.template = None;
+            }
+        }
         _ => {}
     }
     Ok(())

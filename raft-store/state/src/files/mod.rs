@@ -29,7 +29,7 @@ pub use commands::{CheckpointAction, CodeAction, FilesAction, FilesCommand, Repl
 pub use copy_reads::CopyReads;
 pub use limits::*;
 pub use reads::FileReads;
-pub use records::{FilesStoreRecord, RESERVED_BY, ReplicasRecord, RequiredSave, Undo};
+pub use records::{FilesStoreRecord, RESERVED_BY, ReplicasRecord, RequiredSave, TENANTS_PROGRAM, Undo};
 pub use undo::{DueUndo, UndoReads};
 
 pub(crate) use apply::{apply_files, apply_replicas};

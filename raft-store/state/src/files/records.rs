@@ -8,6 +8,8 @@ use holdfast_types::files::{Generation, Handover, Save, SaveId, Voters};
 
 /// What holds a key while an operator replaces its files.
 pub const RESERVED_BY: &str = "holdfast files";
+/// Stands in place of the template of files that a tenant's own program had last. No template can have this name.
+pub const TENANTS_PROGRAM: &str = "(a tenant's program)";
 
 impl OneVersion for ReplicasRecord {}
 impl OneVersion for RequiredSave {}

@@ -9,7 +9,7 @@ use crate::cluster::{FormCluster, SuccessorCommand};
 use crate::drones::{FromDrone, HeartbeatItem, RegisterDrone};
 use crate::entry::Extensible;
 use crate::entry::Idempotency;
-use crate::files::{BackupChange, FilesAction, FilesCommand, ReplicasCommand};
+use crate::files::{BackupChange, CheckpointAction, FilesAction, FilesCommand, ReplicasCommand};
 use crate::key_settings::KeySettingsCommand;
 use crate::machines::MachineCommand;
 use crate::proxies::{CertificateRequest, ConnectedProxy, ProxyAddresses};
@@ -17,7 +17,9 @@ use crate::starts::{Acquire, Start};
 use crate::templates::Template;
 use bincode::{Decode, Encode};
 use holdfast_keys::{Lock, LockClient, LockToken, RenewStep, SweepKey, Withdrawal};
-use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_YIELDS};
+use holdfast_tables::codec::{
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LOCK_ROLE, FORMAT_LEVEL_OWNED_FILES, FORMAT_LEVEL_YIELDS,
+};
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
     FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
@@ -27,7 +29,9 @@ use holdfast_tables::old_levels::{
     FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
 };
 use holdfast_types::files::FilesChange;
-use holdfast_types::{AccessGrant, DroneCondition, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_types::{
+    AccessGrant, AccessRole, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
+};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -318,6 +322,7 @@ impl Command {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }
             Self::RegisterDrone(drone) => drone.level(),
+            Self::CreateAccessToken { grant, .. } if grant.role == AccessRole::Lock => FORMAT_LEVEL_LOCK_ROLE,
             Self::Batch(commands) => {
                 commands.iter().map(FromDrone::level).max().unwrap_or(FORMAT_LEVEL_FIRST)
             }
@@ -359,6 +364,9 @@ impl Command {
             Self::Files(files) => match files.action {
                 FilesAction::Move { .. } | FilesAction::Adopt { .. } => FORMAT_LEVEL_COPIES,
                 FilesAction::Change { change: FilesChange::Unchanged { .. }, .. } => FORMAT_LEVEL_PAGED_SAVES,
+                FilesAction::Checkpoint { action: CheckpointAction::GiveTo(_), .. } => {
+                    FORMAT_LEVEL_OWNED_FILES
+                }
                 FilesAction::Checkpoint { .. } => FORMAT_LEVEL_CHECKPOINTS,
                 FilesAction::Code { .. } => FORMAT_LEVEL_CODE,
                 _ => FORMAT_LEVEL_FILES,

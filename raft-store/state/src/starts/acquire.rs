@@ -15,6 +15,7 @@ use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
 use crate::templates::{KeyVersionReads, VersionReads, was_failing};
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
+use holdfast_tables::codec::FORMAT_LEVEL_OWNED_FILES;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
@@ -54,6 +55,9 @@ pub(crate) fn acquire_for_backend(
     }
     if let Some(refusal) = check_subdomain(cx, &key.namespace, spawn, acquire.is_confined)? {
         return refused(refusal);
+    }
+    if cx.view().has_foreign_files(key, template.as_ref().map(|from| from.name.as_str()), &spawn.launch)? {
+        return refused(Refusal::ForeignFiles);
     }
     let own_ttl_ms = cx.cluster()?.own_ttl_ms(acquire.ttl_ms);
     let demand = Demand::new(cx.cluster()?.lease, cx.format_level).with_own_ttl(own_ttl_ms);
@@ -95,8 +99,17 @@ pub(crate) fn acquire_for_backend(
         Some(failed) if continues_failures(cx, failed, template.as_ref())? => failed.failed_starts,
         _ => 0,
     };
-    let base =
-        BackendRecord { failed_starts, ttl_ms: own_ttl_ms, template, start, ..BackendRecord::default() };
+    let is_tenants_program = acquire.is_confined
+        && spawn.launch.options().files.is_some()
+        && cx.format_level >= FORMAT_LEVEL_OWNED_FILES;
+    let base = BackendRecord {
+        failed_starts,
+        ttl_ms: own_ttl_ms,
+        template,
+        start,
+        is_tenants_program,
+        ..BackendRecord::default()
+    };
     let backend = assign_key(cx, key, expired, spawn, drone, base)?;
     if has_last {
         cx.txn.delete(Table::FailedStarts, row_keys::pair(&key.namespace, &key.name));

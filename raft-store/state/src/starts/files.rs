@@ -2,13 +2,14 @@
 
 use super::limits::UNDO_WAIT_MS;
 use super::ranks::{FilesNeed, Need};
-use crate::backends::{BackendReads, Demand, DroneRecord, Workload, is_eligible};
+use crate::backends::{BackendReads, Demand, DroneRecord, Launch, Workload, is_eligible};
 use crate::entry::Refusal;
-use crate::files::{FileReads, UndoReads, changed_at_ms, has_ended};
+use crate::files::{FileReads, TENANTS_PROGRAM, UndoReads, changed_at_ms, has_ended};
 use crate::templates::KeyVersionReads;
 use easy_ext::ext;
-use holdfast_tables::codec::FORMAT_LEVEL_LASTING_UNDOS;
-use holdfast_tables::codec::FORMAT_LEVEL_REQUIRED_FILES;
+use holdfast_tables::codec::{
+    FORMAT_LEVEL_LASTING_UNDOS, FORMAT_LEVEL_OWNED_FILES, FORMAT_LEVEL_REQUIRED_FILES,
+};
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_FILES, FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_SAVED_DEPLOYS, FORMAT_LEVEL_UNDO,
 };
@@ -36,6 +37,25 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
+    /// Whether `launch` asks for files that belong to another than `template`, which is `None` for a connect's own program.
+    fn has_foreign_files(
+        &self,
+        key: &KeyConfig,
+        template: Option<&str>,
+        launch: &Launch,
+    ) -> Result<bool, StateError> {
+        if launch.options().files.is_none() || self.format_level()? < FORMAT_LEVEL_OWNED_FILES {
+            return Ok(false);
+        }
+        let record = self.files(key)?.filter(|record| !record.is_deleted());
+        Ok(match record.and_then(|record| record.checkpoints.template).as_deref() {
+            None => false,
+            // The tenant may have left a file that the template's program runs, such as `~/.profile`.
+            Some(TENANTS_PROGRAM) => template.is_some() && launch.has_secrets(),
+            owner => owner != template,
+        })
+    }
+
     /// Why no backend gets the key's files, if a failed start has had them and is not undone yet.
     fn held_back_by_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
@@ -191,8 +211,13 @@ fn held_back_by_deploy(
     if let Some(refusal) = view.held_back_by_undo(key, now_ms)? {
         return Ok(Some(refusal));
     }
-    let changes_template = view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
-        && matches!(&need.start.workload, Workload::Template(name) if record.checkpoints.template.as_ref() != Some(name));
+    let changes_template = match &need.start.workload {
+        // Files that were given to a template have its name before any of its versions has had them.
+        Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
+            record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
+        }
+        _ => false,
+    };
     if !record.is_open || !(need.is_trial || need.changes_version || changes_template) {
         return Ok(None);
     }

@@ -82,7 +82,7 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let outcome = acquire_for_backend(cx, &acquire, Some(from), cause)?;
     // During a trial the key stays due, because the version on trial may ask for its files.
-    if outcome == Outcome::Refused(Refusal::FilesNotAsked)
+    if matches!(outcome, Outcome::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()
         && await_next_version(cx, key, name, current.version)?

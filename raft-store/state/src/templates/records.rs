@@ -56,6 +56,16 @@ impl Template {
         Self { launch, key_domain: current.key_domain.clone(), ..self }
     }
 
+    /// Whether its backends can read something that the API hides from tenants.
+    pub fn has_secrets(&self) -> bool {
+        !self.key_env.is_empty() || self.launch.has_secrets()
+    }
+
+    /// Whether another program of a namespace could get its secrets, by leaving a file in its mount that it runs.
+    pub fn has_secrets_and_mount(&self) -> bool {
+        self.launch.has_mount() && self.has_secrets()
+    }
+
     /// Whether the keys of a namespace may use it. For all other keys it does not exist.
     pub fn serves(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))

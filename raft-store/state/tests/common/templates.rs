@@ -6,7 +6,7 @@ use holdfast_state::backends::{BackendReads, Launch};
 use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeyRules;
 use holdfast_state::log::Command;
-use holdfast_state::starts::{Start, Starter};
+use holdfast_state::starts::{Start, StartFilesReads, Starter};
 use holdfast_state::templates::{
     KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX, Template, TemplateCounts, TemplateReads, VersionReads,
     VersionState,
@@ -109,7 +109,9 @@ pub(super) fn tables_agree(state: &MemState) {
             let of_row = KeyConfig { namespace: namespace.to_owned(), ..key(name, "") };
             let has_files = view.files(&of_row).unwrap().is_some_and(|files| !files.is_deleted());
             let is_left_out = templates.get(&keep.template).is_some_and(|it| {
-                !it.template.serves(namespace) || (has_files && it.template.launch.options().files.is_none())
+                !it.template.serves(namespace)
+                    || (has_files && it.template.launch.options().files.is_none())
+                    || view.has_foreign_files(&of_row, Some(&keep.template), &it.template.launch).unwrap()
             });
             assert!(
                 newest.is_none_or(|newest| due.version <= newest + u64::from(is_left_out)),

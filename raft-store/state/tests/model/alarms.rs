@@ -12,7 +12,7 @@ use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_state::alarms::{AlarmReads, AlarmRecord, LATER_ALARMS_MAX, LaterAlarm};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, Launch};
 use holdfast_state::entry::{Outcome, Refusal};
-use holdfast_state::files::{FileReads, FilesAction};
+use holdfast_state::files::{CheckpointAction, FileReads, FilesAction};
 use holdfast_state::kept::KeptReads;
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
@@ -432,6 +432,12 @@ impl World {
     fn start(&mut self, name: Name, template: Name, by: Starter) {
         if self.held(name).is_some_and(|held| held.expires_at_ms > self.fleet.now_ms) {
             return;
+        }
+        // Both templates use each key, so an administrator gives the files to the one that starts it.
+        if self.files(name).checkpoints.template.is_some_and(|owner| owner != template) {
+            let action = CheckpointAction::GiveTo(Some(template.to_owned()));
+            let give = FilesAction::Checkpoint { key: key(name, ""), action };
+            self.fleet.apply(files::command(STORE, 1, give));
         }
         let is_for_alarm = self.is_due(name, template);
         let is_kept = self.kept.get(name).map_or(is_for_alarm, |kept| *kept == template);

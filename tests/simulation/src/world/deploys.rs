@@ -11,7 +11,7 @@ use crate::invariants::{BROKEN_SOURCE, observe};
 use crate::runtime::spawn_in;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind};
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_state::files::{DueUndo, FileReads, FilesAction, UndoReads};
+use holdfast_state::files::{CheckpointAction, DueUndo, FileReads, FilesAction, UndoReads};
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads, VersionState};
@@ -137,10 +137,16 @@ impl World {
         self.restart_soon(host, TRYING_KEY);
     }
 
-    /// Mostly starts the trying key from its template, and returns whether it has. Other connects compete
-    /// with those starts.
+    /// Mostly starts the trying key from its template, and returns whether it has. Otherwise the operator takes
+    /// the files from the template, so that other connects compete with those starts.
     pub(super) fn starts_from_template(&mut self, host: usize, key: &str) -> bool {
-        if key != TRYING_KEY || !self.deploys_on_files() || self.dice.chance(150) {
+        if key != TRYING_KEY || !self.deploys_on_files() {
+            return false;
+        }
+        if self.dice.chance(150) {
+            let give =
+                FilesAction::Checkpoint { key: files_key(key), action: CheckpointAction::GiveTo(None) };
+            self.order(host, files_command(self.options.store_url(), give));
             return false;
         }
         let Some(running) = &self.hosts[host].running else { return false };

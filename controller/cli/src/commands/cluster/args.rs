@@ -105,6 +105,9 @@ started on the cluster's data directories.")]
     FormatLevel {
         /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
+        /// Raise it although its rules may stop the applications that a refusal has named
+        #[arg(long, requires = "level")]
+        force: bool,
     },
     /// Raise the longest --ttl of a key; only a restore lowers it
     #[command(after_help = "After a restore, the cluster acquires no key for this long.")]

@@ -65,12 +65,12 @@ pub(crate) async fn run(
                 if updated { "keys are granted and renewed again" } else { "the cluster is not stopped" };
             out.result(&DrainResult { updated, remaining: None }, text)
         }
-        ClusterCommand::FormatLevel { level: None } => {
+        ClusterCommand::FormatLevel { level: None, .. } => {
             let info = client.get_cluster().await?;
             out.result(&info, &format_levels(&info))
         }
-        ClusterCommand::FormatLevel { level: Some(level) } => {
-            let updated = client.raise_format_level(level).await?;
+        ClusterCommand::FormatLevel { level: Some(level), force } => {
+            let updated = client.raise_format_level_with(level, force).await?;
             let before = if updated { "now" } else { "already" };
             out.result(
                 &DrainResult { updated, remaining: None },

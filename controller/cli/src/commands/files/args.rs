@@ -52,6 +52,10 @@ Example:
         /// Keep the save under this name until `holdfast files forget`
         #[arg(long = "name", value_name = "SAVE", value_parser = save_name)]
         checkpoint: Option<String>,
+        /// Then give the files to this template, in place of the one that had them last; '' leaves them to whatever
+        /// starts the key next
+        #[arg(long, value_name = "TEMPLATE", conflicts_with = "checkpoint")]
+        give_to: Option<String>,
     },
     /// Remove the name of a save, which then stays only as long as the history keeps it
     Forget {

@@ -1,4 +1,4 @@
-//! `holdfast files save --name`, `forget` and `copy`.
+//! `holdfast files save --name` and `--give-to`, `forget` and `copy`.
 
 use super::args::{ForkArgs, SaveArg};
 use super::{POLL, explained, report};
@@ -6,7 +6,7 @@ use crate::common::format::key;
 use crate::common::saves::described;
 use crate::common::{CliError, KeyArgs, Out, every, progress};
 use backon::Retryable;
-use holdfast_api::files::{CopyFiles, FilesRequest, SaveId};
+use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveId};
 use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 
@@ -19,6 +19,32 @@ pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<S
     })
 }
 
+async fn save_completely(
+    client: &Client,
+    request: &FilesRequest,
+    wait_ms: u64,
+) -> Result<FilesInfo, CliError> {
+    let saving = (|| client.save_files(request))
+        .retry(every(POLL, Duration::from_millis(wait_ms)))
+        // The save has outlasted the request.
+        .when(|error| matches!(error, ClientError::OutcomeUnknown { .. }));
+    Ok(progress::until("saving", saving).await?)
+}
+
+pub(super) async fn give(
+    client: &Client,
+    of: &KeyArgs,
+    template: &str,
+    wait_ms: u64,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut request = FilesRequest::new(&of.name, &of.namespace);
+    request.give_to = Some(template.to_owned());
+    let info = save_completely(client, &request, wait_ms).await?;
+    let owner = if template.is_empty() { "no template" } else { template };
+    out.result(&info, &format!("the files of {} belong to {owner}", key(&of.namespace, &of.name)))
+}
+
 pub(super) async fn save(
     client: &Client,
     of: &KeyArgs,
@@ -27,11 +53,7 @@ pub(super) async fn save(
     out: &Out,
 ) -> Result<(), CliError> {
     let request = FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name);
-    let saving = (|| client.save_files(&request))
-        .retry(every(POLL, Duration::from_millis(wait_ms)))
-        // The save has outlasted the request.
-        .when(|error| matches!(error, ClientError::OutcomeUnknown { .. }));
-    let info = progress::until("saving", saving).await?;
+    let info = save_completely(client, &request, wait_ms).await?;
     let save = info.checkpoints.get(name).map(|save| format!(": {}", described(save))).unwrap_or_default();
     out.result(&info, &format!("the files of {} are saved as {name}{save}", key(&of.namespace, &of.name)))
 }

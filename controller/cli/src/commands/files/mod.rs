@@ -59,9 +59,10 @@ pub(crate) async fn run(
         FilesCommand::Status { forget_backup } => {
             status::run(&client()?, forget_backup.as_deref(), out).await
         }
-        FilesCommand::Save { key, wait_timeout_ms, checkpoint } => match checkpoint {
-            Some(name) => checkpoints::save(&client()?, &key, &name, wait_timeout_ms, out).await,
-            None => save(&client()?, &key, wait_timeout_ms, out).await,
+        FilesCommand::Save { key, wait_timeout_ms, checkpoint, give_to } => match (checkpoint, give_to) {
+            (Some(name), _) => checkpoints::save(&client()?, &key, &name, wait_timeout_ms, out).await,
+            (_, Some(template)) => checkpoints::give(&client()?, &key, &template, wait_timeout_ms, out).await,
+            (None, None) => save(&client()?, &key, wait_timeout_ms, out).await,
         },
         FilesCommand::Forget { key, checkpoint } => {
             checkpoints::forget(&client()?, &key, &checkpoint, out).await

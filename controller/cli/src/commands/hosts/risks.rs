@@ -12,11 +12,7 @@ use std::pin::pin;
 /// The sentences to show before `wanted` is added. What the caller may not read is not checked.
 pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Result<Vec<String>, ClientError> {
     let KeyHost { name, namespace, .. } = wanted;
-    let held = if_readable(client.get_key(name, namespace).await)?.and_then(|held| held.template);
-    let template = match held {
-        Some(template) => Some(template),
-        None => if_readable(client.files(name, namespace).await)?.and_then(|files| files.template),
-    };
+    let template = if_readable(client.get_key(name, namespace).await)?.and_then(|held| held.template);
     Ok(judge(wanted, present(client, wanted).await?.as_ref(), template.as_deref()))
 }
 
@@ -38,7 +34,7 @@ async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, C
     Ok(first.filter(|it| it.host == host && it.name == wanted.name))
 }
 
-/// `template` is the one whose backend holds the key, or has had its files last.
+/// `template` is the one whose backend holds the key.
 fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) -> Vec<String> {
     let host = clean(&wanted.host);
     let named = key(&wanted.namespace, &wanted.name);
@@ -59,7 +55,7 @@ fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) ->
     let earlier = template.or(present.map(|present| present.template.as_str()));
     if let Some(earlier) = earlier.filter(|earlier| *earlier != wanted.template) {
         risks.push(format!(
-            "{named} belongs to the template {}. Visitors of {host} are refused while that runs, and then start {} on its files.",
+            "{named} belongs to the template {}. Visitors of {host} are refused while that runs, and then start {}.",
             clean(earlier),
             clean(&wanted.template)
         ));
@@ -79,6 +75,6 @@ mod tests {
         assert_eq!(risks(live.clone().with_public(false), None), "");
         assert!(risks(live.clone().with_public(false), Some(&live)).contains("gets a 401"));
         assert!(risks(live.clone().with_tag("new"), Some(&live)).contains("had the tag"));
-        assert!(risks(KeyHost::new("b.test", "k", "shop"), None).contains("start shop on its files"));
+        assert!(risks(KeyHost::new("b.test", "k", "shop"), None).contains("and then start shop"));
     }
 }

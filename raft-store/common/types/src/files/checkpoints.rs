@@ -18,7 +18,7 @@ pub struct Checkpoints {
     /// Garbage collection keeps these saves. Only the head can be named, so a collection that is already
     /// running keeps it too.
     pub saves: BTreeMap<String, Save>,
-    /// The template of the last backend that had the files, which decides whether a `connect` token may use
+    /// The template of the last backend that had the files. It owns them, and decides whether a `connect` token may use
     /// checkpoints.
     pub template: Option<String>,
     pub pause: Option<Pause>,

@@ -1,0 +1,176 @@
+//! Finds the applications that the access rules of a higher format level may stop, before the level is raised.
+
+use crate::error::Failure;
+use crate::routes::templates::each_template;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_state::access::AccessReads;
+use holdfast_state::alarms::AlarmReads;
+use holdfast_state::backends::BackendReads;
+use holdfast_state::files::FileReads;
+use holdfast_state::hosts::HostReads;
+use holdfast_state::kept::KeptReads;
+use holdfast_state::key_settings::SettingsReads;
+use holdfast_tables::codec::{FORMAT_LEVEL_GRANTS, FORMAT_LEVEL_OWNED_FILES};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
+
+/// Most templates, and most keys, that a refusal names.
+const NAMED_MAX: usize = 10;
+/// How many of a key's last backends are searched for another template.
+const BACKENDS_MAX: usize = 5;
+
+/// Refuses a raise to `level` that may stop an application, and names the steps that prevent that.
+pub(super) fn check<R: ReadState>(view: &View<R>, level: u32) -> Result<(), Failure> {
+    let added = view.format_level()? + 1..=level;
+    let mut steps = Vec::new();
+    if added.contains(&FORMAT_LEVEL_GRANTS) {
+        steps.extend(for_tenants(view)?);
+    }
+    if added.contains(&FORMAT_LEVEL_OWNED_FILES) {
+        steps.extend(for_files(view)?);
+    }
+    if steps.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "level {level} may stop applications, so nothing was changed: {}. If no application relies on what remains, add --force",
+        steps.join(". ")
+    );
+    Err(Failure::new(ApiErrorKind::ChangeUnsafe, message))
+}
+
+fn for_tenants<R: ReadState>(view: &View<R>) -> Result<Vec<String>, Failure> {
+    let tokens = view.access_tokens()?.into_iter().filter(|(_, token)| token.templates.is_none());
+    let tenants = Vec::from_iter(tokens.filter_map(|(_, token)| Some((token.name, token.grant.namespace?))));
+    let mut steps = Vec::new();
+    each_template(view, String::new(), |name, record| {
+        let template = record.template;
+        let Some((token, _)) = tenants.iter().find(|(_, own)| template.serves(own)) else { return Ok(true) };
+        if template.namespaces.is_none() {
+            steps.push(format!(
+                "Tenants such as {token:?} could not start the template {name}: store it with `namespaces`, or replace \
+                 their tokens by ones with --templates"
+            ));
+        } else if template.has_secrets() {
+            steps.push(format!(
+                "Tenants such as {token:?} could not run commands in the template {name}, nor start it with a `mount` or \
+                 on their own programs' files: remove its `env`, `key_env` and code, or replace their tokens"
+            ));
+        }
+        Ok(steps.len() < NAMED_MAX)
+    })?;
+    Ok(steps)
+}
+
+fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
+    let mut steps = Vec::new();
+    let mut start = Vec::new();
+    while steps.len() < NAMED_MAX {
+        let page = view.files_from(&start, None, LIST_LIMIT_MAX)?;
+        let Some((last, _)) = page.last() else { break };
+        start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
+        for (key, record) in page.into_iter().filter(|(_, record)| !record.is_deleted()) {
+            if steps.len() < NAMED_MAX && is_shared(view, &key, record.checkpoints.template)? {
+                steps.push(format!(
+                    "Only the last template to have the files of {:?} in the namespace {:?} could start that key: use \
+                     one template for its starts, keep, alarm and host names",
+                    key.name, key.namespace
+                ));
+            }
+        }
+    }
+    Ok(steps)
+}
+
+/// Whether something besides the `owner` of a key's files has had them lately, or is set to start the key.
+fn is_shared<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    owner: Option<String>,
+) -> Result<bool, StateError> {
+    let KeyConfig { namespace, name, .. } = key;
+    let mut templates = Vec::new();
+    for (_, backend) in view.backends_of_key(key, BACKENDS_MAX)? {
+        if backend.start.is_some_and(|start| start.files.is_some()) {
+            templates.push(backend.template.map(|from| from.name));
+        }
+    }
+    if owner.is_some() {
+        templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
+        templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
+        for host in view.key_settings(namespace, name)?.hosts {
+            templates.extend(view.host(&host)?.map(|host| Some(host.template)));
+        }
+    }
+    Ok(templates.iter().any(|template| *template != owner))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::files_record::FilesRecord;
+    use holdfast_api::{AccessGrant, AccessRole};
+    use holdfast_state::access::AccessTokenRecord;
+    use holdfast_state::backends::Launch;
+    use holdfast_state::kept::{Keep, KeyRules};
+    use holdfast_state::templates::{Template, TemplateRecord};
+    use holdfast_tables::codec::encode_at;
+    use holdfast_tables::{MemState, Table, Txn};
+
+    /// Checks a raise from level 6 to 7, in a cluster with these rows.
+    fn raise(rows: &[(Table, Vec<u8>, Vec<u8>)]) -> Result<(), String> {
+        let state = MemState::default();
+        let mut txn = Txn::new(&state);
+        txn.put(Table::Meta, row_keys::FORMAT.to_vec(), 6_u32.to_be_bytes().to_vec());
+        for (table, row, value) in rows.iter().cloned() {
+            txn.put(table, row, value);
+        }
+        assert_eq!(check(&View(&txn), 6), Ok(()));
+        check(&View(&txn), 7).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_raise_names_the_templates_that_a_tenant_would_lose() {
+        let token = |templates| {
+            let grant = AccessGrant { role: AccessRole::Connect, drone: None, namespace: Some("a".into()) };
+            let token = AccessTokenRecord {
+                name: "acme".into(),
+                grant,
+                created_at_ms: 0,
+                expires_at_ms: None,
+                templates,
+            };
+            (Table::AccessTokens, b"digest".to_vec(), encode_at(&token, 6))
+        };
+        let template = |namespace: Option<&str>, executable: &str| {
+            let namespaces = namespace.map(|only| vec![only.to_owned()]);
+            let template =
+                Template { namespaces, launch: Launch::from_json(executable.into()), ..Template::default() };
+            let record = TemplateRecord { template, version: 1, first_version: 1, kept_keys: 0 };
+            (Table::Templates, b"t".to_vec(), encode_at(&record, 6))
+        };
+        let secret = r#"{"env":{"A":"1"}}"#;
+        assert!(raise(&[token(None), template(None, "{}")]).unwrap_err().contains("`namespaces`"));
+        assert!(raise(&[token(None), template(Some("a"), secret)]).unwrap_err().contains("run commands"));
+        assert_eq!(raise(&[token(None), template(Some("a"), "{}")]), Ok(()));
+        assert_eq!(raise(&[token(None), template(Some("b"), secret)]), Ok(()));
+        assert_eq!(raise(&[token(Some(vec!["t".into()])), template(None, secret)]), Ok(()));
+    }
+
+    #[test]
+    fn a_raise_names_a_key_that_is_kept_on_the_files_of_another_template() {
+        let mut record = FilesRecord::default();
+        record.checkpoints.template = Some("t".into());
+        let files = (Table::Files, row_keys::pair("", "k"), encode_at(&record, 6));
+        let kept = |template: &str| {
+            let keep = Some(Keep { template: template.into(), ..Keep::default() });
+            (
+                Table::KeyRules,
+                row_keys::pair("", "k"),
+                encode_at(&KeyRules { keep, ..KeyRules::default() }, 6),
+            )
+        };
+        assert_eq!(raise(&[files.clone(), kept("t")]), Ok(()));
+        assert!(raise(&[files, kept("u")]).unwrap_err().contains("the files of \"k\""));
+    }
+}
