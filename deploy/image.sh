@@ -10,7 +10,7 @@ readonly IMAGE=${1:-holdfast:dev}
 readonly BIN=${2:-target/release}
 readonly BINARIES=(holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy)
 # What backend commands may call by name in the container; `busybox NAME` reaches the rest.
-readonly APPLETS=(sh cat cp date echo env expr false head httpd id kill ls mkdir mv nc ps rm seq sleep tail test tr true wget)
+readonly APPLETS=(sh cat cp date echo env expr false grep head httpd id kill ls mkdir mv nc ps rm seq sleep tail test tr true wget)
 
 die() {
     echo "image: $*" >&2
