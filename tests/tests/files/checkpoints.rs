@@ -105,5 +105,6 @@ async fn a_connect_token_uses_checkpoints_only_where_the_template_allows_and_a_f
     let admin = site.cluster.token.as_ref().unwrap();
     assert_eq!(post(&site, admin, "delete", json!({"name": "open"})).await, 200);
     let mut twin = renamed(&site, &keys[0], "twin");
+    twin.template = Some("open");
     site.wake(&mut twin).await;
 }

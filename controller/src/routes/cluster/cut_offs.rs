@@ -2,6 +2,7 @@
 
 use crate::error::Failure;
 use crate::routes::templates::each_template;
+use holdfast_api::files_record::FilesRecord;
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::access::AccessReads;
@@ -11,6 +12,7 @@ use holdfast_state::files::FileReads;
 use holdfast_state::hosts::HostReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::SettingsReads;
+use holdfast_state::templates::TemplateReads;
 use holdfast_tables::codec::{FORMAT_LEVEL_GRANTS, FORMAT_LEVEL_OWNED_FILES};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
@@ -48,8 +50,8 @@ fn for_tenants<R: ReadState>(view: &View<R>) -> Result<Vec<String>, Failure> {
         let Some((token, _)) = tenants.iter().find(|(_, own)| template.serves(own)) else { return Ok(true) };
         if template.namespaces.is_none() {
             steps.push(format!(
-                "Tenants such as {token:?} could not start the template {name}: store it with `namespaces`, or replace \
-                 their tokens by ones with --templates"
+                "Tenants such as {token:?} could not start the template {name}: replace their tokens by ones with \
+                 --templates. Or store it with `namespaces`, and name all that use it, \"\" too, since it stops in any other"
             ));
         } else if template.has_secrets() {
             steps.push(format!(
@@ -70,10 +72,10 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
         let Some((last, _)) = page.last() else { break };
         start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
         for (key, record) in page.into_iter().filter(|(_, record)| !record.is_deleted()) {
-            if steps.len() < NAMED_MAX && is_shared(view, &key, record.checkpoints.template)? {
+            if steps.len() < NAMED_MAX && is_shared(view, &key, record)? {
                 steps.push(format!(
                     "Only the last template to have the files of {:?} in the namespace {:?} could start that key: use \
-                     one template for its starts, keep, alarm and host names",
+                     one template, with `files`, for its starts, keep, alarm and host names",
                     key.name, key.namespace
                 ));
             }
@@ -82,17 +84,19 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     Ok(steps)
 }
 
-/// Whether something besides the `owner` of a key's files has had them lately, or is set to start the key.
-fn is_shared<R: ReadState>(
-    view: &View<R>,
-    key: &KeyConfig,
-    owner: Option<String>,
-) -> Result<bool, StateError> {
+/// Whether something besides the owner of a key's files has started the key lately, or is set to start it.
+fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) -> Result<bool, StateError> {
+    let owner = files.checkpoints.template;
     let KeyConfig { namespace, name, .. } = key;
     let mut templates = Vec::new();
     for (_, backend) in view.backends_of_key(key, BACKENDS_MAX)? {
-        if backend.start.is_some_and(|start| start.files.is_some()) {
-            templates.push(backend.template.map(|from| from.name));
+        let template = backend.template.map(|from| from.name);
+        if backend.start.is_none_or(|start| start.files.is_none()) {
+            if backend.token > files.generation.token {
+                return Ok(true);
+            }
+        } else if template.as_ref().map_or(Ok(true), |name| view.template(name).map(|it| it.is_some()))? {
+            templates.push(template);
         }
     }
     if owner.is_some() {
@@ -108,7 +112,6 @@ fn is_shared<R: ReadState>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::files_record::FilesRecord;
     use holdfast_api::{AccessGrant, AccessRole};
     use holdfast_state::access::AccessTokenRecord;
     use holdfast_state::backends::Launch;
@@ -155,6 +158,21 @@ mod tests {
         assert_eq!(raise(&[token(None), template(Some("a"), "{}")]), Ok(()));
         assert_eq!(raise(&[token(None), template(Some("b"), secret)]), Ok(()));
         assert_eq!(raise(&[token(Some(vec!["t".into()])), template(None, secret)]), Ok(()));
+    }
+
+    #[test]
+    fn a_raise_names_a_key_that_has_run_without_its_files() {
+        let rows = |opened_by| {
+            let mut record = FilesRecord::default();
+            record.generation.token = opened_by;
+            [
+                (Table::Files, row_keys::pair("", "k"), encode_at(&record, 6)),
+                (Table::FailedStarts, row_keys::pair("", "k"), b"b".to_vec()),
+                (Table::Backends, b"b".to_vec(), encode_at(&crate::test_records::backend(), 6)),
+            ]
+        };
+        assert!(raise(&rows(8)).unwrap_err().contains("with `files`"));
+        assert_eq!(raise(&rows(10)), Ok(()), "it got its files later");
     }
 
     #[test]

@@ -62,7 +62,8 @@ pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result
         check_drones(client, &machines, out).await?;
         format!(
             "new backends are isolated, and reached only from the proxies{networks}.\nRunning ones stay as they \
-             are until their next start; `holdfast keys restart KEY` restarts one."
+             are until their next start; `holdfast keys restart KEY` restarts one.\nDeploy templates that use a private \
+             address now, with that address in `egress`: until then, their new backends cannot reach it."
         )
     };
     out.result(&json!({"updated": true}), &format!("{text}\n{SAVE_ARCHIVE}"))
