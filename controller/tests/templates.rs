@@ -179,6 +179,35 @@ async fn a_ttl_above_the_ceiling_is_warned_of_and_a_template_without_drones_is_n
 }
 
 #[tokio::test]
+async fn a_backend_of_an_earlier_version_is_noted_unless_a_deploy_would_leave_it() {
+    let mut site = Site::start().await;
+    site.connect(ADMIN, None).await;
+    site.ready().await;
+    let wait_for_note = async |site: &Site, is_expected: bool| {
+        let poll = async {
+            loop {
+                let notes = site.ok(ADMIN, "GET /ctrl/health", Value::Null).await["notes"].to_string();
+                if notes.contains("| holdfast templates deploy app -`") == is_expected {
+                    return;
+                }
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(30), poll).await.unwrap();
+    };
+    let mut changed = template();
+    changed["grace_seconds"] = json!(1);
+    // The second is a copy of the version that the backend runs.
+    for (body, is_noted) in [(changed.clone(), true), (template(), false), (changed, true)] {
+        site.ok(ADMIN, "PUT /ctrl/templates/app", body).await;
+        wait_for_note(&site, is_noted).await;
+    }
+    site.exit().await;
+    wait_for_note(&site, false).await;
+    site.server.stop().await;
+}
+
+#[tokio::test]
 async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key_or_cause() {
     const ROLLBACK: &str = "POST /ctrl/templates/app/rollback";
     const VERSIONS: &str = "GET /ctrl/templates/app/versions";

@@ -1,4 +1,4 @@
-//! The hosts and backends for which requests fail. The controllers judge the cluster's health by them.
+//! The hosts, backends and keys for which requests fail. The controllers judge the cluster's health by them.
 
 use crate::http::response::Own;
 use holdfast_api::delivery::{DeliveryFailure, DeliveryStep, FAILURES_PER_STEP_MAX};
@@ -24,7 +24,8 @@ struct Streak {
     last: Instant,
 }
 
-/// The failures since the last success, for each step by [`name_of`] their target.
+/// The failures since the last success, for each step by [`name_of`] their target. Responses are listed by key,
+/// because each backend of a crashing key fails only once.
 #[derive(Default)]
 pub(crate) struct Undelivered(RwLock<BTreeMap<DeliveryStep, BTreeMap<String, Streak>>>);
 
@@ -50,26 +51,25 @@ impl Undelivered {
         PendingStep { all: self, step, target, began: Instant::now(), if_abandoned: Some(if_abandoned) }
     }
 
-    /// Records how a request to this backend has ended. The earlier steps record their own errors.
-    pub(crate) fn responded(&self, backend: &str, error: Option<Own>) {
+    /// Records how a request has ended that was routed to `backend`.
+    pub(crate) fn responded(&self, key_id: &str, backend: &str, error: Option<Own>) {
         match error {
-            None => self.clear(DeliveryStep::Response, backend),
-            Some(own @ (Own::Invalid | Own::Interrupted | Own::TimedOut | Own::NotSaved)) => {
+            None => self.clear(DeliveryStep::Response, key_id),
+            Some(own) => {
                 let now = Instant::now();
-                self.add(DeliveryStep::Response, backend, own, now, now);
+                self.add(DeliveryStep::Response, key_id, backend, own, now, now);
             }
-            Some(_) => {}
         }
     }
 
-    fn clear(&self, step: DeliveryStep, target: &str) {
-        let is_listed = self.0.read().get(&step).is_some_and(|streaks| streaks.contains_key(name_of(target)));
+    fn clear(&self, step: DeliveryStep, name: &str) {
+        let is_listed = self.0.read().get(&step).is_some_and(|streaks| streaks.contains_key(name));
         if is_listed {
-            self.0.write().entry(step).or_default().remove(name_of(target));
+            self.0.write().entry(step).or_default().remove(name);
         }
     }
 
-    fn add(&self, step: DeliveryStep, target: &str, cause: Own, began: Instant, now: Instant) {
+    fn add(&self, step: DeliveryStep, name: &str, target: &str, cause: Own, began: Instant, now: Instant) {
         // Clients choose the token, and must not make a report too large for the socket.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
@@ -77,15 +77,12 @@ impl Undelivered {
         }
         let mut steps = self.0.write();
         let streaks = steps.entry(step).or_default();
-        let first = streaks.remove(name_of(target)).map_or(began, |streak| streak.first);
+        let first = streaks.remove(name).map_or(began, |streak| streak.first);
         if streaks.len() >= FAILURES_PER_STEP_MAX {
             streaks.retain(|_, streak| now - streak.last < REPLACE_AFTER);
         }
         if streaks.len() < FAILURES_PER_STEP_MAX {
-            streaks.insert(
-                name_of(target).to_owned(),
-                Streak { target: target.to_owned(), cause, first, last: now },
-            );
+            streaks.insert(name.to_owned(), Streak { target: target.to_owned(), cause, first, last: now });
         }
     }
 
@@ -121,9 +118,13 @@ impl PendingStep<'_> {
     pub(crate) fn end(mut self, error: Option<Own>) {
         self.if_abandoned = None;
         match error {
-            None => self.all.clear(self.step, self.target),
-            Some(own) => self.all.add(self.step, self.target, own, self.began, Instant::now()),
+            None => self.all.clear(self.step, name_of(self.target)),
+            Some(own) => self.fail(own),
         }
+    }
+
+    fn fail(&self, cause: Own) {
+        self.all.add(self.step, name_of(self.target), self.target, cause, self.began, Instant::now());
     }
 }
 
@@ -132,7 +133,7 @@ impl Drop for PendingStep<'_> {
         if let Some(own) = self.if_abandoned
             && self.began.elapsed() >= ABANDONED_AFTER
         {
-            self.all.add(self.step, self.target, own, self.began, Instant::now());
+            self.fail(own);
         }
     }
 }
@@ -161,6 +162,19 @@ mod tests {
     }
 
     #[test]
+    fn the_failed_responses_of_a_key_add_up_across_its_backends_until_one_responds() {
+        let all = Undelivered::default();
+        let now = Instant::now();
+        all.add(DeliveryStep::Response, "key", "ba-1", Own::Interrupted, now - REPLACE_AFTER, now);
+        all.responded("key", "ba-2", Some(Own::Exited));
+        let report = all.report(now);
+        let streaks = Vec::from_iter(report.iter().map(|it| (it.target.as_str(), it.first_age_ms)));
+        assert_eq!(streaks, [("ba-2", 30_000)]);
+        all.responded("key", "ba-3", None);
+        assert!(all.report(now).is_empty());
+    }
+
+    #[test]
     fn a_client_that_gives_up_after_a_wait_is_a_failure() {
         let all = Undelivered::default();
         let mut pending = all.begin(Connection, "ba-1", Own::Unreachable);
@@ -174,13 +188,13 @@ mod tests {
         let all = Undelivered::default();
         let now = Instant::now();
         for host in 0..1_000 {
-            all.add(Route, &format!("start/{host}/"), Own::Failing, now, now);
+            all.add(Route, &host.to_string(), "start/h/", Own::Failing, now, now);
         }
-        all.add(Connection, "ba-1", Own::Unreachable, now, now);
+        all.add(Connection, "ba-1", "ba-1", Own::Unreachable, now, now);
         assert_eq!(all.report(now).len(), FAILURES_PER_STEP_MAX + 1);
         let later = now + REPLACE_AFTER;
-        for target in ["start/0/", "start/new/"] {
-            all.add(Route, target, Own::Failing, later, later);
+        for host in ["0", "new"] {
+            all.add(Route, host, "start/h/", Own::Failing, later, later);
         }
         assert_eq!(Vec::from_iter(all.report(later).iter().map(|it| it.first_age_ms)), [30_000, 0, 30_000]);
     }

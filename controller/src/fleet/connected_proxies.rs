@@ -1,6 +1,7 @@
 //! The proxies that this controller serves. The list is replicated, so every controller can show all proxies.
 
 use crate::fleet::proxy_sighting::ProxySighting;
+use crate::fleet::visited_keys::VisitedKeys;
 use crate::proposals::Proposer;
 use crate::reach::printable;
 use holdfast_api::certificates_socket::CertificateReport;
@@ -36,6 +37,7 @@ pub struct ConnectedProxies(Arc<ProxyRegistry>);
 #[derive(Debug, Default)]
 struct ProxyRegistry {
     list: Mutex<List>,
+    visited: Mutex<VisitedKeys>,
     changed: Notify,
     sighted: Notify,
 }
@@ -75,6 +77,10 @@ impl ConnectedProxies {
         reports
             .filter_map(|(session, failures)| Some((list.sessions.get(session)?.0.clone(), failures.clone())))
             .collect()
+    }
+
+    pub fn visited(&self) -> &Mutex<VisitedKeys> {
+        &self.0.visited
     }
 
     /// Each proxy as of its newest session.

@@ -1,5 +1,5 @@
-//! What the visitors of one controller's proxies do not get. It stays in memory, and the other members fetch
-//! it as JSON for their verdicts.
+//! One controller's findings on its proxies' visitors and on the leader's clock. They stay in memory, and the other
+//! members fetch them as JSON for their verdicts.
 
 use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::delivery::BlockedPath;
@@ -16,12 +16,14 @@ pub type SharedFailedVisits = Arc<Mutex<FailedVisits>>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct FailedVisits {
     pub keys: Vec<FailingKey>,
-    /// The size of each template, while any key cannot start.
-    pub templates: BTreeMap<String, TemplateSize>,
+    /// By the name of the template, which is empty for keys without one.
+    pub templates: BTreeMap<String, TemplateVisits>,
     /// Paths on which both visitors' requests and the proxy's own test fail.
     pub blocked: Vec<BlockedPath>,
     #[serde(default)]
     pub proxies: Vec<ProxyTls>,
+    #[serde(default)]
+    pub leader_clock: Option<LeaderClockRate>,
 }
 
 /// Which certificates the visitors of one proxy get.
@@ -55,14 +57,25 @@ pub enum KeyFault {
     NotRun,
     /// Its program does not become ready. No visitor has reached that backend.
     NotReady,
-    /// Its program became ready, so a visitor may have crashed it or be overloading it.
+    /// Its program became ready, and then crashes, hangs or cannot be reached.
     NotServing,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TemplateSize {
-    /// Keys that have a host name, or a backend on record.
-    pub known: usize,
-    /// Keys whose backend is ready.
-    pub ready: usize,
+/// How many keys of a template have recently had requests. The names in JSON are those that 0.7 requires.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct TemplateVisits {
+    #[serde(rename = "known")]
+    pub visited: usize,
+    /// The visited keys for which no proxy of this controller reports a failure.
+    #[serde(rename = "ready")]
+    pub served: usize,
+}
+
+/// A follower's measurement of the leader's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LeaderClockRate {
+    pub follower: u64,
+    pub leader: u64,
+    /// How much faster the leader's clock runs than the follower's, in millionths.
+    pub ppm: i64,
 }

@@ -4,3 +4,4 @@ pub mod connected_proxies;
 pub mod failed_visits;
 pub mod machine_reports;
 pub mod proxy_sighting;
+pub mod visited_keys;

@@ -5,24 +5,36 @@ use crate::drones::launch_needs::may_mount;
 use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
 use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::files::FilesStoreRecord;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Drones that were silent for longer count only while they have backends, in milliseconds.
 pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
+/// A drone has this long after it connects to claim a new store, in milliseconds.
+pub const CLAIM_MS_MAX: u64 = 15_000;
+
+/// The stores for files that are on record, by URL.
+pub type KnownStores = [(String, FilesStoreRecord)];
 
 /// All results of [`drone_state`].
 pub const DRONE_STATES: [&str; 6] = ["ready", "silent", "draining", "failing", "full", "connecting"];
 
 /// What can be done with a drone now.
-pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand, clocks: &ClockCensus) -> &'static str {
+pub fn drone_state(
+    drone: &DroneRecord,
+    now_ms: u64,
+    demand: &Demand,
+    clocks: &ClockCensus,
+    stores: &KnownStores,
+) -> &'static str {
     if demand.is_silent(drone, now_ms) {
         "silent"
     } else if drone.draining || drone.stopping {
         "draining"
     } else if drone_problem(drone, clocks).is_some() {
         "failing"
-    } else if has_missed_heartbeats(drone, now_ms) {
+    } else if has_missed_heartbeats(drone, now_ms) || is_opening_store(drone, now_ms, stores) {
         "connecting"
     } else if is_eligible(drone, now_ms, demand, None).is_some() {
         "ready"
@@ -36,6 +48,22 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand, clocks: &C
 /// Placement skips such a drone, so it does not count as ready, even though it is not yet silent.
 pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
+}
+
+/// Whether the drone has yet to claim its new store, which refuses uploads until then. Placement ignores this, and a
+/// store that fails or hangs ends the wait, since keys without files need no store.
+pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) -> bool {
+    drone.scheduling().condition.files.as_ref().is_some_and(|files| {
+        files.problem.is_none()
+            && now_ms.saturating_sub(drone.registered_at_ms) <= CLAIM_MS_MAX
+            && stores.iter().all(|(url, _)| *url != files.store)
+    })
+}
+
+/// Whether a drone was drained, and has then disconnected without backends. A machine that leaves ends so:
+/// its drone loses its token before it can report that it stops.
+pub fn has_left(drone: &DroneRecord, now_ms: u64) -> bool {
+    drone.draining && drone.backend_count == 0 && has_missed_heartbeats(drone, now_ms)
 }
 
 /// As [`drone_problem`], or else why those with files would not.
@@ -93,7 +121,7 @@ pub fn shown_drones<R: ReadState>(
     let mut drones = BTreeMap::new();
     view.each_drone_heard(now_ms.saturating_sub(DRONE_SHOWN_MS.max(ceiling_ms)), |id, drone| {
         let is_gone = drone.stopping || now_ms.saturating_sub(drone.heard_at_ms()) > DRONE_SHOWN_MS;
-        if drone.backend_count > 0 || !is_gone {
+        if drone.backend_count > 0 || !(is_gone || has_left(&drone, now_ms)) {
             drones.insert(id, drone);
         }
     })?;

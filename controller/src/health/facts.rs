@@ -1,7 +1,7 @@
 //! Reads from the replicated state what the verdict on drones, templates and kept keys needs.
 
 use super::NAMED_MAX;
-use super::drone_state::{drone_state, shown_drones};
+use super::drone_state::{CLAIM_MS_MAX, drone_state, shown_drones};
 use crate::drones::clock_census::ClockCensus;
 use crate::drones::schedule::DroneList;
 use crate::files::status::{each_with_save_problem, info, needs_operator};
@@ -29,11 +29,11 @@ const ALARM_FREE_MS_MAX: u64 = 60_000;
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
 const CHANGING_MS_MAX: u64 = 60_000;
-/// A drone has this long after it connects to claim a new store, in milliseconds.
-const CLAIM_MS_MAX: u64 = 15_000;
 /// How long a failed trial is noted, unless another version is stored.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
+/// Most running backends whose versions are checked. Each drone has an equal share.
+const CHECKED_BACKENDS_MAX: usize = 10_000;
 /// Most kept keys that are checked. Only alarms that are due can make them more.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
@@ -73,6 +73,8 @@ pub struct Fleet {
     pub overdue_alarms: KeySample,
     /// By template: the keys that keep another version than the current one.
     pub pinned: BTreeMap<String, KeySample>,
+    /// By template: the keys that a deploy of its current version would restart.
+    pub outdated: BTreeMap<String, KeySample>,
 }
 
 #[derive(Debug)]
@@ -133,8 +135,9 @@ impl Fleet {
         let Some(demand) = view.demand()? else { return Ok(fleet) };
         fleet.trials = view.trials()?.into_iter().map(|(name, trial)| (name, trial.version)).collect();
         fleet.clocks = ClockCensus::read(view, now_ms)?;
+        let stores = view.files_stores()?;
         for (id, drone) in shown_drones(view, now_ms)? {
-            fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand, &fleet.clocks), drone));
+            fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand, &fleet.clocks, &stores), drone));
         }
         fleet.read_files(view)?;
         let mut page = view.templates("", SCAN_ROWS)?;
@@ -172,6 +175,9 @@ impl Fleet {
             }
             page = view.templates(&after, SCAN_ROWS)?;
         }
+        if !fleet.templates.is_empty() {
+            fleet.read_outdated(view)?;
+        }
         let drones = DroneList::read(view, now_ms)?;
         let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
         let mut checked = 0;
@@ -199,6 +205,41 @@ impl Fleet {
             page = view.ruled_keys(&after, SCAN_ROWS)?;
         }
         Ok(fleet)
+    }
+
+    fn read_outdated<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
+        let share = CHECKED_BACKENDS_MAX.div_ceil(self.drones.len().max(1));
+        let mut running = BTreeMap::<(String, u64), Vec<KeyConfig>>::new();
+        for drone_id in self.drones.keys() {
+            for (id, _) in view.drone_backends(*drone_id, None, share)? {
+                if let Some(backend) = view.backend(&id)?.filter(|backend| !backend.is_waited_for())
+                    && let Some(template) = backend.template
+                {
+                    running.entry((template.name, template.version)).or_default().push(backend.key);
+                }
+            }
+        }
+        for ((name, version), keys) in running {
+            let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
+            let stored = view.template_version(&name, version)?;
+            // A deploy restarts no copy of the current version, and would withdraw a trial.
+            if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
+                || view.trial(&name)?.is_some()
+            {
+                continue;
+            }
+            for key in keys.iter().filter(|key| current.template.serves(&key.namespace)) {
+                let rules = view.key_rules(&key.namespace, &key.name)?;
+                let may_start = !rules.is_suspended && rules.keep.is_none_or(|keep| keep.template == name);
+                if may_start && view.pin_of(key)?.is_none() {
+                    self.outdated
+                        .entry(name.clone())
+                        .or_default()
+                        .add(key, || Ok(format!("version {version}")))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn read_failed_versions<R: ReadState>(

@@ -121,6 +121,14 @@ pub fn judge(fleet: &Fleet) -> Health {
         );
         notes.push(Finding::of(Kind::KeysPinned, message).with_advice(advice));
     }
+    for (name, keys) in &fleet.outdated {
+        let message = format!("keys of template {name} still run an earlier version: {}", keys.listed());
+        let advice = format!(
+            "unless a deploy is running or was told to leave them, finish it with `holdfast templates show {name} | \
+             holdfast templates deploy {name} -`"
+        );
+        notes.push(Finding::of(Kind::KeysOutdated, message).with_advice(advice));
+    }
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
 }
 
@@ -355,7 +363,7 @@ fn unavailable_code(template: &TemplateNeeds, drones: &[&DroneRecord]) -> Option
 mod tests {
     use super::*;
     use crate::drones::clock_census::ClockCensus;
-    use crate::health::drone_state::drone_state;
+    use crate::health::drone_state::{CLAIM_MS_MAX, drone_state};
     use crate::health::{NAMED_MAX, PROBLEM_KINDS, verdict};
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
@@ -385,7 +393,8 @@ mod tests {
     fn fleet(drones: Vec<DroneRecord>) -> Fleet {
         let demand = Demand::new(Default::default(), 3);
         let clocks = ClockCensus::of(&drones, NOW_MS, &demand);
-        let stated = drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand, &clocks), drone));
+        let stated =
+            drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand, &clocks, &[]), drone));
         Fleet { now_ms: NOW_MS, drones: (1..).zip(stated).collect(), clocks, ..Fleet::default() }
     }
 
@@ -489,6 +498,19 @@ mod tests {
             assert!(said.contains(part), "{said}");
         }
         assert!(!said.contains("drones lost"), "{said}");
+    }
+
+    #[test]
+    fn a_drone_is_connecting_until_its_new_store_fails_or_takes_too_long() {
+        let state = |age_ms: u64, problem: Option<&str>| {
+            let mut drone = drone("dr-a", |it| it.registered_at_ms = NOW_MS - age_ms);
+            drone.change_scheduling(|it| {
+                it.condition.files.get_or_insert_default().problem = problem.map(str::to_owned)
+            });
+            fleet(vec![drone]).drones[&1].0
+        };
+        assert_eq!(state(CLAIM_MS_MAX, None), "connecting");
+        assert_eq!([state(0, Some("down")), state(CLAIM_MS_MAX + 1, None)], ["ready"; 2]);
     }
 
     #[test]

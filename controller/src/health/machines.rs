@@ -8,6 +8,7 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, PEER_PORT};
 use holdfast_raft_store::MemberStatus;
 use holdfast_state::backends::DroneReads;
+use holdfast_state::files::FileReads;
 use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tables::{ReadState, StateError, View};
 use std::net::{IpAddr, SocketAddr};
@@ -44,12 +45,13 @@ impl<R: ReadState> Survey<'_, R> {
     ) -> Result<MachineInfo, StateError> {
         let drone = machine.drone().map(|name| self.view.drone_by_name(&machine.cluster, &name));
         let drone = drone.transpose()?.flatten().map(|(_, drone)| drone).zip(self.view.demand()?);
+        let stores = self.view.files_stores()?;
         let (report, is_overdue) = self.reports.of(digest, self.now_ms);
         let mut info = MachineInfo {
             member: self.members.iter().find(|member| runs(&machine, member)).map(|member| member.id),
             drone_state: drone
                 .as_ref()
-                .map(|(drone, demand)| drone_state(drone, self.now_ms, demand, clocks).to_owned()),
+                .map(|(drone, demand)| drone_state(drone, self.now_ms, demand, clocks, &stores).to_owned()),
             drone_problem: drone.as_ref().and_then(|(drone, _)| any_problem(drone, clocks)),
             name: machine.name,
             address: machine.address,

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //!   each controller's view ─────────────▶ Members::judge ─┐
+//!   the last write ────────────────────▶ writes::failure ─┤
 //!   the replicas of files ──────────────▶ copies::judge ──┤
 //!   reports of backups ─────────────────▶ backups::judge ─┤
 //!   machines' reports ──────────────────▶ Survey::judge ──┤
 //!   proxies' reports ───────────────────▶ visits::judge ──┤
+//!   followers' measurements ────────────▶ clocks::judge ──┤
 //!   certificates ──────────────────▶ certificates::judge ─┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
@@ -14,14 +16,18 @@
 
 pub mod backups;
 pub mod certificates;
+pub mod clocks;
 pub mod copies;
 pub mod drone_state;
 pub mod facts;
 pub mod fleet;
 pub mod key_status;
+pub mod key_store;
+pub mod lock_ends;
 pub mod machines;
 pub mod members;
 pub mod visits;
+pub mod writes;
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 
@@ -29,10 +35,11 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 33] = [
+pub const PROBLEM_KINDS: [Kind; 34] = [
     Kind::Superseded,
     Kind::OtherCluster,
     Kind::NoLeader,
+    Kind::WritesFailing,
     Kind::StatesDiffer,
     Kind::MemberProblem,
     Kind::MemberUnreachable,
@@ -87,9 +94,8 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
 
 /// The verdict on a fleet that could not be judged.
 pub fn unreadable(why: impl std::fmt::Display) -> Health {
-    let message = format!(
-        "drones and kept keys are not checked, because this controller cannot read its state ({why})"
-    );
+    let message =
+        format!("only the controllers are checked, because this controller cannot read its state ({why})");
     Health::new(
         vec![Finding::of(Kind::StateUnreadable, message).with_advice("check its disk and its load")],
         Vec::new(),

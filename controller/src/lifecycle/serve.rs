@@ -145,6 +145,7 @@ pub async fn serve_on(
     spawn_until(&app.tasks, &stopping, crate::acme::order_certificates(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::acme::watch_dns(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::health::visits::follow_reports(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::health::clocks::measure_leader(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::backups::record_schedule(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::lifecycle::wall_clock::record_offsets(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::certificates::cluster_names::follow(app.clone()));

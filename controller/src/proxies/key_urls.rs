@@ -333,7 +333,7 @@ fn decide<R: ReadState>(
         saves_always: save_mode(&backend) == Some(SaveMode::Always),
         proxy_secret: proxy_secret::of(view, backend.token)?,
         allowed_origins,
-        key_id: None,
+        key_id: Some(holdfast_api::key_url::label(&backend.key)),
         holder: Some(TokenHolder {
             backend: holder.backend_id,
             user: token.user.clone(),

@@ -166,9 +166,9 @@ impl ProxySession {
     }
 
     /// As this replica has it. A backend of another cluster is unknown.
-    fn life(&self, backend: &str) -> Result<Life, StateError> {
+    fn record(&self, backend: &str) -> Result<Option<BackendRecord>, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
-        Ok(life(backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster))))
+        Ok(backend.filter(|backend| self.proxy.serves(&backend.cluster)))
     }
 
     /// Whether the backend is known to be another cluster's. The proxy has no route to it, and is not told of its end.
@@ -249,7 +249,11 @@ impl ProxySession {
     }
 
     fn keep_alive(&mut self, backend: String) -> Result<(), End> {
-        match self.life(&backend)? {
+        let record = self.record(&backend)?;
+        if let Some(record) = &record {
+            self.app.proxies.visited().lock().add(record, Instant::now());
+        }
+        match life(record.as_ref()) {
             Life::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
             Life::Lives { has_idle_limit: false } => {}
             Life::Ended => self.remove(backend),
@@ -399,7 +403,7 @@ impl ProxySession {
             }
             Done::KeepAlive { backend } => {
                 self.unknown_keep_alives -= 1;
-                match self.life(&backend)? {
+                match life(self.record(&backend)?.as_ref()) {
                     Life::Lives { .. } => self.keep_alive(backend)?,
                     Life::Ended | Life::Unknown => self.remove(backend),
                 }

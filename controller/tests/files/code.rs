@@ -59,6 +59,21 @@ impl FilesDrone {
 }
 
 #[tokio::test]
+async fn the_first_drone_of_a_store_is_ready_only_once_it_has_claimed_the_store() {
+    let server = Server::start_with_tokens().await;
+    let are_ready = async || {
+        let listed = get(&server, "/ctrl/drones").await;
+        let state = get(&server, &format!("/ctrl/c/{CLUSTER}/state")).await;
+        [listed, state].map(|it| it["drones"][0]["ready"] == true)
+    };
+    let mut drone = FilesDrone::connect(&server, "dr-a", Some(STORE)).await;
+    assert_eq!(are_ready().await, [false; 2]);
+    drone.query(json!({"Own": {"epoch": 1}})).await;
+    assert_eq!(are_ready().await, [true; 2]);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_version_keeps_its_code_unless_told_otherwise_and_only_drones_that_mount_code_get_it() {
     let server = Server::start_with_tokens().await;
     let _older = FilesDrone::owner(&server, "dr-older", STORE).await;

@@ -278,6 +278,13 @@ impl ClusterBuilder {
         self
     }
 
+    /// Lets all clocks of a controller run at another rate (`1.2`).
+    #[must_use]
+    pub fn controller_rate(mut self, index: usize, rate: &str) -> Self {
+        self.clocks.push((Who::Controller(index), Clock::Rate(rate.to_owned())));
+        self
+    }
+
     /// Moves a drone's wall clock.
     #[must_use]
     pub fn drone_clock(mut self, index: usize, offset: &str) -> Self {

@@ -1,10 +1,11 @@
-//! Drones whose clocks are set while they run, or run too fast or too slowly.
+//! Drones and controllers whose clocks are set while they run, or run too fast or too slowly.
 //!
 //! libfaketime (0.9.10) fakes `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` together with the wall clock unless a variable forbids it;
 //! with a rate all three run at it, in the drone and in its guards alike. Backends are not faked, and neither is the test.
 
 use super::arena::{Arena, CALM};
 use crate::clocks::year;
+use crate::support::wait_verdict;
 use holdfast_api::health::Finding;
 use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, skip, wait_slowly, wait_until};
 use std::path::Path;
@@ -159,4 +160,17 @@ async fn a_controller_that_measures_all_drones_as_fast_is_named_and_they_still_g
     assert!(problems[0].message.contains("the clock of controller 1"), "{problems:?}");
     arena.settle().await;
     arena.finish();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_controller_with_a_fast_clock_is_named_in_a_cluster_without_drones() {
+    if !faketime() {
+        return;
+    }
+    let cluster = Cluster::builder().drones(0).controller_rate(1, "1.2").start().await;
+    wait_verdict(&cluster.client(), &cluster.url(0), "only controller 2 is blamed", |health| {
+        let is_blamed = |it: &Finding| it.kind == "controller_clock_wrong" && it.member == Some(2);
+        !health.healthy && health.problems.iter().all(is_blamed)
+    })
+    .await;
 }

@@ -76,3 +76,45 @@ async fn keys_that_cannot_start_make_every_controller_unhealthy_until_only_one_i
         .await;
     }
 }
+
+#[tokio::test]
+async fn backends_that_crash_at_each_visit_are_a_problem_until_most_visited_keys_are_served() {
+    const PROGRAM: &str = r#"
+import http.server, os
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path == "/crash":
+            os._exit(1)
+        self.send_response(204)
+        self.end_headers()
+http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+"#;
+    let mut cluster = Cluster::builder().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
+    let (_proxy, address) = cluster.start_proxy();
+    let client = cluster.client();
+    client
+        .put_template("shop", &json!({"executable": {"command": ["python3", "-c", PROGRAM]}}))
+        .await
+        .unwrap();
+    for key in KEYS {
+        let mut host = KeyHost::new(format!("{key}.example.net"), key, "shop");
+        host.public = true;
+        client.add_host(&host).await.unwrap();
+    }
+    let visit_until = async |paths: [&str; 3], problems: &[&str]| {
+        wait_slowly(&format!("the problems are {problems:?}"), LONG, async || {
+            for (key, path) in KEYS.into_iter().zip(paths) {
+                let request = cluster.http.raw.get(format!("http://{address}{path}"));
+                // The verdict shows what has become of the request.
+                let _ = request.header("host", format!("{key}.example.net")).send().await;
+            }
+            let health = client.verdict_at(&cluster.url(0)).await.map_err(|error| error.to_string())?;
+            let is_so = health.problems.iter().map(|it| it.kind.as_str()).eq(problems.iter().copied());
+            if is_so { Ok(health) } else { Err(format!("{health:?}")) }
+        })
+        .await
+    };
+    let health = visit_until(["/crash"; 3], &["visits_failing"]).await;
+    assert!(health.problems[0].message.contains("exit code 1"), "{health:?}");
+    visit_until(["/crash", "/", "/"], &[]).await;
+}

@@ -4,6 +4,7 @@
 
 use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
 use crate::metrics::Metrics;
+use crate::routing::route::Route;
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -52,6 +53,8 @@ pub(crate) struct Record {
     uri: Uri,
     status: Option<StatusCode>,
     pub(crate) backend: Option<String>,
+    /// The [`Route::key_id`] of `backend`.
+    pub(crate) key_id: String,
     bytes: u64,
 }
 
@@ -67,6 +70,7 @@ impl Record {
             uri: request.uri.clone(),
             status: None,
             backend: None,
+            key_id: String::new(),
             bytes: 0,
         }
     }
@@ -77,8 +81,9 @@ impl Record {
         self.metrics.answered(status, self.begun.elapsed());
     }
 
-    pub(crate) fn set_backend(&mut self, id: &str) {
-        self.backend = Some(id.to_owned());
+    pub(crate) fn set_route(&mut self, route: &Route) {
+        self.backend = Some(route.backend.id.clone());
+        self.key_id.clone_from(&route.key_id);
     }
 
     pub(crate) fn add_bytes(&mut self, bytes: usize) {

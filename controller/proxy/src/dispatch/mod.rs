@@ -77,7 +77,7 @@ impl Proxy {
             Err(own) => Err(own),
         };
         if let Some(backend) = &record.backend {
-            self.undelivered.responded(backend, answered.as_ref().err().copied());
+            self.undelivered.responded(&record.key_id, backend, answered.as_ref().err().copied());
         }
         let mut response = answered.unwrap_or_else(|own| {
             // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page
@@ -139,7 +139,7 @@ impl Proxy {
         {
             return Err(Own::WrongHost);
         }
-        record.set_backend(&route.backend.id);
+        record.set_route(&route);
 
         let cookies = KeyCookies::filter(&mut parts.headers, &route.key_id, token, uri.path());
         let (request, relay) = Relay::begin(parts, body, target, |parts, body| {

@@ -21,7 +21,7 @@ const FIXED_BYTES: usize = 512;
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) backend: Arc<Backend>,
-    /// Names the owner of the cookies that are set under `/TOKEN/`.
+    /// Names the backend's key, which owns the cookies that are set under `/TOKEN/`.
     pub(crate) key_id: String,
     /// The cluster, whose name requests must be sent to.
     pub(crate) cluster: String,

@@ -1,6 +1,7 @@
 //! Finds the key, template and drone of each failure that a proxy reports, and whether its cause persists.
 
-use crate::fleet::failed_visits::{FailingKey, KeyFault, TemplateSize};
+use crate::fleet::failed_visits::{FailingKey, KeyFault};
+use crate::fleet::visited_keys::KeyName;
 use crate::reach::printable;
 use crate::secrets::key_url::KeyToken;
 use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};
@@ -15,7 +16,7 @@ use holdfast_state::starts::StartReads;
 use holdfast_state::templates::KeyVersionReads;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// A failure counts once no request has succeeded for this long, in milliseconds.
 const LASTING_MS: u64 = 10_000;
@@ -27,9 +28,6 @@ const STARTING_MS_MAX: u64 = 5 * 60 * 1000;
 /// milliseconds. That is a little less than proxies hold a request by default.
 const WAITING_MS_MAX: u64 = 45_000;
 const KEYS_MAX: usize = 512;
-/// The sizes of templates come from at most this many pages of hosts, and as many of backends.
-const PAGES_MAX: usize = 100;
-const PAGE_ROWS: usize = 256;
 
 /// A proxy that cannot connect to a ready backend of a drone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +47,8 @@ impl SuspectPath {
 #[derive(Debug, Default)]
 pub struct VisitEvidence {
     pub keys: Vec<FailingKey>,
-    pub templates: BTreeMap<String, TemplateSize>,
+    /// The failing keys, and the keys whose failures are too short or too old to count.
+    pub unserved: BTreeSet<KeyName>,
     pub suspects: BTreeSet<SuspectPath>,
 }
 
@@ -61,8 +60,9 @@ impl VisitEvidence {
     ) -> Result<Self, StateError> {
         let mut evidence = Self::default();
         for (proxy, failures) in reports {
-            for failure in failures.iter().filter(|failure| failure.first_age_ms >= LASTING_MS) {
+            for failure in failures {
                 match failure.step {
+                    DeliveryStep::Route if failure.first_age_ms < LASTING_MS => {}
                     DeliveryStep::Route => evidence.add_route(view, now_ms, proxy, failure)?,
                     DeliveryStep::Connection | DeliveryStep::Response => {
                         evidence.add_backend(view, proxy, failure)?
@@ -74,9 +74,6 @@ impl VisitEvidence {
         evidence.keys.dedup();
         evidence.keys.sort_by_key(|key| key.fault);
         evidence.keys.truncate(KEYS_MAX);
-        if evidence.keys.iter().any(|key| key.fault != KeyFault::NotServing) {
-            evidence.templates = template_sizes(view)?;
-        }
         Ok(evidence)
     }
 
@@ -98,6 +95,7 @@ impl VisitEvidence {
         let version = view.pin_of(&key)?.map_or(current.version, |(_, pin)| pin.version);
         if let Some((fault, cause)) = why_no_route(failure, &backends, version, now_ms) {
             let KeyConfig { namespace, name, .. } = key;
+            self.unserved.insert((namespace.clone(), name.clone()));
             self.keys.push(FailingKey { namespace, name, fault, template: Some(template), cause });
         }
         Ok(())
@@ -110,10 +108,13 @@ impl VisitEvidence {
         failure: &DeliveryFailure,
     ) -> Result<(), StateError> {
         let Some(backend) = view.backend(&failure.target)? else { return Ok(()) };
-        if backend.is_waited_for() || !is_same_cluster(&backend.cluster, &proxy.cluster) {
+        let Some(cause) = why_not_served(failure, &backend) else { return Ok(()) };
+        if !is_same_cluster(&backend.cluster, &proxy.cluster) {
             return Ok(());
         }
+        self.unserved.insert((backend.key.namespace.clone(), backend.key.name.clone()));
         if failure.step == DeliveryStep::Connection
+            && failure.first_age_ms >= LASTING_MS
             && let Some(drone) = view.drone(backend.drone.id)?
         {
             self.suspects.insert(SuspectPath {
@@ -126,7 +127,7 @@ impl VisitEvidence {
         if keeps_recurring(failure) {
             self.keys.push(FailingKey {
                 template: backend.template_name().map(str::to_owned),
-                cause: on_drone(&backend, &failure.cause),
+                cause,
                 namespace: backend.key.namespace,
                 name: backend.key.name,
                 fault: KeyFault::NotServing,
@@ -163,6 +164,15 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
     format!("on {}: {}", backend.drone.name, printable(cause))
 }
 
+/// `None` if a deploy, an idle stop, a failover or a clean exit explains the failure. The failed connections of a
+/// backend that has ended never count, because its successor's connections do not clear them.
+fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
+    if failure.step == DeliveryStep::Response && backend.has_failed() {
+        return Some(on_drone(backend, &backend.cause_of_end()));
+    }
+    (!backend.is_waited_for()).then(|| on_drone(backend, &failure.cause))
+}
+
 /// `None` if the key has recovered, or is in an ordinary start, deploy or failover. `backends` are its last
 /// two, the newest first, and `version` is that of its template, or the one that it is pinned to.
 fn why_no_route(
@@ -196,7 +206,7 @@ fn why_no_route(
                 .then(|| (KeyFault::Unplaced, "no backend is started".to_owned()));
         }
     };
-    if !ended.ended_unasked() || ended.template_version() != Some(version) {
+    if !ended.has_failed() || ended.template_version() != Some(version) {
         return None;
     }
     let has_exited = matches!(ended.state(), BackendState::Terminated { exit_code: Some(_), .. });
@@ -210,41 +220,12 @@ fn why_no_route(
     Some((fault, on_drone(ended, &ended.cause_of_end())))
 }
 
-fn template_sizes<R: ReadState>(view: &View<R>) -> Result<BTreeMap<String, TemplateSize>, StateError> {
-    let mut sizes = BTreeMap::<String, TemplateSize>::new();
-    let mut known = BTreeSet::new();
-    let mut after = String::new();
-    for _ in 0..PAGES_MAX {
-        let page = view.hosts(&after, PAGE_ROWS)?;
-        let Some((last, _)) = page.last() else { break };
-        after.clone_from(last);
-        known.extend(page.into_iter().map(|(_, host)| (host.template, host.key.namespace, host.key.name)));
-    }
-    let mut cursor = None::<String>;
-    for _ in 0..PAGES_MAX {
-        let (page, next) = view.backends("", cursor.as_deref(), PAGE_ROWS)?;
-        for (_, backend) in page {
-            let is_ready = backend.state().status() == BackendStatus::Ready;
-            let Some(template) = backend.template else { continue };
-            sizes.entry(template.name.clone()).or_default().ready += usize::from(is_ready);
-            known.insert((template.name, backend.key.namespace, backend.key.name));
-        }
-        cursor = next;
-        if cursor.is_none() {
-            break;
-        }
-    }
-    for (template, ..) in known {
-        sizes.entry(template).or_default().known += 1;
-    }
-    Ok(sizes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::test_records;
     use KeyFault::{NotReady, NotRun, NotServing};
+    use holdfast_api::{TerminationKind, TerminationReason};
     use holdfast_state::backends::BackendTemplate;
 
     const VERSION: u64 = 7;
@@ -292,6 +273,7 @@ mod tests {
             (vec![starting(), failed()], Some(NotReady)),
             (vec![ended(BackendStatus::Loading, None)], Some(NotRun)),
             (vec![ended(BackendStatus::Ready, Some(1))], Some(NotServing)),
+            (vec![ended(BackendStatus::Ready, Some(0))], None),
         ] {
             let found = why_no_route(&failure(), &backends, VERSION, 1_000);
             assert_eq!(found.map(|(fault, _)| fault), fault, "{backends:?}");
@@ -310,6 +292,20 @@ mod tests {
                 |now_ms: u64| why_no_route(&failure(), &backends, VERSION, now_ms).map(|(fault, _)| fault);
             assert_eq!([5_000, 50_000].map(at), [None, Some(fault)]);
         }
+    }
+
+    #[test]
+    fn a_crash_after_readiness_is_a_fault_and_a_clean_exit_or_an_idle_stop_is_not() {
+        let why = |step, backend| why_not_served(&DeliveryFailure { step, ..failure() }, &backend);
+        let exited = |code| ended(BackendStatus::Ready, Some(code));
+        let asked = Some((TerminationKind::Soft, TerminationReason::Swept));
+        assert!(why(DeliveryStep::Response, exited(1)).unwrap().ends_with("exit code 1"));
+        assert_eq!(why(DeliveryStep::Response, exited(0)), None);
+        assert_eq!(
+            why(DeliveryStep::Response, BackendRecord { termination_asked: asked, ..exited(1) }),
+            None
+        );
+        assert_eq!(why(DeliveryStep::Connection, exited(1)), None);
     }
 
     #[test]

@@ -53,10 +53,11 @@ async fn follow_keys(app: &App, suspects: watch::Sender<BTreeSet<SuspectPath>>) 
         let evidence = read_evidence(app).await.unwrap_or_default();
         suspects.send_replace(evidence.suspects);
         let proxies = own_proxies(app);
+        let templates = app.proxies.visited().lock().count(&evidence.unserved, Instant::now());
         {
             let mut visits = app.failed_visits.lock();
             visits.keys = evidence.keys;
-            visits.templates = evidence.templates;
+            visits.templates = templates;
             visits.proxies = proxies;
         }
         sleep((began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX)).await;

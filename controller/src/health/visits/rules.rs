@@ -1,10 +1,9 @@
 //! Decides which failed visits are the cluster's problem, and which are a note about some customers.
 //!
-//! Visitors choose which keys they visit and how often, and can crash or overload a program. So the rules
-//! count keys and not requests, compare them with the keys that no one visits, and only note the failures of
-//! a program that became ready.
+//! Visitors choose how often they visit, so the rules count keys and not requests. They compare the failing keys
+//! with the keys that proxies have recently served.
 
-use crate::fleet::failed_visits::{FailedVisits, FailingKey, KeyFault, TemplateSize};
+use crate::fleet::failed_visits::{FailedVisits, FailingKey, KeyFault};
 use crate::health::{first_of_each_kind, some_of};
 use holdfast_api::delivery::{BlockedPath, OPEN_BACKEND_PORTS};
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
@@ -12,23 +11,22 @@ use std::collections::BTreeMap;
 
 /// One key alone is never the cluster's problem.
 const KEYS_MIN: usize = 2;
-/// A minority of a template's keys is a problem from one in so many, within these bounds.
-const KNOWN_PER_FAILING: usize = 10;
-const MINORITY_MIN: usize = 5;
-const MINORITY_MAX: usize = 50;
+/// So many failing keys of a template are a problem however many are served, because a proxy reports only 64.
+const KEYS_MAX: usize = 50;
 
 /// The verdict does not depend on the order of `members`.
 pub fn judge(members: &[FailedVisits]) -> Health {
     let mut keys: Vec<&FailingKey> = members.iter().flat_map(|member| &member.keys).collect();
     keys.sort();
     keys.dedup_by(|one, other| one.namespace == other.namespace && one.name == other.name);
-    let mut sizes = BTreeMap::<&str, TemplateSize>::new();
-    for (template, size) in members.iter().flat_map(|member| &member.templates) {
-        let largest = sizes.entry(template.as_str()).or_default();
-        *largest = (*size).max(*largest);
+    // A key that is served through several controllers counts several times, which errs towards `healthy`.
+    let mut served = BTreeMap::<&str, usize>::new();
+    for (template, visits) in members.iter().flat_map(|member| &member.templates) {
+        let sum = served.entry(template).or_default();
+        *sum = sum.saturating_add(visits.served);
     }
     // Each customer may have a template of their own.
-    let most_cannot_start = is_majority(unstarted(&keys), sizes.values().map(|size| size.known).sum());
+    let most_fail = is_half_or_more(keys.len(), served.values().copied().fold(0, usize::saturating_add));
     let mut by_template = BTreeMap::<Option<&str>, Vec<&FailingKey>>::new();
     for key in keys {
         by_template.entry(key.template.as_deref()).or_default().push(key);
@@ -36,8 +34,10 @@ pub fn judge(members: &[FailedVisits]) -> Health {
     let mut problems = unreachable_drones(members);
     let mut notes = Vec::new();
     for (template, keys) in by_template {
-        let size = template.and_then(|name| sizes.get(name)).copied().unwrap_or_default();
-        if is_widespread(&keys, size) || (most_cannot_start && unstarted(&keys) > 0) {
+        let served = served.get(template.unwrap_or_default()).copied().unwrap_or(0);
+        let unplaced = keys.iter().filter(|key| key.fault == KeyFault::Unplaced).count();
+        if most_fail || is_half_or_more(keys.len(), served) || unplaced >= KEYS_MIN || keys.len() >= KEYS_MAX
+        {
             problems.push(finding(Kind::VisitsFailing, template, &keys));
         } else {
             notes.push(finding(Kind::KeyVisitsFailing, template, &keys));
@@ -46,21 +46,8 @@ pub fn judge(members: &[FailedVisits]) -> Health {
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
 }
 
-fn unstarted(keys: &[&FailingKey]) -> usize {
-    keys.iter().filter(|key| key.fault != KeyFault::NotServing).count()
-}
-
-fn is_majority(failing: usize, known: usize) -> bool {
-    failing >= KEYS_MIN && 2 * failing > known
-}
-
-fn is_widespread(keys: &[&FailingKey], size: TemplateSize) -> bool {
-    let count = |fault: KeyFault| keys.iter().filter(|key| key.fault == fault).count();
-    count(KeyFault::Unplaced) >= KEYS_MIN
-        || (count(KeyFault::NotRun) >= KEYS_MIN && size.ready == 0)
-        || is_majority(unstarted(keys), size.known)
-        || unstarted(keys) >= (size.known / KNOWN_PER_FAILING).clamp(MINORITY_MIN, MINORITY_MAX)
-        || (unstarted(keys) >= MINORITY_MIN && size.ready == 0)
+fn is_half_or_more(failing: usize, served: usize) -> bool {
+    failing >= served.max(KEYS_MIN)
 }
 
 fn finding(kind: Kind, template: Option<&str>, keys: &[&FailingKey]) -> Finding {
@@ -88,10 +75,11 @@ fn unreachable_drones(members: &[FailedVisits]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::failed_visits::TemplateVisits;
     use KeyFault::{NotReady, NotRun, NotServing, Unplaced};
     use std::ops::Range;
 
-    fn failing(template: &str, names: Range<usize>, fault: KeyFault, size: TemplateSize) -> FailedVisits {
+    fn failing(template: &str, names: Range<usize>, fault: KeyFault, served: usize) -> FailedVisits {
         let key = |name| FailingKey {
             namespace: String::new(),
             name: format!("k{name}"),
@@ -101,27 +89,25 @@ mod tests {
         };
         FailedVisits {
             keys: names.map(key).collect(),
-            templates: [(template.to_owned(), size)].into(),
+            templates: [(template.to_owned(), TemplateVisits { visited: served, served })].into(),
             ..FailedVisits::default()
         }
     }
 
     #[test]
-    fn a_few_broken_programs_and_all_that_a_visitor_can_break_are_notes() {
-        for (count, fault, known, ready, is_healthy) in [
-            (1, NotReady, 1, 0, true),
-            (1, NotRun, 1, 0, true),
-            (2, NotReady, 3, 0, false),
-            (4, NotReady, 100, 0, true),
-            (5, NotReady, 100, 0, false),
-            (20, NotReady, 1_000, 1, true),
-            (50, NotReady, 20_000, 10_000, false),
-            (2, Unplaced, 1_000, 500, false),
-            (2, NotRun, 1_000, 500, true),
-            (2, NotRun, 1_000, 0, false),
-            (60, NotServing, 60, 60, true),
+    fn failing_keys_are_a_note_while_most_visited_keys_are_served() {
+        for (count, fault, served, is_healthy) in [
+            (1, NotReady, 0, true),
+            (1, NotServing, 0, true),
+            (2, NotRun, 0, false),
+            (3, NotServing, 0, false),
+            (2, NotServing, 2, false),
+            (2, NotServing, 3, true),
+            (49, NotReady, 256, true),
+            (50, NotServing, 256, false),
+            (2, Unplaced, 256, false),
         ] {
-            let health = judge(&[failing("app", 0..count, fault, TemplateSize { known, ready })]);
+            let health = judge(&[failing("app", 0..count, fault, served)]);
             assert_eq!(
                 (health.healthy, health.notes.len()),
                 (is_healthy, usize::from(is_healthy)),
@@ -132,7 +118,7 @@ mod tests {
 
     #[test]
     fn each_key_counts_once_whichever_controllers_hear_of_it() {
-        let of = |names| failing("app", names, NotReady, TemplateSize { known: 3, ready: 0 });
+        let of = |names| failing("app", names, NotReady, 0);
         assert!(judge(&[of(0..1), of(0..1)]).healthy);
         let health = judge(&[of(1..2), of(0..1)]);
         assert_eq!(health.problems[0].message, "requests fail for 2 keys of template app: k0, k1 (why)");
@@ -140,10 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn customers_with_templates_of_their_own_are_a_problem_if_most_cannot_start() {
-        let of =
-            |template, names, known| failing(template, names, NotReady, TemplateSize { known, ready: 0 });
-        let beside = |others| judge(&[of("a", 0..1, 1), of("b", 1..2, 1), of("c", 0..0, others)]).healthy;
-        assert_eq!([1, 2].map(beside), [false, true]);
+    fn keys_that_other_controllers_serve_count_too() {
+        let of = |names, served| failing("app", names, NotServing, served);
+        assert!(judge(&[of(0..2, 1), of(0..0, 2)]).healthy);
+    }
+
+    #[test]
+    fn customers_with_templates_of_their_own_are_a_problem_unless_most_are_served() {
+        let of = |template, names, served| failing(template, names, NotReady, served);
+        let beside = |others| judge(&[of("a", 0..1, 0), of("b", 1..2, 0), of("c", 0..0, others)]).healthy;
+        assert_eq!([2, 3].map(beside), [false, true]);
     }
 }

@@ -1,12 +1,12 @@
 //! GET `/ctrl/health`: gathers the facts for the [verdict](crate::health).
 
-use super::own_view;
+use super::{own_view, write_pauses};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::facts::Fleet;
 use crate::health::machines::Survey;
 use crate::health::members::Members;
-use crate::health::{backups, certificates, copies, fleet, unreadable, verdict, visits};
+use crate::health::{backups, certificates, clocks, copies, fleet, unreadable, verdict, visits, writes};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::forward;
@@ -52,14 +52,16 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let confirmed = async {
         if own.leader.is_some() { app.store.linearizable(CONFIRM_DEADLINE).await.ok() } else { None }
     };
-    let (others, point, files) = tokio::join!(others, Box::pin(confirmed), app.copies.status());
+    let files = async { if own.key_store_only { None } else { app.copies.status().await } };
+    let (others, point, files) = tokio::join!(others, Box::pin(confirmed), files);
     // A member that has just joined knows no cluster id yet.
     let others = others
         .into_iter()
         .flatten()
         .filter(|view| view.cluster_id.is_none() || view.cluster_id == own.cluster_id)
         .collect();
-    let members = judge_members(&app, own, others, point.is_some());
+    let (members, point) = judge_members(&app, own, others, point);
+    let pauses = writes::history(&write_pauses(&app)?, WallTime::now());
     let may_list = caller.token().is_none_or(|token| Users::ReadersOfAll.include(&token.grant));
     let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
     let files = if point.is_some() { files.map(|status| copies::judge(&status, sees_all)) } else { None };
@@ -68,11 +70,11 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     } else {
         let note = Finding::of(
             FindingKind::ControllersOnly,
-            "this access token may not see drones and kept keys, so they are not checked",
+            "only the controllers are checked, because this access token may not see the rest",
         );
         Some(Health::new(Vec::new(), vec![note]))
     };
-    Ok(Json(verdict([members].into_iter().chain(files).chain(fleet))))
+    Ok(Json(verdict([members].into_iter().chain(files).chain(fleet).chain([pauses]))))
 }
 
 /// The verdict without the other controllers' views of the members, since Prometheus scrapes those itself.
@@ -80,9 +82,10 @@ pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>
     let own = own_view(app, Consistency::Local).await.ok()?;
     let reached = reached_members(app, &own);
     let point = own.leader.map(|_| app.store.local());
-    let members = judge_members(app, own, Vec::new(), point.is_some());
+    let files = app.copies.polled_status().filter(|_| !own.key_store_only);
+    let (members, point) = judge_members(app, own, Vec::new(), point);
     let sees_all = false;
-    let files = point.as_ref().and(app.copies.polled_status()).map(|status| copies::judge(&status, sees_all));
+    let files = point.as_ref().and(files).map(|status| copies::judge(&status, sees_all));
     let (fleet, certificates) = judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await.unzip();
     Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
@@ -100,9 +103,19 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_serving: bool) -> Health {
+/// Returns `point` only while writes succeed. Otherwise no heartbeat is recorded, and all drones would look silent.
+fn judge_members(
+    app: &App,
+    own: ClusterInfo,
+    others: Vec<ClusterInfo>,
+    point: Option<ReadPoint>,
+) -> (Health, Option<ReadPoint>) {
+    let is_serving = point.is_some();
+    let failure = writes::failure(app.writes.silence()).filter(|_| is_serving);
+    let point = point.filter(|_| failure.is_none());
     let is_settled = app.leaders.shown().changes.first().is_some_and(|change| change.age_ms > NEW_LEADER_MS);
-    Members { own, others, is_serving, is_settled }.judge()
+    let members = Members { own, others, is_serving, is_settled }.judge();
+    (verdict([Health::new(Vec::from_iter(failure), Vec::new()), members]), point)
 }
 
 /// Without a leader there is no `point` and no verdict, since a stale state makes all drones look silent.
@@ -127,7 +140,8 @@ async fn judge_fleet(
     };
     let of_proxies = async {
         let failed = visits::gather(app, others, wait.min(VIEW_DEADLINE)).await;
-        (visits::judge(&failed), certificates::judge(app, &failed, wait / 2).await)
+        let clocks = clocks::judge(failed.iter().filter_map(|member| member.leader_clock));
+        (verdict([visits::judge(&failed), clocks]), certificates::judge(app, &failed, wait / 2).await)
     };
     let (fleet, (visits, certificates)) = tokio::join!(app.fleet_health.get(wait, judge), of_proxies);
     let fleet = fleet.unwrap_or_else(|| unreadable("it takes too long"));

@@ -269,7 +269,7 @@ impl StateCounts {
         let Some(demand) = view.demand()? else { return Ok(counts) };
         counts.backups = backups::statuses(view.backups()?, WallTime::now());
         counts.alarms = view.alarm_counts()?;
-        counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
+        let stores = view.files_stores()?;
         each_with_save_problem(view, now_ms, |key, record| {
             counts.files_unsaved += u64::from(needs_operator(view, &key, &record, now_ms)?);
             Ok(())
@@ -278,12 +278,13 @@ impl StateCounts {
         let clocks = ClockCensus::read(view, now_ms)?;
         for (id, drone) in shown_drones(view, now_ms)? {
             let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
-            *counts.drones.entry(drone_state(&drone, now_ms, &demand, &clocks)).or_default() += 1;
+            *counts.drones.entry(drone_state(&drone, now_ms, &demand, &clocks, &stores)).or_default() += 1;
             counts.backends += drone.backend_count;
             counts.leases_expiring +=
                 overdue_backends(view, (id, &drone), silent_ms, &demand, &mut reads_left)?;
             counts.silent_s.push((silent_ms / 1000, drone.cluster, drone.name));
         }
+        counts.files_stores = stores.into_iter().map(|(_, store)| store).collect();
         counts.silent_s.sort_unstable_by(|a, b| b.cmp(a));
         counts.silent_s.truncate(SHOWN_MAX);
         Ok(counts)
@@ -476,7 +477,7 @@ async fn metrics(State(app): State<App>) -> Scrape {
     ];
     let help = "Open requests and sockets, of each kind that has a bound";
     scrape.gauges_by("kind", "open_requests", help, kinds.map(Slots::taken));
-    let help = "When the certificate in a file expires, in seconds since 1970";
+    let help = "The earliest expiry in the chain that is in use from a file, in seconds since 1970";
     scrape.gauges_by("file", "certificate_expiry_timestamp_seconds", help, app.settings.tls.expiries());
     scrape
 }

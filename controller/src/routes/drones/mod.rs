@@ -7,7 +7,7 @@ use crate::app::{App, Consistency};
 use crate::drones::clock_census::ClockCensus;
 use crate::error::{Failure, shortened};
 use crate::files::status::unsaved_on;
-use crate::health::drone_state::{any_problem, demotions, drone_state};
+use crate::health::drone_state::{KnownStores, any_problem, demotions, drone_state, is_opening_store};
 use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
@@ -46,11 +46,11 @@ pub fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
     Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
 
-fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
+fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores) -> DroneState {
     let heard_at_ms = drone.heartbeat.map_or(drone.registered_at_ms, |heartbeat| heartbeat.at_ms);
     let age_s = i64::try_from(now_ms.saturating_sub(heard_at_ms) / 1000).unwrap_or(i64::MAX);
     DroneState {
-        ready: is_fresh(&drone, now_ms, demand),
+        ready: is_fresh(&drone, now_ms, demand) && !is_opening_store(&drone, now_ms, stores),
         draining: drone.draining || drone.stopping,
         drain_deadline: drone.drain_deadline_ms,
         last_heartbeat_age: age_s,
@@ -73,8 +73,9 @@ pub fn info(
     now_ms: u64,
     demand: &Demand,
     clocks: &ClockCensus,
+    stores: &KnownStores,
 ) -> DroneInfo {
-    let state = drone_state(&drone, now_ms, demand, clocks);
+    let state = drone_state(&drone, now_ms, demand, clocks, stores);
     let scheduling = drone.scheduling();
     DroneInfo {
         id,
@@ -214,7 +215,8 @@ async fn cluster_state(
         let demand = &demand(&point.view)?;
         // Plane's shape has no pages.
         let (rows, _) = page(&point.view, Some(&cluster), 0, usize::MAX, usize::MAX)?;
-        let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand)).collect();
+        let stores = &point.view.files_stores()?;
+        let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand, stores)).collect();
         Ok(ClusterState { drones, proxies: proxies(point.view.proxies()?, &cluster, point.now_ms) })
     });
     Ok(Json(state.await?))
@@ -232,10 +234,11 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
         let demand = &demand(&point.view)?;
         let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
         let clocks = &ClockCensus::read(&point.view, point.now_ms)?;
+        let stores = &point.view.files_stores()?;
         let row = |(id, drone): (i32, DroneRecord)| {
             let is_lost = point.view.is_declared_lost(&drone)?;
             let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
-            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand, clocks) })
+            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand, clocks, stores) })
         };
         let drones = rows.into_iter().map(row).collect::<Result<_, Failure>>()?;
         Ok(DronePage { drones, next_cursor: next.map(|id| encode_cursor(&id.to_string())) })
@@ -391,17 +394,20 @@ mod tests {
             ..test_records::drone()
         };
         assert_eq!(
-            serde_json::to_value(state(drone.clone(), 12_999, demand)).unwrap(),
+            serde_json::to_value(state(drone.clone(), 12_999, demand, &[])).unwrap(),
             json!({"ready": true, "draining": true, "last_heartbeat_age": 2, "backend_count": 3,
                    "node": {"name": {"Drone": "dr-a"}, "plane_version": "1.0", "plane_hash": "abc",
                             "controller": "controller-2", "controller_heartbeat_age": 2}})
         );
-        assert!(!info(1, drone.clone(), false, 12_999, demand, &ClockCensus::default()).ready, "draining");
-        assert!(!state(drone.clone(), 40_000, demand).ready, "it has missed ten heartbeats");
+        assert!(
+            !info(1, drone.clone(), false, 12_999, demand, &ClockCensus::default(), &[]).ready,
+            "draining"
+        );
+        assert!(!state(drone.clone(), 40_000, demand, &[]).ready, "it has missed ten heartbeats");
         let leaving = DroneRecord { draining: false, stopping: true, drain_deadline_ms: Some(7), ..drone };
-        let shown = info(1, leaving.clone(), false, 12_999, demand, &ClockCensus::default());
+        let shown = info(1, leaving.clone(), false, 12_999, demand, &ClockCensus::default(), &[]);
         assert!(shown.draining && shown.stopping && !shown.ready && shown.drain_deadline == Some(7));
-        let shown = state(leaving, 12_999, demand);
+        let shown = state(leaving, 12_999, demand, &[]);
         assert!(shown.draining && shown.ready && shown.drain_deadline == Some(7));
     }
 }

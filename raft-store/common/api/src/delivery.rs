@@ -21,12 +21,12 @@ pub enum DeliveryStep {
     Response,
 }
 
-/// The failures at one step for one host or backend, since the last success.
+/// The failures at one step since the last success: of a host's routes, a backend's connections or a key's responses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryFailure {
     /// What the proxy did not get.
     pub step: DeliveryStep,
-    /// The backend's id or, for a route, the last [`crate::key_url::Question`], which may hold a token.
+    /// The last backend's id or, for a route, the last [`crate::key_url::Question`], which may hold a token.
     pub target: String,
     /// The last cause, in human-readable form.
     pub cause: String,

@@ -95,11 +95,17 @@ pub enum FindingKind {
     OtherCluster,
     // Notes.
     KeysPinned,
+    KeysOutdated,
     WrongDns,
     TrialFailed,
     VersionFailing,
     // A problem.
     ControllerClockWrong,
+    // Of the controllers' writes. Only the first one is a problem.
+    WritesFailing,
+    WritesPaused,
+    MemberDisk,
+    FormatLevelNotRaised,
 }
 
 impl fmt::Display for FindingKind {

@@ -20,7 +20,7 @@ pub use clock::{ClockOffset, ClockOffsets};
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
     LeaderChanges, MaxTtl, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
-    OtherClusterInfo, RoundTrip, SetMember, TransferLeader,
+    OtherClusterInfo, RoundTrip, SetMember, TransferLeader, WritePause,
 };
 pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, TOKEN_TTL_MS};
 
@@ -96,7 +96,7 @@ pub struct ClusterState {
 /// A drone in Plane's format; ages in whole seconds.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
-    /// Heard from recently enough to be eligible for scheduling.
+    /// Heard from recently enough to be eligible for scheduling, and not opening a new store.
     pub ready: bool,
     /// Accepts no new backends, because an operator is draining it or because it is shutting down.
     pub draining: bool,
@@ -409,7 +409,7 @@ pub struct DroneInfo {
     /// An operator declared that its machine is dead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// Heard from recently enough to be eligible for scheduling, and not draining, full or failing.
+    /// Heard from recently enough to be eligible for scheduling, and not draining, full, failing or opening a new store.
     pub ready: bool,
     /// Accepts no new backends, because an operator is draining it or because it is shutting down.
     pub draining: bool,

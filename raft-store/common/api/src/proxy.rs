@@ -242,7 +242,7 @@ pub struct RouteInfo {
     /// Ours: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
-    /// Ours: for a connection token, the [`crate::key_url::label`] of the backend's key, which owns the cookies that it sets.
+    /// Ours: the [`crate::key_url::label`] of the backend's key, which owns the cookies under a connection token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
     /// Ours: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.

@@ -66,7 +66,6 @@ pub(super) async fn serving(client: &Client, plan: &Plan) {
         plan.drones.iter().all(|drone| known.iter().any(|it| it.name == drone.name && it.ready))
     })
     .await;
-    poll(async || plan.drones.is_empty() || is_store_settled(client, plan).await).await;
     copies_complete(client).await;
 }
 
@@ -78,15 +77,6 @@ pub(super) async fn copies_complete(client: &Client) {
         status.is_ok_and(|status| !status.in_use || status.controllers.iter().all(|copy| copy.complete))
     };
     let _ = timeout(COPIES_WAIT_MAX, poll(are_complete)).await;
-}
-
-/// The first drone claims a new store only after it has registered. A store with a problem is not waited for, since
-/// the commands that mend it need the cluster.
-async fn is_store_settled(client: &Client, plan: &Plan) -> bool {
-    let Ok(stores) = client.files_stores().await else { return false };
-    stores.iter().filter(|store| store.url == plan.store_url).any(|store| {
-        store.drones >= plan.drones.len() as u64 && (store.epoch.is_some() || store.problem.is_some())
-    })
 }
 
 /// Waits until a drone is ready with another incarnation than `old`.

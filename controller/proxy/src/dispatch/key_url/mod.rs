@@ -112,7 +112,7 @@ async fn deliver(
     let mut backoff = BACKOFF;
     loop {
         let backend = &route.backend;
-        record.set_backend(&backend.id);
+        record.set_route(&route);
         let in_use = InUse::new(&route, &proxy.slots).ok_or(Own::Busy)?;
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits, &proxy.undelivered).await {

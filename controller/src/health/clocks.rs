@@ -1,0 +1,82 @@
+//! Compares the rates of the controllers' clocks.
+//!
+//! Keys expire by the leader's clock, and any voter may lead next. So each follower measures cluster time against its own
+//! clock, as controllers measure their drones. This needs no drone, and so covers a cluster that only has locks.
+
+use crate::app::App;
+use crate::drones::drone_clocks::{Drift, FAULT_PPM};
+use crate::fleet::failed_visits::LeaderClockRate;
+use holdfast_api::health::{Finding, FindingKind, Health};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A slower read is no sample. Over the shortest measured span, 8 s, delays thus cause an error of at most 4 %.
+const READ_MAX: Duration = Duration::from_millis(320);
+
+/// Keeps `leader_clock` of `app.failed_visits` current.
+pub async fn measure_leader(app: App) {
+    let follower = app.store.id();
+    let began = Instant::now();
+    let mut term = 0;
+    let mut drift = Drift::default();
+    loop {
+        sleep(INTERVAL).await;
+        let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
+        app.failed_visits.lock().leader_clock.take_if(|rate| Some(rate.leader) != leader);
+        let Some(leader) = leader.filter(|id| *id != follower) else { continue };
+        let asked = Instant::now();
+        let Ok(point) = app.store.linearizable(READ_MAX).await else { continue };
+        let heard = Instant::now();
+        if heard - asked > READ_MAX {
+            continue;
+        }
+        // Cluster time stands still between terms.
+        if point.term != term {
+            term = point.term;
+            drift = Drift::default();
+        }
+        let own_ms = i64::try_from((heard - began).as_millis()).unwrap_or(i64::MAX);
+        if let Some(ppm) = drift.heartbeat(point.now_ms.cast_signed(), own_ms) {
+            app.failed_visits.lock().leader_clock = Some(LeaderClockRate { follower, leader, ppm });
+        }
+    }
+}
+
+/// Blames the leader if several followers have measured its clock, and all as wrong.
+pub fn judge(rates: impl IntoIterator<Item = LeaderClockRate>) -> Health {
+    let (mut wrong, tolerable): (Vec<_>, Vec<_>) = rates.into_iter().partition(|it| it.ppm.abs() > FAULT_PPM);
+    wrong.sort();
+    let blames_leader = wrong.len() > 1 && tolerable.is_empty();
+    let problems = wrong.into_iter().map(|LeaderClockRate { follower, leader, ppm }| {
+        let percent = ppm.abs() / 10_000;
+        let direction = if ppm > 0 { "faster" } else { "slower" };
+        let suspect = if blames_leader { leader } else { follower };
+        let message = format!(
+            "the clock of controller {leader} runs {percent} % {direction} than that of controller {follower}, and leases \
+             allow for 5 %"
+        );
+        let mut finding = Finding::of(FindingKind::ControllerClockWrong, message)
+            .with_advice(format!("controller {suspect} is probably at fault, so repair its clock or replace it"));
+        finding.member = Some(suspect);
+        finding
+    });
+    Health::new(problems.collect(), Vec::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_rate_is_blamed_on_the_leader_only_if_all_followers_measure_it() {
+        let suspects = |percents: [i64; 2]| {
+            let rate = |(follower, percent)| LeaderClockRate { follower, leader: 1, ppm: percent * 10_000 };
+            let problems = judge((2..).zip(percents).map(rate)).problems;
+            Vec::from_iter(problems.iter().filter_map(|problem| problem.member))
+        };
+        assert!(suspects([5, -5]).is_empty());
+        assert_eq!(suspects([0, -20]), [3]);
+        assert_eq!(suspects([20, 20]), [1, 1]);
+    }
+}
