@@ -110,6 +110,8 @@ async fn stops_the_holder_of_a_lock(cluster: &Cluster, page: &mut Page) {
     close_dialogs(page).await;
     let held = serde_json::from_value(json!({"name": "nightly", "token": token})).unwrap();
     assert!(cluster.client().release_lock(&held).await.unwrap());
+    page.visit("keys//nightly", "stopped on request").await;
+    close_dialogs(page).await;
 }
 
 /// The name of the key is HTML, which must be shown as text.
@@ -278,6 +280,8 @@ async fn of_ten_thousand_keys_all_are_searched_and_one_page_is_drawn() {
     let Some(mut page) = Page::open(&cluster, &format!("{}/#/keys", cluster.url(0))).await else { return };
     page.wait(r"/^1–100 of 10\D?000 keys$/m.test(document.body.innerText)").await;
     assert_eq!(page.run("document.querySelectorAll('tbody tr').length").await, 100);
+    let platform = "document.body.innerText.match(/drone|backend|template|connect/gi)";
+    assert_eq!(page.run(platform).await, json!(null), "this cluster is the key store alone");
     let redraws = "Array.from({length: 21}, () => {
         const began = performance.now();
         document.querySelector('input').dispatchEvent(new Event('input'));

@@ -144,7 +144,7 @@ async fn a_dead_controller_is_replaced_under_its_name_and_address() {
     let refusal = run(&mut two.local("leave")).unwrap_err();
     assert!(refusal.contains("nothing was changed") && !refusal.contains("--force"), "{refusal}");
     assert!(!one.cli("drones list").contains("draining"), "a refused leave must end no backend");
-    let token = one.cli("join-tokens create --roles controller,drone,proxy");
+    let token = one.cli("join-tokens create --controllers 1");
     let mut new = site.machine("three", 3);
     let refusal = run(&mut new.setup(&format!("join {token}"))).unwrap_err();
     assert!(

@@ -85,7 +85,7 @@ class Overview {
       h(
         "div",
         { class: "columns" },
-        h("div", {}, h("h2", {}, "Leaders"), this.changes, this.observed),
+        h("div", {}, h("h2", {}, "Leaders and outages"), this.changes, this.observed),
         h("div", {}, h("h2", {}, "Default lease of a key"), this.line, this.steps.element, this.ceiling),
       ),
     );
@@ -96,7 +96,7 @@ class Overview {
     if (!cluster || !health) return;
     this.element.hidden = false;
     const { problems, notes } = health;
-    if (problems.some(({ kind }) => kind === "no_leader")) setState(this.verdict, "bad", "Not serving");
+    if (problems.some(({ kind }) => kind === "no_leader" || kind === "writes_failing")) setState(this.verdict, "bad", "Not serving");
     else if (problems.length)
       setState(
         this.verdict,
@@ -116,7 +116,7 @@ class Overview {
       }),
     );
 
-    const { drones } = data;
+    const drones = cluster.key_store_only ? null : data.drones;
     const more = drones?.isWhole === false ? "+" : "";
     const ready = drones?.rows.filter((drone) => drone.ready).length;
     this.figures.set([
@@ -177,14 +177,22 @@ class Overview {
   drawChanges() {
     const { leaders } = data;
     if (!leaders) return;
-    const texts = leaders.changes
+    const changes = leaders.changes.map((change) => [
+      sinceChange(change, leaders),
+      `Member ${change.leader}`,
+      `term ${number(change.term)}`,
+      change.without_leader_ms ? `after ${exactDuration(change.without_leader_ms)} without a leader` : "",
+    ]);
+    const pauses = (leaders.pauses ?? []).map(({ ended_at, length_ms }) => [
+      Date.now() - ended_at + length_ms,
+      "No writes",
+      "",
+      `for ${exactDuration(length_ms)}`,
+    ]);
+    const texts = [...changes, ...pauses]
+      .sort(([one], [other]) => one - other)
       .slice(0, 8)
-      .map((change) => [
-        clockTime(sinceChange(change, leaders)),
-        `Member ${change.leader}`,
-        `term ${number(change.term)}`,
-        change.without_leader_ms ? `after ${exactDuration(change.without_leader_ms)} without a leader` : "",
-      ]);
+      .map(([agoMs, ...words]) => [clockTime(agoMs), ...words]);
     const key = JSON.stringify(texts.map((text) => text.slice(1)));
     if (this.changesKey !== key) {
       this.changesKey = key;
@@ -207,6 +215,7 @@ class Overview {
     // A key that is renewed in time never leaves this part.
     setLeaseLine(this.line.firstChild, { lease, part: lease.renew_ms / lease.expiry_ms, phase: "held" });
     this.steps.set((field) => duration(lease[field]));
-    setText(this.ceiling, `The longest ttl of a key is ${duration(data.cluster.max_ttl_ms ?? lease.expiry_ms)}.`);
+    const usual = data.cluster.key_store_only ? `It lasts ${duration(lease.expiry_ms)}. ` : "";
+    setText(this.ceiling, `${usual}The longest ttl of a key is ${duration(data.cluster.max_ttl_ms ?? lease.expiry_ms)}.`);
   }
 }

@@ -12,12 +12,12 @@ const LOOK_MS_MAX = 10000;
 const VIEWS = [
   ["overview", "Overview"],
   ["keys", "Keys"],
-  ["backends", "Backends"],
-  ["drones", "Drones"],
-  ["templates", "Templates"],
-  ["kept", "Kept keys"],
-  ["files", "Files"],
-  ["certificates", "Certificates"],
+  ["backends", "Backends", "platform"],
+  ["drones", "Drones", "platform"],
+  ["templates", "Templates", "platform"],
+  ["kept", "Kept keys", "platform"],
+  ["files", "Files", "platform"],
+  ["certificates", "Certificates", "platform"],
 ];
 
 /** What the cluster has said last. It stays on the page while the cluster says nothing. */
@@ -113,6 +113,7 @@ async function loadCluster() {
   cluster.seenAt = performance.now();
   data.cluster = cluster;
   data.lease = cluster.lease;
+  document.body.classList.toggle("key-store", Boolean(own.key_store_only));
   return own.leader !== null;
 }
 
@@ -227,7 +228,9 @@ function showWho() {
     h("span", {}, name),
     ...(token ? [h("button", { type: "button", onclick: () => signIn() }, "Sign out")] : []),
   );
-  at("views").replaceChildren(...VIEWS.map(([view, title]) => h("a", { href: `#/${view}`, "data-view": view }, title)));
+  at("views").replaceChildren(
+    ...VIEWS.map(([view, title, kind]) => h("a", { href: `#/${view}`, "data-view": view, class: kind }, title)),
+  );
 }
 
 /** Finds out what the caller may do, and begins. */

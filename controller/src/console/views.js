@@ -130,7 +130,7 @@ const keyView = () =>
         },
       ],
       empty: "No keys are held.",
-      tools: may("connect") ? [h("button", { type: "button", class: "main", onclick: () => askToConnect() }, "Connect…")] : [],
+      tools: may("connect") ? [h("button", { type: "button", class: "main platform", onclick: () => askToConnect() }, "Connect…")] : [],
       columns: [
         {
           name: "Key",

@@ -2,7 +2,7 @@
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health, TWO_VOTERS};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
-use holdfast_raft_store::why_not_serving;
+use holdfast_raft_store::{OWN_ADDRESS_PROBLEM, why_not_serving};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,22 @@ impl Members {
             }
         }
         let note = (self.voters().count() == 2).then(|| Finding::of(Kind::TwoVoters, TWO_VOTERS));
-        Health::new(problems, Vec::from_iter(note))
+        let disks = self.views().filter_map(disk_note);
+        Health::new(problems, note.into_iter().chain(disks).chain(self.unraised_level()).collect())
+    }
+
+    /// Names the command that finishes an upgrade, once every member supports a higher format level.
+    fn unraised_level(&self) -> Option<Finding> {
+        let supported = |id: u64| self.seen_by(id, id).or(member_of(&self.own, id))?.format_level_max;
+        let level = self.own.members.iter().map(|member| supported(member.id)).min()??;
+        let in_force = self.views().map(|view| view.format_level).max()?;
+        let message =
+            format!("all controllers support format level {level}, but the cluster is at {in_force}");
+        let advice = format!(
+            "once all drones are upgraded, finish with `holdfast cluster format-level {level}`, which cannot be undone"
+        );
+        (self.is_serving && level > in_force)
+            .then(|| Finding::of(Kind::FormatLevelNotRaised, message).with_advice(advice))
     }
 
     fn views(&self) -> impl Iterator<Item = &ClusterInfo> {
@@ -53,9 +68,9 @@ impl Members {
         member_of(self.views().find(|view| view.answered_by == Some(by))?, id)
     }
 
-    /// The one problem that a member reports of itself: its recorded peer address does not lead to it.
+    /// Returns a member's own report that its recorded peer address does not lead to it.
     fn address_problem(&self, id: u64) -> Option<&String> {
-        self.seen_by(id, id)?.problem.as_ref()
+        self.seen_by(id, id)?.problem.as_ref().filter(|problem| problem.contains(OWN_ADDRESS_PROBLEM))
     }
 
     fn is_running(&self, id: u64) -> bool {
@@ -73,8 +88,8 @@ impl Members {
         };
         Finding::of(Kind::Superseded, format!("this cluster grants and renews no key, because {why}")).with_advice(
             "on each machine that is still in this cluster, run `holdfast leave --force`, and join it to the other one with a \
-             token of `holdfast join-tokens create --roles controller,drone,proxy`. To keep this cluster instead, stop the \
-             other's controllers and backends, then run `holdfast cluster resume`",
+             token of `holdfast join-tokens create --controllers 1`. To keep this cluster instead, stop the other's \
+             controllers and the holders of its keys, then run `holdfast cluster resume`",
         )
     }
 
@@ -107,7 +122,7 @@ impl Members {
                         "leave their machines as they are, unless you keep this cluster"
                     } else {
                         "unless this cluster stops in a few seconds, run `holdfast leave --force` on their machines. Join them \
-                         again with tokens of `holdfast join-tokens create --roles controller,drone,proxy`"
+                         again with tokens of `holdfast join-tokens create --controllers 1`"
                     },
                 )
             };
@@ -208,6 +223,13 @@ impl Members {
     }
 }
 
+fn disk_note(view: &ClusterInfo) -> Option<Finding> {
+    let message = format!("member {}: {}", view.answered_by?, view.disk_warning.as_ref()?);
+    let mut note = Finding::of(Kind::MemberDisk, message);
+    note.member = view.answered_by;
+    Some(note)
+}
+
 fn member_of(view: &ClusterInfo, id: u64) -> Option<&MemberInfo> {
     view.members.iter().find(|member| member.id == id)
 }
@@ -287,6 +309,28 @@ mod tests {
     }
 
     #[test]
+    fn one_members_disk_is_a_note() {
+        let mut all = members(&LED, &[&[1, 2, 3], &[1, 2, 3]]);
+        all.others[0].disk_warning = Some("the disk is full".into());
+        let health = all.judge();
+        assert!(health.healthy && health.notes[0].message == "member 2: the disk is full", "{health:?}");
+    }
+
+    #[test]
+    fn a_level_is_noted_only_while_all_members_support_it_and_it_is_not_in_force() {
+        let notes = |in_force, supported: [Option<u32>; 3]| {
+            let mut all = members(&LED, &[&[1, 2, 3]]);
+            all.own.format_level = in_force;
+            all.own.members.iter_mut().zip(supported).for_each(|(it, max)| it.format_level_max = max);
+            all.judge().notes
+        };
+        assert!(notes(6, [Some(7); 3])[0].to_string().contains("`holdfast cluster format-level 7`"));
+        for (in_force, third) in [(7, Some(7)), (6, Some(6)), (6, None)] {
+            assert_eq!(notes(in_force, [Some(7), Some(7), third]), []);
+        }
+    }
+
+    #[test]
     fn an_old_level_is_not_taken_for_a_missing_leader() {
         let mut members = Members { is_serving: false, ..members(&LED, &[&[1, 2, 3]]) };
         members.own.cluster_id = Some("c".into());
@@ -313,8 +357,13 @@ mod tests {
         assert!(said(&all).starts_with("member 2 is 10000 log entries behind"));
         all.others[0].members[2].problem = Some("lost disk".into());
         assert!(said(&all).starts_with("member 3: lost disk\n"));
-        all.others[0].members[1].problem = Some("it has moved".into());
-        assert!(said(&all).starts_with("member 2: it has moved: use `holdfast cluster move 2 "));
+        all.others[0].members[1].problem = Some("its new files are refused".into());
+        assert!(said(&all).starts_with("member 2: its new files are refused\n"));
+        all.others[0].members[1].problem = Some(OWN_ADDRESS_PROBLEM.into());
+        assert!(
+            said(&all)
+                .starts_with(&format!("member 2: {OWN_ADDRESS_PROBLEM}: use `holdfast cluster move 2 "))
+        );
         all.own.checksum_agreement.differing = vec![2];
         assert!(said(&all).starts_with("WRONG STATE on member 2: remove it"));
         all.own.checksum_agreement.state = "split".into();

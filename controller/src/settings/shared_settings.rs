@@ -1,6 +1,6 @@
 //! What requests need of the settings in `--authority-dir`, which can change while the controller runs.
 
-use holdfast_api::machines::{SettingsVersion, SharedSettings, connect_host};
+use holdfast_api::machines::{PLACEHOLDER_DOMAIN, SettingsVersion, SharedSettings, connect_host};
 use holdfast_joining::AuthorityDir;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -33,6 +33,11 @@ impl ClusterNames {
             former_stores: settings.former_stores.clone(),
             backup_target: settings.files_backup.as_ref().map(|store| store.url.clone()),
         }
+    }
+
+    /// Whether `holdfast init` or `holdfast machines set-domain` has given the cluster a domain.
+    pub fn has_domain(&self) -> bool {
+        self.domains.iter().any(|domain| domain != PLACEHOLDER_DOMAIN)
     }
 
     /// The domains that serve the keys of a template with this `key_domain`. New URLs get the first.

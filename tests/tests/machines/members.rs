@@ -244,7 +244,7 @@ async fn a_controller_leaves_only_when_the_other_machines_know_its_successor() {
 }
 
 #[tokio::test]
-async fn only_a_cluster_of_controllers_needs_no_domain_and_a_later_proxy_is_told_how_to_set_one() {
+async fn the_key_store_alone_shows_nothing_of_the_platform_before_a_drone_joins_or_after_it_has_left() {
     let site = Site::new();
     let mut one = site.machine("one", 1);
     for words in ["init", "init --roles controller,proxy", "init --roles controller,drone"] {
@@ -255,9 +255,47 @@ async fn only_a_cluster_of_controllers_needs_no_domain_and_a_later_proxy_is_told
     one.wait_for_voters(1).await;
     assert!(hold(&one, "k").await.release().await.unwrap());
 
-    let token = one.printed["join_token"].as_str().unwrap();
-    let edge = site.machine("edge", 2);
-    let joined = edge.setup(&format!("join {token} --roles proxy")).output().unwrap();
+    let first = one.printed["join_token"].as_str().unwrap();
+    let mut edge = site.machine("edge", 2);
+    assert_refused(&edge, &format!("join {first} --roles drone"), "allows only the roles controller,");
+    assert_eq!(token_roles(&one, ""), json!(["controller"]));
+    one.start_only(&["renew"]);
+    wait_for_no_platform(&one, "cluster status").await;
+    wait_for_no_platform(&one, "machines list").await;
+    wait_for_no_platform(&one, &format!("doctor --data-dir {}", one.dir.display())).await;
+
+    let token = one.cli("join-tokens create --roles drone");
+    let joined = edge.setup(&format!("join {token}")).output().unwrap();
     let remarks = String::from_utf8_lossy(&joined.stderr);
     assert!(joined.status.success() && remarks.contains("holdfast machines set-domain"), "{remarks}");
+    assert_eq!(token_roles(&one, ""), json!(["drone"]));
+    assert_eq!(token_roles(&one, "--controllers 1"), json!(["controller"]));
+    edge.printed = serde_json::from_slice(&joined.stdout).unwrap();
+    edge.start();
+    wait_slowly("a ready drone", LONG, async || {
+        let status = run(&mut one.cli_command("cluster status"))?;
+        if status.contains("1 of 1 ready") { Ok(()) } else { Err(status) }
+    })
+    .await;
+
+    run(&mut edge.local("leave")).unwrap();
+    edge.kill();
+    wait_for_no_platform(&one, "cluster status").await;
+    assert_eq!(token_roles(&one, ""), json!(["controller"]));
+}
+
+/// The roles of a join token that is created with these flags.
+fn token_roles(machine: &Machine, flags: &str) -> Value {
+    let created = machine.cli(&format!("join-tokens create --json {flags}"));
+    serde_json::from_str::<Value>(&created).unwrap()["roles"].take()
+}
+
+/// Waits until a command succeeds, and names no part of the platform.
+async fn wait_for_no_platform(machine: &Machine, words: &str) {
+    wait_slowly(words, LONG, async || {
+        let said = run(&mut machine.cli_command(words))?.to_lowercase();
+        let is_named = ["drone", "proxy", "backend", "each save"].iter().any(|part| said.contains(part));
+        if is_named { Err(said) } else { Ok(()) }
+    })
+    .await;
 }

@@ -4,7 +4,7 @@ use crate::commands::cluster::when_done;
 use crate::common::certificates::acme_request;
 use crate::common::{CliError, Out, every};
 use crate::machine;
-use crate::machine::args::{MachineArgs, PLACEHOLDER_DOMAIN, domain};
+use crate::machine::args::{MachineArgs, domain};
 use crate::machine::checks::{self, verdict};
 use crate::machine::install::{self, POLL};
 use crate::machine::isolation;
@@ -21,7 +21,9 @@ use holdfast_api::certificates::{AcmeStatus, EnableAcme};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::http::InitCluster;
 use holdfast_api::machine::{MachineRole, ProgramToken};
-use holdfast_api::machines::{BackupStore, CreateJoinToken, IsolationSettings, JoinRequest, SharedSettings};
+use holdfast_api::machines::{
+    BackupStore, CreateJoinToken, IsolationSettings, JoinRequest, PLACEHOLDER_DOMAIN, SharedSettings,
+};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
@@ -299,7 +301,8 @@ async fn set_up(
             None => admin.acme().await.unwrap_or_default(),
         };
         install::first_backup(layout, out).await;
-        let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
+        let roles = if args.domain.is_some() { MachineRole::ALL.into() } else { machine.roles.clone() };
+        let mut token = CreateJoinToken::new(FIRST_TOKEN, roles, FIRST_TOKEN_MS);
         token.controllers = Some(FIRST_TOKEN_CONTROLLERS);
         replace_token(&admin, token).await.map(|token| (token, acme))
     };

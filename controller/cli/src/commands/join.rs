@@ -323,7 +323,7 @@ async fn set_up(
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {
-        out.note(&format!("warning: this machine cannot back up keys' files yet: {problem}"));
+        out.note(&format!("warning: this machine cannot write to the store for backups yet: {problem}"));
     }
     if let Some(cas) = joined.cas.clone() {
         write_authority(layout, &AuthorityDir { settings: joined.settings.clone(), cas })?;

@@ -1,6 +1,6 @@
 //! `holdfast join-tokens`.
 
-use crate::common::format::duration;
+use crate::common::format::{count, duration};
 use crate::common::{Cell, CliError, Out, listing};
 use clap::Subcommand;
 use holdfast_api::machine::{MachineRole, roles_text};
@@ -11,21 +11,23 @@ use holdfast_api::names::check_name;
 use holdfast_client::Client;
 use holdfast_settings::{checked, duration_ms, number};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinTokensCommand {
     /// Create a join token, and print it, which happens only once
     #[command(
-        after_help = "Example:\n  holdfast join-tokens create --roles controller,drone,proxy    # to replace a controller's machine"
+        after_help = "Example:\n  holdfast join-tokens create --controllers 1    # to replace a controller's machine"
     )]
     Create {
         /// Name of the token, shown in listings and the audit log; by default a random one
         #[arg(value_parser = checked("name", check_name))]
         name: Option<String>,
-        /// Roles that machines may take: controller, drone, proxy. Whoever joins as a controller is an administrator
-        #[arg(long, value_name = "ROLE,...", value_delimiter = ',', default_value = "drone")]
+        /// Roles that machines may take: controller, drone, proxy. Whoever joins as a controller is an administrator.
+        /// By default drone; with --controllers, and for the key store alone, the roles of the controllers' machines
+        #[arg(long, value_name = "ROLE,...", value_delimiter = ',')]
         roles: Vec<MachineRole>,
-        /// With the role controller: how many machines may take it; by default one
+        /// How many machines may take the role controller; by default one, if the token has that role
         #[arg(long, value_name = "NUMBER", value_parser = number("controllers", JOIN_TOKEN_CONTROLLERS))]
         controllers: Option<u32>,
         /// How long the token is valid, at most 365d
@@ -46,15 +48,26 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
     match command {
         JoinTokensCommand::Create { name, roles, controllers, expires_in_ms } => {
             let name = name.unwrap_or_else(|| format!("jt-{:08x}", rand::random::<u32>()));
-            let mut request = CreateJoinToken::new(name, roles.into_iter().collect(), expires_in_ms);
+            let roles = match roles.is_empty() {
+                true => default_roles(client, controllers.is_some()).await?,
+                false => roles.into_iter().collect(),
+            };
+            let mut request = CreateJoinToken::new(name, roles, expires_in_ms);
             request.controllers = controllers;
             request.check()?;
             let created = client.create_join_token(&request).await?;
             let name = &request.name;
             let lifetime = duration(expires_in_ms);
+            let roles = roles_text(&request.roles);
             out.note(&format!(
-                "the join token {name} is valid for {lifetime}; run `holdfast join TOKEN` on each new machine"
+                "the join token {name} allows {roles} for {lifetime}; run `holdfast join TOKEN` on each new machine"
             ));
+            if let admitted @ 1.. = request.controllers() {
+                let admitted = count(admitted.into(), "controller");
+                out.note(&format!(
+                    "keep it secret: it admits {admitted}, and a controller is an administrator"
+                ));
+            }
             out.result(&created, &created.token)
         }
         JoinTokensCommand::List => {
@@ -68,6 +81,16 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
             )
         }
     }
+}
+
+/// Whoever joins as a controller is an administrator, so a cluster that runs backends admits one only on request.
+async fn default_roles(client: &Client, wants_controllers: bool) -> Result<BTreeSet<MachineRole>, CliError> {
+    if !wants_controllers && !client.get_cluster().await?.key_store_only {
+        return Ok([MachineRole::Drone].into());
+    }
+    let each = client.list_machines().await?.into_iter().map(|machine| machine.roles);
+    let of_controllers = each.filter(|roles| roles.contains(&MachineRole::Controller));
+    Ok(of_controllers.flatten().chain([MachineRole::Controller]).collect())
 }
 
 fn token_row(token: &JoinTokenInfo) -> Vec<Cell> {

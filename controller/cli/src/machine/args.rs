@@ -11,10 +11,6 @@ use holdfast_settings::{checked, listen_addr};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// The domain of a cluster that was given none. No public name ends in `.internal`. Programs of every version
-/// treat it as any other domain, so `holdfast machines set-domain` replaces it without a restart.
-pub(crate) const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
-
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
     /// For trials: keep settings and data in this directory, run as the current user, and do not use systemd
@@ -34,7 +30,7 @@ pub(crate) struct MachineArgs {
     /// Name of this machine; by default its host name. Its drone is called dr-NAME
     #[arg(long, value_parser = checked("name", check_machine_name))]
     pub(crate) name: Option<String>,
-    /// Programs to run here: controller, drone, proxy. By default all, or only a drone if the join token admits no more controllers
+    /// Programs to run here: controller, drone, proxy. By default all that the join token allows, or only a drone once it admits no more controllers
     #[arg(long, value_name = "ROLE,...", value_delimiter = ',')]
     pub(crate) roles: Vec<MachineRole>,
     /// Whether the drone runs backends as processes or as containers

@@ -1,6 +1,5 @@
 //! The steps that `init` and `join` share once their checks have passed.
 
-use super::args::PLACEHOLDER_DOMAIN;
 use super::checks::store_directory;
 use super::layout::{
     BACKUP_CA, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, CONTROLLERS, DRONE_DATA,
@@ -15,6 +14,7 @@ use crate::common::format::{clean, count, shell_word};
 use crate::common::{CliError, Out, fields, progress};
 use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::machine::{MachineRole, roles_text};
+use holdfast_api::machines::PLACEHOLDER_DOMAIN;
 use holdfast_client::Client;
 use serde_json::json;
 use std::time::Duration;
@@ -120,19 +120,31 @@ pub(crate) fn finish(
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, controllers, .. } = *plan;
     let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
-    if !has_domain && machine.roles != [MachineRole::Controller].into() {
+    let has_platform = has_domain || machine.roles != [MachineRole::Controller].into();
+    if !has_domain && has_platform {
         out.note(&format!(
             "warning: the cluster has no domain, so its URLs are under {PLACEHOLDER_DOMAIN}. To give it one, \
              run `holdfast machines set-domain DOMAIN` on a controller's machine"
         ));
     }
+    let of_platform = |text: String| if has_platform { text } else { String::new() };
     let mut text = fields(&[
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
         ("URLs", if has_domain { urls_text(plan, acme) } else { String::new() }),
-        ("backends", if plan.isolation().is_on { "isolated" } else { "not isolated" }.to_owned()),
-        ("files", files_text(plan)),
-        ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
+        (
+            "backends",
+            of_platform(if plan.isolation().is_on { "isolated" } else { "not isolated" }.to_owned()),
+        ),
+        ("files", of_platform(files_text(plan))),
+        (
+            "backups",
+            if machine.has(MachineRole::Controller) {
+                backups_text(plan, has_platform)
+            } else {
+                String::new()
+            },
+        ),
     ]);
     let mut commands = Vec::new();
     if !has_systemd(layout) {
@@ -164,11 +176,8 @@ pub(crate) fn finish(
         text += "\n\nBackups lack the CAs, which a restore needs if no machine is left. Keep this file elsewhere:\n";
         text += "  holdfast machines save-settings machine.tar";
         text += "\n\nWithin an hour, run this on two more machines. ";
-        text += &if has_domain {
-            format!("Any further ones become drones. Keep it secret:\n  holdfast join {token}")
-        } else {
-            format!("Keep it secret:\n  holdfast join {token} --roles controller")
-        };
+        text += &of_platform("Any further ones become drones. ".to_owned());
+        text += &format!("Keep it secret:\n  holdfast join {token}");
     }
     out.result(&value, &text)?;
     layout.delete_unfinished()?;
@@ -198,12 +207,13 @@ fn files_text(plan: &Plan<'_>) -> String {
     }
 }
 
-fn backups_text(plan: &Plan<'_>) -> String {
+fn backups_text(plan: &Plan<'_>, has_files: bool) -> String {
     if let Some(store) = &plan.shared.files_backup {
         return format!("hourly to {}", store.url);
     }
     let backups = plan.layout.data.join(BACKUPS);
-    format!("hourly in {}, without keys' files; keep a copy of that elsewhere", backups.display())
+    let lacking = if has_files { ", without keys' files" } else { "" };
+    format!("hourly in {}{lacking}; keep a copy of that elsewhere", backups.display())
 }
 
 /// What a cluster of so many controllers survives.

@@ -11,6 +11,7 @@ pub mod snapshot;
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
+use crate::health::key_store::has_platform;
 use crate::http::args::{QueryArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::forwarding::{forward, was_forwarded};
@@ -24,7 +25,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::http::MaxTtl;
 use holdfast_api::http::{
     Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
-    MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader,
+    MemberInfo, NoLeaderReason, OtherClusterInfo, RoundTrip, TransferLeader, WritePause,
 };
 use holdfast_api::schemas::{of_type, words};
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, OtherCluster, ReplicaStatus};
@@ -78,7 +79,7 @@ pub fn routes() -> Vec<Route> {
             .reads()
             .answers::<ClusterInfo>("The cluster as the responding controller sees it.")
             .serve(Users::All, cluster),
-        Operation::get("/ctrl/cluster/leaders", "listLeaderChanges", "List recent leader changes")
+        Operation::get("/ctrl/cluster/leaders", "listLeaderChanges", "List leader changes and pauses of writes")
             .answers::<LeaderChanges>("The changes that the responding controller observed.")
             .serve(Users::All, leaders),
         Operation::post("/ctrl/cluster/transfer-leader", "transferLeader", "Transfer leadership")
@@ -160,6 +161,7 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
     let round_trip = |member: &MemberStatus| {
         Some(RoundTrip { member: member.id, ms: member.round_trip?.as_micros() as f64 / 1_000.0 })
     };
+    let has_domain = app.names.borrow().has_domain();
     Ok(ClusterInfo {
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         leader: status.leader.as_ref().map(|leader| leader.id),
@@ -179,6 +181,9 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
             .map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail }),
         superseded_by: point.view.successors()?.superseded_by,
         other_clusters: app.store.other_clusters().into_iter().map(other_cluster).collect(),
+        // A damaged record must not hide the members. The verdict reports it.
+        key_store_only: !has_domain && has_platform(&point.view, point.now_ms).is_ok_and(|has| !has),
+        disk_warning: app.store.disk_warning(),
     })
 }
 
@@ -186,8 +191,12 @@ fn other_cluster(OtherCluster { cluster_id, address, is_successor }: OtherCluste
     OtherClusterInfo { cluster_id, address, is_successor }
 }
 
-async fn leaders(State(app): State<App>) -> Json<LeaderChanges> {
-    Json(app.leaders.shown())
+async fn leaders(State(app): State<App>) -> Result<Json<LeaderChanges>, Failure> {
+    Ok(Json(LeaderChanges { pauses: write_pauses(&app)?, ..app.leaders.shown() }))
+}
+
+pub fn write_pauses(app: &App) -> Result<Vec<WritePause>, Failure> {
+    Ok(app.writes.pauses(&app.store.local().view.successors()?.outages))
 }
 
 fn agreement(of: ChecksumStatus) -> ChecksumAgreement {

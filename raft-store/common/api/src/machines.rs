@@ -14,6 +14,9 @@ use utoipa::ToSchema;
 pub const API_PORT: u16 = 7101;
 /// Port on which such a machine replicates.
 pub const PEER_PORT: u16 = 7201;
+/// The domain of a cluster that was given none. No public name ends in `.internal`. Programs of every version
+/// treat it as any other domain, so `holdfast machines set-domain` replaces it without a restart.
+pub const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
 /// How long a join token can be valid, in milliseconds: up to a year.
 pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 * 1000;
 /// How many controllers one join token can admit.

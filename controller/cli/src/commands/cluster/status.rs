@@ -9,7 +9,7 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{
     MemberLags, MemberProblem, MemberUnreachable, NoLeader, OtherCluster, RestoreWait, StatesDiffer,
-    Superseded,
+    Superseded, WritesFailing,
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -44,7 +44,7 @@ struct Responses {
 pub(super) struct Status {
     #[serde(flatten)]
     view: ClusterInfo,
-    /// Whether a controller leads, so that keys can be acquired and renewed.
+    /// Whether a controller leads and writes succeed, so that keys can be acquired and renewed.
     pub(super) serving: bool,
     /// Whether there is nothing to do.
     healthy: bool,
@@ -66,17 +66,14 @@ pub(crate) async fn run(
     client: &Client,
     urls: &[ControllerUrl],
     watch: bool,
-    check: bool,
     out: &Out,
 ) -> Result<(), CliError> {
     if !watch {
         let status = poll(client, urls).await?;
         out.result(&status, &shown(&status))?;
         return match status.problems.len() as u64 {
-            found @ 1.. if check => {
-                Err(CliError::Failed(format!("the cluster has {}", count(found, "problem"))))
-            }
-            _ => Ok(()),
+            0 => Ok(()),
+            found => Err(CliError::Failed(format!("the cluster has {}", count(found, "problem")))),
         };
     }
     if out.json {
@@ -113,11 +110,10 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let verdict = client.verdict_at(&url.unwrap_or_default()).await;
     let mut findings =
         verdict.as_ref().map_or_else(|_| without_verdict(&view), |health| health.problems.clone());
-    let is_no_leader = |problem: &Finding| problem.known_kind() == Some(NoLeader);
     if source.is_some() && !explains_failed_read(&findings) {
         findings.insert(0, Finding::of(NoLeader, "there is no leader, so no key can be acquired or renewed"));
     }
-    let serving = !findings.iter().any(is_no_leader);
+    let serving = !findings.iter().any(|it| matches!(it.known_kind(), Some(NoLeader | WritesFailing)));
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
@@ -142,7 +138,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     }
     let unreported = |member| seen_from_here(member, &findings, &views, &hidden);
     problems.extend(view.members.iter().filter_map(unreported));
-    let drones = if serving { first_drones(client).await } else { None };
+    let drones = if serving && !view.key_store_only { first_drones(client).await } else { None };
     Ok(Status {
         serving,
         healthy: problems.is_empty(),
@@ -167,6 +163,7 @@ fn degrades(problem: &Finding) -> bool {
         problem.known_kind(),
         Some(
             NoLeader
+                | WritesFailing
                 | StatesDiffer
                 | MemberProblem
                 | MemberUnreachable

@@ -41,8 +41,8 @@ const SYNC_WORST_US_MAX: u128 = 200_000;
 Run it on each machine, as the user that will run the program there. FAIL means that something will not work, WARN that it
 will work, but not as well as it could, or could not be checked.
 
-With an admin token it has each proxy connect to each drone. It also starts a backend for the key doctor-HOST in the
-namespace holdfast, writes to it, and deletes the key.")]
+Unless the cluster is the key store alone, with an admin token it has each proxy connect to each drone. It also starts a
+backend for the key doctor-HOST in the namespace holdfast, writes to it, and deletes the key.")]
 pub(crate) struct DoctorArgs {
     /// Directory on the disk that a controller or drone will use
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -77,15 +77,17 @@ pub(crate) async fn run(
     args: DoctorArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let mut findings = cluster(client, urls).await;
-    if findings.iter().any(|finding| finding.grade == Grade::Ok) {
+    let (mut findings, is_key_store) = cluster(client, urls).await;
+    if !is_key_store && findings.iter().any(|finding| finding.grade == Grade::Ok) {
         findings.extend(paths(client).await);
         findings.extend(visit::run(client, ca).await);
         let shared = sharing::warning(&sharing::drones(client).await);
         findings.extend(shared.map(|warning| Grade::Warn.of("isolation", warning)));
     }
     findings.extend(disk(&args.data_dir));
-    findings.extend(drone().await);
+    if !is_key_store {
+        findings.extend(drone().await);
+    }
     let rows = findings.iter().map(|finding| {
         let grade = match finding.grade {
             Grade::Ok => "ok",
@@ -105,8 +107,8 @@ pub(crate) async fn run(
     }
 }
 
-/// What can be seen of the controllers from here.
-async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
+/// What can be seen of the controllers from here, and whether they are the key store alone.
+async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bool) {
     let brief = client.with_options(RequestOptions {
         attempt_ms: u64::try_from(ANSWER_MAX.as_millis()).unwrap_or(u64::MAX),
         ..client.options().clone()
@@ -123,7 +125,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
         for finding in &mut findings {
             finding.grade = Grade::Fail;
         }
-        return findings;
+        return (findings, false);
     };
     findings.push(versions(info, Build::current().version));
     findings.extend(peers(info).await);
@@ -143,7 +145,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
         };
         findings.push(grade.of(what, problem.to_string()));
     }
-    findings
+    (findings, info.key_store_only)
 }
 
 /// Whether each proxy reaches the backends' ports of each drone.

@@ -14,6 +14,7 @@ use crate::machine::layout::Layout;
 use change::ChangeCommand;
 use clap::Subcommand;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::http::ClusterInfo;
 use holdfast_api::machine::{MachineRole, check_machine_name, drone_name, roles_text};
 use holdfast_api::machines::MachineInfo;
 use holdfast_client::ClientError;
@@ -78,7 +79,9 @@ pub(crate) async fn run(
     match command {
         MachinesCommand::List => {
             let none = "no machines; only those that have run `holdfast init` or `holdfast join` are listed";
-            listing::print(&client()?.list_machines().await?, out, none, machine_row)
+            let machines = client()?.list_machines().await?;
+            let has_drones = machines.iter().any(|machine| machine.roles.contains(&MachineRole::Drone));
+            listing::print(&machines, out, none, |machine| machine_row(machine, has_drones))
         }
         MachinesCommand::Remove { name, accept_loss, stolen, yes } => {
             remove(&client()?, &name, Removal { accept_loss, stolen, yes }, out).await
@@ -100,11 +103,13 @@ pub(crate) async fn run(
     }
 }
 
-fn machine_row(machine: &MachineInfo) -> Vec<Cell> {
+fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
     let of_role = |role, value: Option<String>, none: &str| match value {
         _ if !machine.roles.contains(&role) => "-".to_owned(),
         value => value.unwrap_or_else(|| none.to_owned()),
     };
+    let drone =
+        has_drones.then(|| of_role(MachineRole::Drone, machine.drone_state.clone(), "not registered"));
     vec![
         Cell::Left("NAME", machine.name.clone()),
         Cell::Left("ADDRESS", machine.address.clone()),
@@ -113,7 +118,7 @@ fn machine_row(machine: &MachineInfo) -> Vec<Cell> {
             "MEMBER",
             of_role(MachineRole::Controller, machine.member.map(|id| id.to_string()), "not added"),
         ),
-        Cell::Left("DRONE", of_role(MachineRole::Drone, machine.drone_state.clone(), "not registered")),
+        Cell::Maybe("DRONE", drone.unwrap_or_default()),
         Cell::Left("JOIN TOKEN", machine.join_token.clone()),
         Cell::Maybe(
             "REMARKS",
@@ -130,12 +135,12 @@ struct Removal {
 }
 
 /// Fails at once if the controllers have no majority, and says what to do instead.
-async fn require_majority(client: &Client) -> Result<(), CliError> {
+async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     let options = client.options().clone();
     let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
     let brief = client.with_options(RequestOptions { deadline_ms, attempt_ms: deadline_ms, ..options });
     match brief.get_cluster().await {
-        Ok(_) => Ok(()),
+        Ok(cluster) => Ok(cluster),
         Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
             Err(CliError::Failed(
                 "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
@@ -153,25 +158,25 @@ async fn remove(
     Removal { accept_loss, stolen, yes }: Removal,
     out: &Out,
 ) -> Result<(), CliError> {
-    require_majority(client).await?;
+    let cluster = require_majority(client).await?;
     let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
         return Err(CliError::Failed(format!(
             "there is no machine {name}; `holdfast machines list` shows them"
         )));
     };
     let is_controller = machine.roles.contains(&MachineRole::Controller);
-    let urls = match (is_controller, stolen) {
+    let urls = match (is_controller && !cluster.key_store_only, stolen) {
         (false, _) => "",
         (true, false) => " Key URLs that were requested with its command line stay valid.",
         (true, true) => " Key URLs that were requested with its command line stop working.",
     };
     if !yes {
-        let drone =
-            machine.drone_state.as_ref().map(|state| format!(" Its drone is {state}.")).unwrap_or_default();
+        let drone = machine.drone_state.as_ref().map_or_else(String::new, |state| {
+            format!(" Its drone is {state}; backends that still run there end when their leases do, and their files are not saved.")
+        });
         let loss = if accept_loss { " Saves that only its controller has are lost." } else { "" };
         let risk = format!(
-            "{name} loses its tokens, so backends that still run there end when their leases do, and their files are \
-             not saved.{drone}{loss}{urls} A working machine runs `holdfast leave` instead."
+            "{name} loses its tokens.{drone}{loss}{urls} A working machine runs `holdfast leave` instead."
         );
         confirm(&risk, "Remove it?", "if the machine is dead, or not to be trusted", out)?;
     }

@@ -11,6 +11,8 @@ use crate::common::{CliError, Out, confirm, fields};
 use crate::machine::checks::failure;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
+use crate::machine::shared::Applied;
+use holdfast_api::machines::PLACEHOLDER_DOMAIN;
 use holdfast_files::Store;
 use serde::Deserialize;
 use serde_json::json;
@@ -65,8 +67,11 @@ async fn begin(
     let known = layout.read(MEMBERS)?.or(layout.read(CONTROLLERS)?).unwrap_or_default();
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
-    let mut risks =
-        vec!["A restore makes a new cluster: all backends end, and all key URLs become invalid.".to_owned()];
+    let mut risks = vec!["A restore makes a new cluster: every holder loses its key.".to_owned()];
+    // The state is not read yet, so the settings tell whether this is the key store alone.
+    if machine.roles.len() > 1 || Applied::read(layout)?.is_none_or(|it| it.domains != [PLACEHOLDER_DOMAIN]) {
+        risks.push("All backends end, and all key URLs become invalid.".to_owned());
+    }
     risks.extend(risk_of(&off));
     confirm_risk(here, args, &risks.join("\n"))?;
     let data_dir = layout.data.join(CONTROLLER_DATA);
@@ -121,7 +126,7 @@ fn risk_of(off: &BTreeSet<IpAddr>) -> Option<String> {
     (!off.is_empty()).then(|| {
         format!(
             "These controllers' machines cannot be reached, and will be removed: {}. They must be off, and stay \
-             off. If they are only cut off from this one, a key can get two backends.",
+             off. If they are only cut off from this one, a key can get two holders.",
             fence::listed(off)
         )
     })
@@ -178,18 +183,18 @@ async fn finish(
             .note(&format!("warning: the status may not show the last backup until the next one: {error}"));
     }
 
+    let is_key_store = client.get_cluster().await.is_ok_and(|cluster| cluster.key_store_only);
     let mut text = fields(&[
         ("restored", format!("cluster {}, from {}", journal.cluster_id, journal.origin)),
         ("cluster", tolerance(members.len())),
-        ("files", owned.join(", ")),
+        ("files", if is_key_store { String::new() } else { owned.join(", ") }),
         ("keys", format!("can be acquired {} after the controller's start", duration(journal.quarantine_ms))),
         ("removed", lost.machines.join(", ")),
     ]);
     text += "\n\nCheck `holdfast tokens list` and `holdfast machines list` for what you have revoked or removed since that state.";
     if !lost.machines.is_empty() {
-        text += "\nTo replace a machine: `holdfast join-tokens create --roles controller,drone,proxy";
-        let lost_controllers = (&journal.controllers - &joined).len();
-        if lost_controllers > 1 {
+        text += "\nTo replace a machine: `holdfast join-tokens create";
+        if let lost_controllers @ 1.. = (&journal.controllers - &joined).len() {
             text += &format!(" --controllers {lost_controllers}");
         }
         text += "`";

@@ -72,6 +72,12 @@ pub struct ClusterInfo {
     /// The controllers of other clusters that this controller has met in the last seconds, after a restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_clusters: Vec<OtherClusterInfo>,
+    /// Whether the cluster is the key store alone: it has no domain, drones, templates, saved files or proxies' machines.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub key_store_only: bool,
+    /// What is wrong with the responding controller's disk, if it is stuck, full or near its reserve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_warning: Option<String>,
 }
 
 /// A controller of another cluster, which a restore has left running beside this one.
@@ -120,13 +126,25 @@ pub struct MemberInfo {
     pub lag: Option<u64>,
 }
 
-/// GET `/ctrl/cluster/leaders`: the leader changes that the responding controller has seen.
+/// GET `/ctrl/cluster/leaders`: the leader changes and the pauses of writes that the responding controller has seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderChanges {
     /// Length of the observation period in milliseconds: the time since the controller started.
     pub observed_ms: u64,
     /// Newest first. Old changes are omitted.
     pub changes: Vec<LeaderChange>,
+    /// Newest first. From before the controller started, only the last outages of the majority of over ten seconds are known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pauses: Vec<WritePause>,
+}
+
+/// Three seconds or more in which no write succeeded, whatever the cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WritePause {
+    /// When writes resumed, in milliseconds since 1970.
+    pub ended_at: u64,
+    /// Its length in milliseconds, to within a few seconds.
+    pub length_ms: u64,
 }
 
 /// A member that became leader.

@@ -11,7 +11,7 @@ use serde::Serialize;
 const LISTED_MAX: usize = 50;
 const NEVER_CHECKED: [&str; 3] = [
     "what is newer than these backups, which a restore takes from the machines that are left",
-    "whether the programs and the keys' backends start, and whether the credentials may write to the stores",
+    "whether the programs start, and whether the credentials may write to the stores",
     "whether the CAs have been rotated since the settings were saved",
 ];
 
@@ -64,7 +64,7 @@ impl RehearsalVerdict {
             ("state", format!("of {}, at index {}", dated(self.state_made_at_ms), self.index)),
             ("backup", self.backup.as_ref().map(|url| format!("{url}{last_run}")).unwrap_or_default()),
             ("newest save", saves.map(|save| save.as_of_ms).max().map(dated).unwrap_or_default()),
-            ("keys' files", tally(&keys)),
+            ("keys' files", if keys.is_empty() { String::new() } else { tally(&keys) }),
             ("templates' code", if code.is_empty() { String::new() } else { tally(&code) }),
             (
                 "later writes",

@@ -1,0 +1,22 @@
+//! Tells the key store alone from a cluster that runs backends, so that its users are shown only what it has.
+
+use super::drone_state::has_left;
+use holdfast_api::machine::MachineRole;
+use holdfast_state::backends::DroneReads;
+use holdfast_state::files::FileReads;
+use holdfast_state::machines::MachineReads;
+use holdfast_state::templates::TemplateReads;
+use holdfast_tables::{ReadState, StateError, View};
+
+/// Bounds the work of a request. A cluster with this many records of drones is taken to run backends.
+const DRONES_READ_MAX: usize = 32;
+
+/// Whether the state has templates, drones, saved files, or machines that run more than a controller.
+pub fn has_platform<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
+    let drones = view.drones(0, DRONES_READ_MAX)?;
+    Ok(drones.len() == DRONES_READ_MAX
+        || drones.iter().any(|(_, drone)| !has_left(drone, now_ms))
+        || !view.templates("", 1)?.is_empty()
+        || view.files_stores()?.iter().any(|(_, store)| store.keys > 0)
+        || view.machines()?.iter().any(|(_, machine)| machine.roles != [MachineRole::Controller].into()))
+}
