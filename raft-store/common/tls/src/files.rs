@@ -83,10 +83,16 @@ pub(crate) fn parse_chain(text: &str) -> Result<Vec<CertificateDer<'static>>, St
         .map_err(|error| problem(text, "CERTIFICATE", &error))
 }
 
-/// When the first certificate of a file expires; none if that can't be found out.
+/// Returns the earliest expiry in a file's chain, since an intermediate CA may expire before the certificate
+/// that it has issued. Returns `None` if the file has no usable certificate at its start.
 pub fn expiry(path: &Path) -> Option<SystemTime> {
     let chain = read_chain(path).ok()?;
-    let certificate = ParsedCertificate::try_from(chain.first()?).ok()?;
+    let (own, issuers) = chain.split_first()?;
+    Some(issuers.iter().filter_map(not_after).fold(not_after(own)?, SystemTime::min))
+}
+
+fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let certificate = ParsedCertificate::try_from(certificate).ok()?;
     // The library names the end of a certificate only when it refuses one that has expired, so it is asked about a time when
     // all have. It looks at that before it looks for a CA.
     let never = UnixTime::since_unix_epoch(Duration::MAX);
@@ -141,6 +147,18 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, bytes).unwrap();
         reader(file.path()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_file_expires_with_the_earliest_certificate_of_its_chain() {
+        let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000 + seconds);
+        let (authority, ca) = Authority::create(at(20)).unwrap();
+        for (own, expected) in [(10, 10), (30, 20)] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let chain = authority.issue(&["a"], at(own)).unwrap().certificate + &ca.certificate;
+            std::fs::write(&file, chain).unwrap();
+            assert_eq!(expiry(file.path()), Some(at(expected)));
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! TLS between controllers. Each side shows a certificate, and each checks that the other's is issued for it.
 
-use crate::error::{TlsError, issued_for};
+use crate::error::{TlsError, explain, issued_for};
 use crate::files::{provider, read_chain, read_key, read_roots};
 use crate::reload::{Reload, Reloading};
 use crate::server::{self, ServerFiles};
 use crate::stream::Stream;
+use parking_lot::Mutex;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, version,
 };
@@ -37,31 +38,78 @@ pub struct PeerFiles {
 
 /// Connects controllers by TLS, with certificates that can be replaced. Clones share them.
 #[derive(Clone)]
-pub struct PeerTls(Arc<Reloading<Sides>>);
+pub struct PeerTls {
+    sides: Arc<Reloading<Sides>>,
+    /// See [`Self::set_own_names`].
+    own_names: Arc<Mutex<Vec<String>>>,
+}
 
 struct Sides {
     acceptor: TlsAcceptor,
     /// With a verifier that takes no name; each connection gets its own.
     client: ClientConfig,
     roots: Arc<RootCertStore>,
+    chain: Vec<CertificateDer<'static>>,
+}
+
+impl Sides {
+    /// Verifies the chain as a peer with the same CAs would, for both directions of a connection. Without
+    /// `names`, any name is accepted.
+    fn verify(&self, names: &[String]) -> Result<(), rustls::Error> {
+        let (own, issuers) = self.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let now = UnixTime::now();
+        WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider())
+            .build()
+            .map_err(|error| rustls::Error::General(error.to_string()))?
+            .verify_client_cert(own, issuers, now)?;
+        let own = ParsedCertificate::try_from(own)?;
+        let algorithms = provider().signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&own, &self.roots, issuers, now, algorithms)?;
+        if names.is_empty() { Ok(()) } else { names_of(&own, names) }
+    }
 }
 
 impl fmt::Debug for PeerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PeerTls").field(&self.0.name()).finish()
+        f.debug_tuple("PeerTls").field(&self.sides.name()).finish()
     }
 }
 
 impl PeerTls {
-    /// Reads the files.
+    /// Reads the files. A reload keeps the old ones if peers would accept those and refuse the new ones.
     pub fn load(files: PeerFiles) -> Result<Self, TlsError> {
         let watched = vec![files.certificate.clone(), files.key.clone(), files.ca.clone()];
-        Ok(Self(Arc::new(Reloading::new(watched, Box::new(move || sides(&files)))?)))
+        let path = files.certificate.clone();
+        let own_names: Arc<Mutex<Vec<String>>> = Arc::default();
+        let shared_names = own_names.clone();
+        let mut sides = Reloading::new(watched, Box::new(move || sides(&files)))?;
+        sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
+            let names = shared_names.lock().clone();
+            match new.verify(&names) {
+                // If the old files fail too, they have expired, or peers trust other CAs than this member.
+                Err(error) if old.verify(&names).is_ok() => {
+                    let why = explain(&error).unwrap_or_default();
+                    Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))
+                }
+                _ => Ok(()),
+            }
+        }));
+        Ok(Self { sides: Arc::new(sides), own_names })
+    }
+
+    /// Sets the names by which peers know this member. A reloaded certificate must be issued for one of them.
+    pub fn set_own_names(&self, names: Vec<String>) {
+        *self.own_names.lock() = names;
+    }
+
+    /// Returns why the last reload has kept the old files. A restart would read the refused ones.
+    pub fn refused_reload(&self) -> Option<String> {
+        self.sides.refusal.read().clone()
     }
 
     /// For [`crate::keep_fresh`].
     pub fn certificates(&self) -> Arc<dyn Reload> {
-        self.0.clone()
+        self.sides.clone()
     }
 
     /// The handshake on a new connection to a controller, whose certificate must be issued for one of `names`: host names and
@@ -71,7 +119,7 @@ impl PeerTls {
         names: Vec<String>,
         stream: T,
     ) -> io::Result<Stream<T>> {
-        let sides = self.0.current();
+        let sides = self.sides.current();
         // Sent to no one: see `enable_sni` below.
         let host = ServerName::try_from("holdfast").map_err(io::Error::other)?;
         let mut config = sides.client.clone();
@@ -83,7 +131,7 @@ impl PeerTls {
     /// The handshake with a controller that has connected. For which names its certificate is issued is yet to be checked, by
     /// [`check_names`], once it has said who it is.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(&self, stream: T) -> io::Result<Stream<T>> {
-        let stream = self.0.current().acceptor.accept(stream).await?;
+        let stream = self.sides.current().acceptor.accept(stream).await?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 }
@@ -93,18 +141,19 @@ fn sides(files: &PeerFiles) -> Result<Sides, TlsError> {
     let server =
         ServerFiles { certificate: certificate.clone(), key: key.clone(), client_ca: Some(ca.clone()) };
     let roots = read_roots(ca)?;
+    let chain = read_chain(certificate)?;
     let unusable = |error: &rustls::Error| TlsError::with_key(certificate, error);
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|error| unusable(&error))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier::new(roots.clone(), Vec::new())))
-        .with_client_auth_cert(read_chain(certificate)?, read_key(key)?)
+        .with_client_auth_cert(chain.clone(), read_key(key)?)
         .map_err(|error| unusable(&error))?;
     client.enable_sni = false;
     // Certificates are checked on each connection.
     client.resumption = Resumption::disabled();
-    Ok(Sides { acceptor: Arc::new(server::config(&server)?).into(), client, roots })
+    Ok(Sides { acceptor: Arc::new(server::config(&server)?).into(), client, roots, chain })
 }
 
 /// Checks that a certificate is issued for one of these host names and IP addresses. The error holds those for which it is
@@ -187,8 +236,8 @@ mod tests {
     use super::*;
     use crate::authority::{Authority, Issued};
     use crate::client::ClientTls;
-    use crate::error::explain;
-    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+    use crate::reload::Reread;
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
     use std::path::Path;
     use std::time::{Duration, SystemTime};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
@@ -316,6 +365,58 @@ mod tests {
         let mixed = Issued { key: self_signed(IsCa::NoCa, &names).key, ..self_signed(IsCa::NoCa, &names) };
         let error = PeerTls::load(files(dir.path(), "mixed", &mixed, &mixed)).unwrap_err().to_string();
         assert!(error.contains("the private key does not belong"), "{error}");
+    }
+
+    #[test]
+    fn a_reload_keeps_working_files_if_peers_would_refuse_the_new_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let (authority, ca) = Authority::create(in_an_hour()).unwrap();
+        let (next, next_ca) = Authority::create(in_an_hour()).unwrap();
+        let both = Issued { certificate: ca.certificate.clone() + &next_ca.certificate, ..ca.clone() };
+        let issue = |by: &Authority, host: &str| by.issue(&[host], in_an_hour()).unwrap();
+        let only_for = |usage: ExtendedKeyUsagePurpose| {
+            let key = KeyPair::generate().unwrap();
+            let mut params = CertificateParams::new(["a".to_owned()]).unwrap();
+            params.extended_key_usages = vec![usage];
+            let certificate = params.self_signed(&key).unwrap();
+            Issued {
+                certificate: certificate.pem(),
+                der: certificate.der().to_vec(),
+                key: key.serialize_pem(),
+            }
+        };
+        let server_only = only_for(ExtendedKeyUsagePurpose::ServerAuth);
+        let client_only = only_for(ExtendedKeyUsagePurpose::ClientAuth);
+        let expired = authority.issue(&["a"], SystemTime::now() - Duration::from_secs(3_600)).unwrap();
+        let tls = PeerTls::load(files(dir.path(), "own", &expired, &ca)).unwrap();
+        tls.set_own_names(vec!["member-1.c".to_owned(), "a".to_owned()]);
+        let reload = |issued: &Issued, ca: &Issued| {
+            files(dir.path(), "own", issued, ca);
+            tls.certificates().reload(Reread::Always);
+            let is_in_use = tls.sides.current().chain[0].as_ref() == issued.der.as_slice();
+            assert_eq!(is_in_use, tls.refused_reload().is_none());
+            tls.refused_reload().unwrap_or_default()
+        };
+        assert_eq!(reload(&issue(&next, "a"), &ca), "", "expired files are not worth keeping");
+        assert_eq!(reload(&issue(&authority, "a"), &ca), "");
+        for (issued, ca, why) in [
+            (&expired, &ca, "has expired"),
+            (&issue(&next, "a"), &ca, "not issued by a trusted CA"),
+            (&issue(&authority, "a"), &next_ca, "not issued by a trusted CA"),
+            (&issue(&authority, "b"), &ca, "is issued for [b], and not for a"),
+            (&server_only, &server_only, "extended key usage"),
+            (&client_only, &client_only, "extended key usage"),
+        ] {
+            let refusal = reload(issued, ca);
+            assert!(refusal.contains(why), "{why}: {refusal}");
+        }
+        // A rotation of the CA in steps, and one back in a single step.
+        for (by, ca) in [(&authority, &both), (&next, &both), (&next, &next_ca), (&authority, &ca)] {
+            assert_eq!(reload(&issue(by, "a"), ca), "");
+        }
+        assert_eq!(reload(&issue(&authority, "member-1.c"), &ca), "");
+        tls.set_own_names(vec!["member-1.c".to_owned(), "b".to_owned()]);
+        assert_eq!(reload(&issue(&authority, "b"), &ca), "", "the member has moved");
     }
 
     #[test]

@@ -98,14 +98,19 @@ fn version(path: &PathBuf) -> Option<Version> {
 
 /// How to make `T` of files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
+/// Decides whether the second value may replace the first.
+type Vet<T> = Box<dyn Fn(&T, &T) -> Result<(), TlsError> + Send + Sync>;
 
 /// A value that is built from files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
     /// The first one names them all in the log.
     files: Vec<PathBuf>,
     make: Make<T>,
+    pub(crate) vet: Option<Vet<T>>,
     current: RwLock<Arc<T>>,
     expiry: RwLock<Option<SystemTime>>,
+    /// Why the files are not in use. It is apart from `last`, whose lock is held while the disk is read.
+    pub(crate) refusal: RwLock<Option<String>>,
     last: Mutex<Attempt>,
 }
 
@@ -123,7 +128,7 @@ impl<T> Reloading<T> {
         let last = Mutex::new(Attempt { versions: files.iter().map(version).collect(), error: None });
         let current = RwLock::new(Arc::new(make()?));
         let expiry = RwLock::new(files.first().and_then(|file| expiry(file)));
-        Ok(Self { files, make, current, expiry, last })
+        Ok(Self { files, make, vet: None, current, expiry, refusal: RwLock::default(), last })
     }
 
     pub(crate) fn current(&self) -> Arc<T> {
@@ -141,11 +146,13 @@ impl<T> Reloading<T> {
         if last.versions == versions && last.error.is_none() && when == Reread::IfChanged {
             return None;
         }
-        let outcome = (self.make)().map_err(|error| error.to_string()).map(|new| {
+        let vetted = |new: T| self.vet.iter().try_for_each(|vet| vet(&self.current(), &new)).map(|()| new);
+        let outcome = (self.make)().and_then(vetted).map_err(|error| error.to_string()).map(|new| {
             *self.current.write() = Arc::new(new);
             *self.expiry.write() = expiry(self.name());
         });
         let attempt = Attempt { versions, error: outcome.clone().err() };
+        self.refusal.write().clone_from(&attempt.error);
         let is_news = when == Reread::Always || attempt != *last;
         *last = attempt;
         is_news.then_some(outcome)
