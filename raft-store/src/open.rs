@@ -16,7 +16,7 @@ use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
 use crate::machine::{AppliedTo, Raft, StateMachine};
 use crate::membership::duties;
-use crate::membership::reachability::watch_own_address;
+use crate::membership::reachability::{watch_own_address, watch_peers};
 use crate::membership::waiting::Waiting;
 use crate::migration::old_level;
 use crate::peer_server::PeerServer;
@@ -228,6 +228,7 @@ async fn start(
     let cancel = cancel.clone();
     tasks.spawn(async move { server.run(listener, cancel).await });
     tasks.spawn(watch_own_address(replica.clone()));
+    tasks.spawn(watch_peers(replica.clone()));
     tasks.spawn(write_proposals(replica.clone(), groups));
     tasks.spawn(watch_leader(replica.clone()));
     tasks.spawn(elect(replica.clone(), spares));

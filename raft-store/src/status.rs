@@ -12,6 +12,7 @@ use crate::store::Store;
 use crate::system::boot_clock::boot_ms;
 use crate::system::disk_fitness::Unfit;
 use crate::transport::contacts::Problem;
+use holdfast_tls::PeerTls;
 use openraft::async_runtime::watch::WatchReceiver;
 use prometheus_client::metrics::histogram::Histogram;
 use std::collections::BTreeMap;
@@ -108,6 +109,19 @@ impl Store {
             .or_else(|| self.not_heard_yet())
     }
 
+    /// Describes this replica's disk if it is full or stuck, or has less than ten times its reserve free.
+    pub fn disk_warning(&self) -> Option<String> {
+        let disk = &self.replica.disk;
+        let reserve = self.replica.config.disk_reserve_bytes;
+        disk.unfit().map(|why| format!("{why}; this member must not lead")).or_else(|| {
+            let free_mib = disk.free_bytes().filter(|free| *free < reserve.saturating_mul(10))? >> 20;
+            Some(format!(
+                "the disk has {free_mib} MiB free, and is full below its reserve of {} MiB",
+                reserve >> 20
+            ))
+        })
+    }
+
     /// Why this member can reach no majority and what to do, if the answers of its peers explain it. Call it after a
     /// read that no majority has confirmed: what this member knows of a leader may be out of date then.
     pub fn no_majority(&self) -> Option<String> {
@@ -197,6 +211,13 @@ impl Store {
         let lost_majority = lost_majority(voters.len(), of_voters);
         let problem = |member: u64| {
             let Some(problem) = problems.get(&member) else {
+                if member == id
+                    && let Some(why) = replica.endpoint.tls.as_ref().and_then(PeerTls::refused_reload)
+                {
+                    return Some(format!(
+                        "it keeps its old peer certificate, but a restart would read the new files: replace them ({why})"
+                    ));
+                }
                 let refusal = replica.endpoint.contacts.snapshot_refusal(member);
                 let narrow = links.get(&member).filter(|link| link.is_narrow).map(|_| narrow_link(id));
                 return narrow.or(refusal).or_else(|| replica.endpoint.membership.awaits(member));

@@ -11,7 +11,10 @@ use holdfast_tls::{PeerFiles, PeerTls};
 use holdfast_types::time::WallTime;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::net::{TcpListener, TcpStream};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -131,7 +134,6 @@ async fn a_member_without_its_own_certificate_is_refused_and_both_say_why() {
             None => drop(secure.cluster.certificates.remove(&3)),
         }
         secure.cluster.open(3).await;
-        // A follower does not connect to another one while there is a leader.
         secure.says(secure.cluster.leader().await, 3, others_say).await;
         secure.says(3, 1, it_says).await;
         secure.says(3, 2, it_says).await;
@@ -142,6 +144,52 @@ async fn a_member_without_its_own_certificate_is_refused_and_both_say_why() {
     secure.says(secure.cluster.leader().await, 3, "").await;
     let index = secure.cluster.store(1).status().last_log;
     secure.cluster.store(3).wait_applied(index, DEADLINE).await.unwrap();
+    secure.cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whatever_would_keep_a_restarted_member_out_is_reported_until_it_is_repaired() {
+    let mut secure = Secure::plan(3);
+    // A firewall in front of member 3, which can turn new connections away and keeps the open ones.
+    let firewall = TcpListener::bind((host(3), 0)).await.unwrap();
+    secure.cluster.dialled.insert(3, firewall.local_addr().unwrap());
+    let behind = secure.cluster.addrs[&3];
+    let is_open = Arc::new(AtomicBool::new(true));
+    let admits = is_open.clone();
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = firewall.accept().await {
+            if admits.load(Ordering::Relaxed)
+                && let Ok(mut far) = TcpStream::connect(behind).await
+            {
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            }
+        }
+    });
+    secure.cluster.form().await;
+    let install = |ca: &Issued, issued: &Issued| {
+        files(secure.cluster.dir.path(), "right-3", ca, issued);
+        secure.cluster.certificates[&3].certificates().reload(holdfast_tls::Reread::Always);
+    };
+
+    // These files fit each other, so only the peers can tell that they are wrong.
+    let (foreign, foreign_ca) = Authority::create(SystemTime::now() + HOUR).unwrap();
+    install(&foreign_ca, &foreign.issue(&[&host(3)], SystemTime::now() + HOUR).unwrap());
+    for by in [1, 2] {
+        secure.says(by, 3, "not issued by a trusted CA").await;
+    }
+    install(&secure.ca, &secure.issue(&host(3)));
+    for (by, of) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+        secure.says(by, of, "").await;
+    }
+
+    is_open.store(false, Ordering::Relaxed);
+    secure.says(1, 3, "member 1 cannot open a new connection to it").await;
+    install(&secure.ca, &secure.issue(&host(2)));
+    secure.says(3, 3, "is issued for [127.0.7.2], and not for 127.0.7.3").await;
+    is_open.store(true, Ordering::Relaxed);
+    secure.says(1, 3, "").await;
+    install(&secure.ca, &secure.issue(&host(3)));
+    secure.says(3, 3, "").await;
     secure.cluster.stop_all().await;
 }
 

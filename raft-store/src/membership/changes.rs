@@ -234,7 +234,7 @@ impl Present<'_> {
         let node = Member { peer_addr, identity: known.identity };
         let reached = match id == self.replica.id() {
             // A member does not dial itself, but it can ask who answers there.
-            true => check_leads_to(self.replica, id, &node).await,
+            true => check_leads_to(self.replica, id, &node).await.map_err(|error| error.to_string()),
             false => dial(&self.replica.endpoint, id, &node, Mode::Rpc).await.map(drop),
         };
         reached.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;

@@ -6,16 +6,18 @@
 //! versions without this check answer.
 
 use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::election::failure_detector::Links;
 use crate::raft::types::Member;
 use crate::replica::Replica;
 use crate::system::boot_clock::since_ms;
 use crate::transport::certificates;
-use crate::transport::client::ask;
-use crate::transport::contacts::Problem;
+use crate::transport::client::{ask, connect};
+use crate::transport::contacts::{Dial, Problem};
 use crate::transport::frames::HELLO_TIMEOUT;
-use crate::transport::opening::open;
-use crate::transport::wire::{Greeting, Opening, OpeningReply, Reply, Request};
+use crate::transport::opening::{OpenError, open};
+use crate::transport::wire::{Greeting, Mode, Opening, OpeningReply, Reply, Request};
 use futures::future::join_all;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,21 +28,26 @@ const REPLY_MARGIN: Duration = Duration::from_millis(750);
 const OWN_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// That check begins once the member has heard from no leader for this many election timeouts.
 const LEADERLESS_TIMEOUTS: u64 = 2;
+/// The words by which a member's own problem is known to concern its address.
+pub const OWN_ADDRESS_PROBLEM: &str = "cannot reach itself at its recorded peer address";
+/// Pause between two rounds of new connections to the peers.
+const PEER_CHECK_EVERY: Duration = Duration::from_secs(2);
+/// A network failure counts after this many rounds without any response to a new connection.
+const FAILED_ROUNDS: usize = 3;
 
 /// Checks that the address of `node` leads from here to the disk of member `id`, which may be this member.
-pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result<(), String> {
+pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result<(), OpenError> {
     let addr = node.peer_addr.as_str();
     let names = certificates::names(&replica.naming.cluster_id, id, [addr]);
     let question = Greeting::new(Opening::Identify);
     let opened = open(addr, replica.config.peer_tls.as_ref(), names, &question);
     let opened = tokio::time::timeout(HELLO_TIMEOUT, opened).await;
-    let opened =
-        opened.map_err(|_| format!("{addr} did not respond within {} ms", HELLO_TIMEOUT.as_millis()))?;
-    match opened.map_err(|error| error.to_string())?.1.content {
-        OpeningReply::Identified { identity, .. } if identity == node.identity => Ok(()),
-        OpeningReply::Refused(refusal) => Err(format!("{addr}: {refusal}")),
-        _ => Err(format!("{addr} is not the address of member {id}")),
-    }
+    Err(OpenError::Network(match opened.ok().transpose()?.map(|(_, greeting)| greeting.content) {
+        Some(OpeningReply::Identified { identity, .. }) if identity == node.identity => return Ok(()),
+        Some(OpeningReply::Refused(refusal)) => format!("{addr}: {refusal}"),
+        Some(_) => format!("{addr} is not the address of member {id}"),
+        None => format!("{addr} did not respond within {} ms", HELLO_TIMEOUT.as_millis()),
+    }))
 }
 
 /// The answer to a change from a member that does not lead: an objection if the change has a new address that does not work
@@ -58,7 +65,10 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
             })
         }
         MemberChange::Move { id, peer_addr } if is_new(&peer_addr) => match membership.get_node(&id) {
-            Some(known) => check_leads_to(replica, id, &Member { peer_addr, identity: known.identity }).await,
+            Some(known) => {
+                let node = Member { peer_addr, identity: known.identity };
+                check_leads_to(replica, id, &node).await.map_err(|error| error.to_string())
+            }
             None => Ok(()),
         },
         _ => Ok(()),
@@ -103,10 +113,16 @@ pub async fn ask_followers(
 }
 
 /// Reports it as this member's own problem if it has no leader and its recorded peer address does not lead to it. To the other
-/// members that looks as if it were down. Runs until the replica stops.
+/// members that looks as if it were down. Also tells the certificate's reload that address. Runs until the replica stops.
 pub async fn watch_own_address(replica: Arc<Replica>) {
     let watch = async {
         loop {
+            if let Some(tls) = &replica.endpoint.tls
+                && let Some(own) = replica.endpoint.membership.member(replica.id())
+            {
+                let addr = own.peer_addr.as_str();
+                tls.set_own_names(certificates::names(&replica.naming.cluster_id, replica.id(), [addr]));
+            }
             tokio::time::sleep(OWN_CHECK_EVERY).await;
             let dial = replica.endpoint.contacts.begin_dial();
             replica.endpoint.contacts.dialled(
@@ -125,9 +141,44 @@ async fn own_problem(replica: &Replica) -> Option<String> {
         return None;
     }
     let node = replica.endpoint.membership.member(replica.id())?;
-    let why = check_leads_to(replica, replica.id(), &node).await.err()?;
-    Some(format!(
-        "it listens on {}, and cannot reach itself at its recorded peer address ({why})",
-        replica.config.peer_listen
-    ))
+    // A refused certificate is no fault of the address, and the peers report it.
+    let Err(OpenError::Network(why)) = check_leads_to(replica, replica.id(), &node).await else {
+        return None;
+    };
+    Some(format!("it listens on {}, and {OWN_ADDRESS_PROBLEM} ({why})", replica.config.peer_listen))
+}
+
+/// Opens and closes one connection to each peer in every round, until the replica stops. Open connections
+/// outlive an expired certificate or a new firewall rule, which would otherwise show only at the next restart.
+/// [`connect`] records refusals and successes. The connections in use are not touched.
+pub async fn watch_peers(replica: Arc<Replica>) {
+    let endpoint = &replica.endpoint;
+    let mut rounds: VecDeque<(Dial, Links)> = VecDeque::new();
+    let watch = async {
+        loop {
+            tokio::time::sleep(PEER_CHECK_EVERY).await;
+            let links = replica.election.links();
+            rounds.push_back((endpoint.contacts.begin_dial(), links.clone()));
+            let membership = replica.metrics().membership_config;
+            let peers = membership.membership().nodes().filter(|(id, _)| **id != replica.id());
+            let dials = peers.map(|(id, node)| async move {
+                Some((*id, connect(endpoint, *id, node, Mode::Rpc).await.err()?))
+            });
+            let failures = join_all(dials).await;
+            if rounds.len() == FAILED_ROUNDS
+                && let Some((first_dial, first_links)) = rounds.pop_front()
+            {
+                for (id, why) in failures.into_iter().flatten() {
+                    // A silent member and a narrow link have findings of their own.
+                    let is_running = first_links.get(&id).zip(links.get(&id)).is_some_and(|(first, last)| {
+                        first.pulse.number != last.pulse.number && !last.is_narrow
+                    });
+                    let problem = is_running.then(|| Problem::NoNewConnection { from: replica.id(), why });
+                    // This has no effect if any dial since the first of these rounds got a response.
+                    endpoint.contacts.dialled(id, first_dial, problem);
+                }
+            }
+        }
+    };
+    replica.life.cancel.run_until_cancelled(watch).await;
 }

@@ -91,7 +91,8 @@ async fn dial_with(
         let opened = open_member((addr, hints), node.identity, endpoint.tls.as_ref(), &names, &hello).await;
         let opened = opened.map_err(|error| {
             if let OpenError::Tls(why) = &error {
-                endpoint.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
+                let why = format!("member {} cannot connect to {why}", endpoint.me.id);
+                endpoint.contacts.dialled(target, dial, Some(Problem::Refuses(why)));
             }
             error.to_string()
         });

@@ -20,6 +20,12 @@ pub enum Problem {
         "it lacks entries that it had acknowledged: remove this member, empty its directory, then add it"
     )]
     LostAcknowledged,
+    /// The member is running, and the network fails new connections to it.
+    #[error(
+        "member {from} cannot open a new connection to it ({why}), so a restart would cut them off: check the \
+         firewall, the address and its limit of open files"
+    )]
+    NoNewConnection { from: u64, why: String },
     /// Something else answers there, or it refuses us.
     #[error("{0}")]
     Refuses(String),
