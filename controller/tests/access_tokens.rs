@@ -136,7 +136,9 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/key" | "/ctrl/key/status" | "/ctrl/key/files" | "/ctrl/key/files/history" => {
                 ("?name=k&namespace=other", Value::Null)
             }
-            "/ctrl/key/outputs" | "/ctrl/key/output" => ("?name=k&namespace=other", Value::Null),
+            "/ctrl/key/outputs" | "/ctrl/key/output" | "/ctrl/key/holders" => {
+                ("?name=k&namespace=other", Value::Null)
+            }
             "/ctrl/keys/all" | "/ctrl/hosts" if method == Method::GET => ("?namespace=other", Value::Null),
             "/ctrl/hosts" => {
                 ("", json!({"host": "a.test", "name": "k", "namespace": "other", "template": "t"}))

@@ -428,5 +428,38 @@ async fn the_role_lock_neither_sees_nor_stops_nor_blocks_a_backend() {
         let event = watch.next().await.unwrap();
         assert_eq!([&event["name"], &event["kind"]], ["job", kind]);
     }
+    let holders = site.ok(&token, "GET /ctrl/key/holders?name=job", Value::Null).await;
+    assert_eq!([&holders["ended"][0]["holder"], &holders["ended"][0]["end"]], ["cron", "stopped"]);
     site.server.stop().await;
+}
+
+#[tokio::test]
+async fn the_last_holders_are_listed_and_the_waiters_of_all_controllers_counted() {
+    let servers = Server::start_cluster(3).await;
+    let acquire = |holder: &str, ttl_ms: u64| json!({"name": "job", "holder": holder, "ttl_ms": ttl_ms, "wait_ms": 20_000});
+    for (holder, lost) in [("done", false), ("late", true)] {
+        let (_, held) = post(&servers[0], "acquire", acquire(holder, 60_000)).await;
+        post(&servers[0], "release", json!({"name": "job", "token": held["token"], "lost": lost})).await;
+    }
+    post(&servers[0], "acquire", acquire("dead", 200)).await;
+    post(&servers[0], "acquire", acquire("present", 60_000)).await;
+    let waits = servers.iter().map(|server| post(server, "acquire", acquire("standby", 60_000)));
+    let counted = async {
+        loop {
+            let (_, holders) = servers[1].get("/ctrl/key/holders?name=job").await;
+            if holders["waiters"] == 3 {
+                return holders;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let holders = tokio::select! {
+        holders = counted => holders,
+        ended = futures::future::join_all(waits) => panic!("the waiters were never counted: {ended:?}"),
+    };
+    let ended = holders["ended"].as_array().unwrap().iter().map(|it| [&it["holder"], &it["end"]]);
+    assert_eq!(Vec::from_iter(ended), [["dead", "expired"], ["late", "given_back"], ["done", "released"]]);
+    let (_, other) = servers[1].get("/ctrl/key/holders?name=job&namespace=other").await;
+    assert_eq!(other, json!({"ended": [], "waiters": 0}));
+    futures::future::join_all(servers.iter().map(Server::stop)).await;
 }

@@ -137,6 +137,10 @@ async fn events_that_are_gone_or_of_another_cluster_are_410() {
             (status, &refused["code"], &refused["kind"]),
             (StatusCode::GONE, &json!("Gone"), &json!("Other"))
         );
+        let (_, named) = refused["message"].as_str().unwrap().split_once("works is ").unwrap();
+        let mut oldest =
+            Watch::open(&server, "", &format!("from={}", named.split_once(". ").unwrap().0)).await;
+        assert_eq!(oldest.take(KEY_EVENTS_KEPT as usize - 1).await.last().unwrap().0, "released");
         // The id of a repeated request comes before what its URL says.
         let (_, page) = server.get("/ctrl/keys").await;
         let index = page["index"].to_string();

@@ -49,6 +49,24 @@ async fn a_free_key_is_explained_with_times_of_day_and_still_fails_for_scripts()
 }
 
 #[tokio::test]
+async fn a_lock_is_shown_with_its_waiters_and_last_holders() {
+    let controller = Fake::start(|_, asked| match path(asked) {
+        "/ctrl/key/holders" => json(
+            r#"{"waiters":2,"ended":[{"holder":"host-a","token":7,"acquired_at":1000,"ended_at":9000,
+                "end":"expired","description":"expired; why"}]}"#,
+        ),
+        _ => refusal(NotFound),
+    })
+    .await;
+    assert_eq!(
+        stdout(&run(&controller.url, &["keys", "show", "k"]).await),
+        "name     k\nwaiters  2\n\n\
+         HOLDER  TOKEN  FROM                  UNTIL                 END\n\
+         host-a      7  1970-01-01T00:00:01Z  1970-01-01T00:00:09Z  expired; why\n"
+    );
+}
+
+#[tokio::test]
 async fn a_limited_listing_has_the_newest_backends_of_all_pages() {
     let controller = Fake::start(|number, _| match number {
         0 => json(&value!({"backends": [crashed(2), crashed(1)], "next_cursor": "c"}).to_string()),

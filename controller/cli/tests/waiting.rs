@@ -1,12 +1,15 @@
 //! Commands that wait, and how they end when the wait is in vain.
 
-use crate::commands::{assert_fails, command, run, stderr};
+use crate::commands::{KEY, assert_fails, command, run, stderr};
 use axum::body::Body;
 use axum::response::Response;
 use holdfast_api::ApiErrorKind::{self, Forbidden, KeyHeld, NotHolder};
 use holdfast_fake_controller::{Fake, closed_url, json, refusal};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[tokio::test]
@@ -82,4 +85,30 @@ async fn a_standby_says_that_it_reaches_no_controller() {
     )
     .await;
     assert!(stderr(&output).contains("still waiting, but no controller could be reached"), "{output:?}");
+}
+
+#[tokio::test]
+async fn a_standby_names_the_holder_only_on_a_terminal() {
+    let controller = Fake::start(|_, asked| match asked.line.split('?').next().unwrap() {
+        "GET /ctrl/status" => json("{}"),
+        "GET /ctrl/key" => json(KEY),
+        _ => refusal(KeyHeld),
+    })
+    .await;
+    let (mut screen, mut terminal) = (-1, -1);
+    let none = std::ptr::null_mut();
+    // SAFETY: two integers to write to; no name, no settings, no size.
+    let rc =
+        unsafe { nix::libc::openpty(&raw mut screen, &raw mut terminal, none, none.cast(), none.cast()) };
+    assert_eq!(rc, 0);
+    // SAFETY: both are new and owned by no one else.
+    let (screen, terminal) = unsafe { (File::from_raw_fd(screen), File::from_raw_fd(terminal)) };
+    let args = ["run", "--key", "room", "--wait-timeout", "3s", "--", "true"];
+    let mut at_terminal = command(&controller.url, &args).stderr(terminal).spawn().unwrap();
+    let in_script = run(&controller.url, &args).await;
+    assert_fails(&in_script, 1, "KeyHeld");
+    assert!(!stderr(&in_script).contains("waiting for"), "{in_script:?}");
+    at_terminal.wait().await.unwrap();
+    let first = BufReader::new(screen).lines().next().unwrap().unwrap();
+    assert_eq!(first, "holdfast: waiting for room, which is held by ba-1");
 }

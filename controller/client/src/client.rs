@@ -22,7 +22,9 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease, ReleaseLock, ReleaseResult, RenewLocks, RenewedLocks};
+use holdfast_api::lock::{
+    HeldLock, LockHolders, LockLease, ReleaseLock, ReleaseResult, RenewLocks, RenewedLocks,
+};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
 use holdfast_tls::ClientTls;
@@ -228,6 +230,11 @@ impl Client {
         self.fetch(["ctrl", "key", "status"], key_query(name, namespace)).await
     }
 
+    /// Gets the last programs that have held a key, how each ended, and how many wait for it. The key may be free.
+    pub async fn lock_holders(&self, name: &str, namespace: &str) -> Result<LockHolders, ClientError> {
+        self.fetch(["ctrl", "key", "holders"], key_query(name, namespace)).await
+    }
+
     /// Refuses further renewals of a key, so that its backend ends when the lease does. Its starts by the leader and by key URLs
     /// are suspended too.
     pub async fn prevent_renewal(&self, name: &str, namespace: &str) -> Result<(), ClientError> {
@@ -261,7 +268,7 @@ impl Client {
         self.release_lock_with(&ReleaseLock { name, namespace, token, lost: false }).await
     }
 
-    /// As [`Self::release_lock`], and can tell the cluster's metrics that the lock was lost.
+    /// As [`Self::release_lock`], and can tell the cluster that the lock was lost.
     pub async fn release_lock_with(&self, request: &ReleaseLock) -> Result<bool, ClientError> {
         let done: ReleaseResult = self.run(&self.post(["ctrl", "key", "release"], request)?).await?.json()?;
         Ok(done.updated)

@@ -30,7 +30,8 @@ pub use holdfast_api::http::{
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
 pub use holdfast_api::lineage::StatePosition;
 pub use holdfast_api::lock::{
-    AcquireLock, HeldLock, LockLease, NamedLock, ReleaseLock, RenewLocks, RenewedLocks, SharedLease,
+    AcquireLock, EndedHolder, HeldLock, LockHolders, LockLease, NamedLock, ReleaseLock, RenewLocks,
+    RenewedLocks, SharedLease,
 };
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};

@@ -24,6 +24,7 @@ use crate::reporting::certificates::CertificateVerdict;
 use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
+use crate::reporting::write_pauses::SeenWrites;
 use crate::settings::config::{Access, Settings};
 use crate::settings::shared_settings::{self, ClusterNames};
 use crate::wakeups::Wakeups;
@@ -57,7 +58,7 @@ const LIST_COMPARISONS_MAX: usize = 2;
 const ALARM_CHANGES_MAX: usize = 64;
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
-/// Most lists of saves that a client may wait for. Each makes a drone read from its store.
+/// Most lists of saves or holders that a client may wait for. Each reads from a store, or searches the events of all keys.
 const HISTORY_READERS_MAX: usize = 16;
 /// Most watches with renewals that a client may have. Each can cost tens of thousands of events a second.
 const RENEWAL_WATCHES_MAX: usize = 32;
@@ -94,6 +95,7 @@ pub struct AppState {
     pub addresses: AddressFeed,
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
+    pub writes: SeenWrites,
     pub fleet_health: HealthCache,
     pub certificate_health: HealthCache<CertificateVerdict>,
     pub failed_visits: SharedFailedVisits,
@@ -116,7 +118,7 @@ pub struct AppState {
     pub renewal_watches: ClientLimit,
     /// Readers of output of each client on each drone.
     pub log_readers: ClientLimit,
-    /// Requests of each client for the history of a key's files.
+    /// Requests of each client for the history of a key's files or holders.
     pub history_readers: ClientLimit,
     /// Programs that wait for keys.
     pub turns: Turns,
@@ -236,6 +238,8 @@ impl App {
         };
         let leaders = SeenLeaders::new();
         spawn_until(&tasks, &stopping, leaders.clone().watch(store.clone()));
+        let writes = SeenWrites::new();
+        spawn_until(&tasks, &stopping, writes.clone().watch(store.clone()));
         let cut_off = CutOff::default();
         spawn_until(&tasks, &stopping, cut_off.clone().check(store.clone(), READ_DEADLINE));
         let key_feed = KeyFeed::new(store.clone());
@@ -254,7 +258,8 @@ impl App {
         let sessions = LiveSessions::default();
         let probers = Probers::default();
         let failed_visits = SharedFailedVisits::default();
-        relayed_jobs::serve(&store, sessions.clone(), probers.clone(), failed_visits.clone());
+        let turns = Turns::default();
+        relayed_jobs::serve(&store, sessions.clone(), probers.clone(), failed_visits.clone(), turns.clone());
         let copies =
             copies::start(&store, proposals.proposer.clone(), settings.files.clone(), stopping.clone())?;
         Ok(Self(Arc::new(AppState {
@@ -270,7 +275,10 @@ impl App {
                 LOG_READERS_MAX,
                 ("readers of output", "a quarter of what the drone has"),
             ),
-            history_readers: ClientLimit::new(HISTORY_READERS_MAX, ("requests for lists of saves", "fixed")),
+            history_readers: ClientLimit::new(
+                HISTORY_READERS_MAX,
+                ("requests for lists of saves or holders", "fixed"),
+            ),
             store,
             settings,
             wakeups,
@@ -286,6 +294,7 @@ impl App {
             addresses,
             usage: BackendUsage::default(),
             leaders,
+            writes,
             fleet_health: HealthCache::default(),
             certificate_health: HealthCache::default(),
             failed_visits,
@@ -294,7 +303,7 @@ impl App {
             stopping,
             tasks,
             open,
-            turns: Turns::default(),
+            turns,
             list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
             alarm_changes: Semaphore::new(ALARM_CHANGES_MAX),
             cut_off,

@@ -3,15 +3,19 @@
 /// <reference path="main.js" />
 /// <reference path="files.js" />
 /// <reference path="sleeping.js" />
-/* global Facts, ROWS_MAX, ago, alarmInWords, backendLink, causeOf, clean, data, filesLink, h, isRestrictedToTemplates, list,
-   read, readFiles, saveInWords, setLink, setText, startedFrom */
+/* global Facts, ROWS_MAX, ago, alarmInWords, backendLink, causeOf, clean, clockTime, count, data, filesLink, h,
+   isRestrictedToTemplates, list, read, readFiles, saveInWords, setLink, setText, startedFrom */
 
 /**
  * @typedef {{id: string, status: string, status_at: number, template?: string, template_version?: number}} RecentBackend
  * @typedef {{version: number, failed_version?: number, cause?: string, backend?: string}} Pin
  * @typedef {{held: boolean, reason?: string, kept?: string, alarm?: Alarm, crashes: number, pinned?: Pin,
  *   backends: RecentBackend[]}} KeyStatus
+ * @typedef {{ended: {holder: string, token: number, ended_at: number, description: string}[], waiters: number}} LockHolders
  */
+
+/** How often the holders of a lock are read, in milliseconds. Each read may search the events of all keys. */
+const HOLDERS_EVERY_MS = 5000;
 
 /** Statuses with which a controller denies a read to an access token. With 409, the key is another template's. */
 const DENIED_STATUSES = [403, 409];
@@ -79,7 +83,18 @@ class StoredKey {
     this.denial = h("p", { class: "hint" });
     this.checkpoints = new TitledList("Checkpoints");
     this.backends = new TitledList("Recent backends");
-    this.elements = [this.denial, this.checkpoints.element, this.backends.element];
+    this.holders = new TitledList("Last holders");
+    this.elements = [this.denial, this.checkpoints.element, this.holders.element, this.backends.element];
+    /** @type {LockHolders | undefined} */
+    this.lock = undefined;
+    this.lockReadAt = -Infinity;
+  }
+
+  /** @param {string} query */
+  async loadLock(query) {
+    if (isRestrictedToTemplates() || performance.now() - this.lockReadAt < HOLDERS_EVERY_MS) return;
+    this.lock = await read(`/ctrl/key/holders?${query}`).catch(ignoreDenial);
+    this.lockReadAt = performance.now();
   }
 
   async load() {
@@ -88,10 +103,12 @@ class StoredKey {
       /** @type {Promise<KeyStatus>} */ (read(`/ctrl/key/status?${query}`)),
       readHostsAndVariables(this.key).catch(ignoreDenial),
       readFiles(query).catch(ignoreDenial),
+      this.loadLock(query),
     ]);
     const { backends } = status;
     this.facts.set([
       ["State", clean(status.reason)],
+      ["Waiting", this.lock?.waiters ? count(this.lock.waiters, "program") : ""],
       ["Last template", status.held ? "" : startedFrom(backends[0] ?? {})],
       ["Pinned", status.pinned && pinInWords(status.pinned)],
       ["First failure", status.pinned?.backend && { href: backendLink(status.pinned.backend), text: status.pinned.backend }],
@@ -111,6 +128,12 @@ class StoredKey {
     const named = Object.entries(files?.checkpoints ?? {}).filter(([name, save]) => name !== save.id);
     named.sort(([, a], [, b]) => b.as_of_ms - a.as_of_ms);
     this.checkpoints.set(named.map(([name, save]) => ({ name: clean(name), text: saveInWords(save) })));
+    this.holders.set(
+      (this.lock?.ended ?? []).map(({ holder, token, ended_at: endedAt, description }) => ({
+        name: `${clean(holder)}, token ${token}`,
+        text: `${clockTime(data.since(endedAt))}: ${description}`,
+      })),
+    );
     this.backends.set(
       backends.map((backend) => {
         const parts = [startedFrom(backend), `${backend.status} ${ago(data.since(backend.status_at))}`, causeOf(backend)];

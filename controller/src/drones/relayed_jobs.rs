@@ -7,6 +7,7 @@
 
 use super::live_sessions::{LiveSessions, SessionRequest};
 use crate::fleet::failed_visits::{self, SharedFailedVisits};
+use crate::limits::turns::Turns;
 use crate::reach::Probers;
 use holdfast_api::bulk::{self, Bulk};
 use holdfast_api::code::{CodeJob, CodeReply};
@@ -214,11 +215,18 @@ impl<J: DroneJob> RelayedJob<J> {
 }
 
 /// Passes the jobs and surveys of other controllers to these sessions.
-pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers, visits: SharedFailedVisits) {
+pub fn serve(
+    store: &Store,
+    sessions: LiveSessions,
+    probers: Probers,
+    visits: SharedFailedVisits,
+    turns: Turns,
+) {
     store.serve_relayed(move |message| {
         let sessions = sessions.clone();
         let probers = probers.clone();
         let visits = visits.clone();
+        let turns = turns.clone();
         Box::pin(async move {
             let response = if let Ok(job) = serde_json::from_slice::<RelayedJob<FilesJob>>(&message) {
                 serde_json::to_vec(&job.run_here(&sessions).await)
@@ -230,6 +238,8 @@ pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers, visits: Sh
                 serde_json::to_vec(&probers.survey(&survey).await)
             } else if let Ok(step) = serde_json::from_slice(&message) {
                 serde_json::to_vec(&probers.run_path_step(&step).await)
+            } else if let Ok(waiters) = serde_json::from_slice(&message) {
+                serde_json::to_vec(&turns.count(&waiters))
             } else if message == failed_visits::REQUEST {
                 serde_json::to_vec(&*visits.lock())
             } else {

@@ -1,7 +1,7 @@
 //! Converts stored events and renewals to the events of the API.
 
 use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
-use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, Renewal};
+use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd, Renewal};
 
 /// What a watch can get.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,8 +42,11 @@ pub fn key_event(record: KeyEventRecord) -> FeedEvent {
         expires_at: None,
     };
     match record.change {
-        KeyChange::Released => {}
-        KeyChange::Expired => event.kind = KeyEventKind::Expired,
+        KeyChange::Expired
+        | KeyChange::LockEnded { end: LockEnd::Expired | LockEnd::Stopped { has_expired: true }, .. } => {
+            event.kind = KeyEventKind::Expired;
+        }
+        KeyChange::Released | KeyChange::LockEnded { .. } => {}
         KeyChange::Acquired { tag, holder } => {
             event.kind = KeyEventKind::Acquired;
             event.tag = Some(tag);

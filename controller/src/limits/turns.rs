@@ -5,6 +5,7 @@
 //! ask the leader, since clients prefer it, and are served in order there.
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -41,7 +42,18 @@ pub struct Ticket {
     moved_up: Arc<Notify>,
 }
 
+/// The relayed message to which a member responds with its [`Turns::count`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CountWaiters {
+    pub waiters_of: Key,
+}
+
 impl Turns {
+    /// How many requests wait for the key at this controller.
+    pub fn count(&self, CountWaiters { waiters_of }: &CountWaiters) -> u64 {
+        self.0.lock().by_key.get(waiters_of).map_or(0, |queue| queue.len() as u64)
+    }
+
     /// Queues a program that began to wait so many milliseconds ago.
     pub fn join(&self, namespace: &str, name: &str, waited_ms: u64) -> Ticket {
         let (key, moved_up) = ((namespace.to_owned(), name.to_owned()), Arc::new(Notify::new()));

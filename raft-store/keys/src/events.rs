@@ -1,8 +1,7 @@
-//! What has become of keys lately, for those who watch.
+//! The recent changes of holders, for watches and for the history of a lock.
 //!
-//! Events are numbered without gaps, alike on all replicas, and a row holds every `kept`-th of them in turn. A state that is
-//! read while entries are applied may replace a row between two reads. So each read looks afterwards how far the numbers are,
-//! and by that whether its rows were still the right ones.
+//! Events are numbered without gaps, alike on all replicas, and kept in a ring buffer. Entries that are applied during a read
+//! may overwrite rows, so a reader rechecks the write position afterwards, or the order of the rows.
 
 use crate::context::EntryContext;
 use crate::outcome::KeyNotice;
@@ -10,9 +9,12 @@ use crate::platform::Platform;
 use crate::record::KeyHolder;
 use bincode::{Decode, Encode};
 use easy_ext::ext;
-use holdfast_tables::codec::OneVersion;
+use holdfast_tables::codec::{OneVersion, decode};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::files::Save;
+
+/// How many events a search reads at a time.
+const EVENTS_PER_READ: u64 = 1024;
 
 impl OneVersion for KeyEventRecord {}
 
@@ -44,6 +46,27 @@ pub enum KeyChange {
     FilesResumed {
         drone: String,
         from: Option<Save>,
+    },
+    /// A lock is free. It repeats the acquisition, whose event a long-lived holder outlasts. Below
+    /// `FORMAT_LEVEL_LOCK_ENDS`, a lock ends with `Released` or `Expired`.
+    LockEnded {
+        holder: String,
+        ttl_ms: u64,
+        acquired_at_ms: u64,
+        end: LockEnd,
+    },
+}
+
+/// How a program's hold on a key has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum LockEnd {
+    Released,
+    /// The holder missed a deadline, ended its work, and released the key before it expired.
+    GivenBack,
+    Expired,
+    /// A request stopped the holder, or prevented the renewal that it then missed.
+    Stopped {
+        has_expired: bool,
     },
 }
 
@@ -80,6 +103,49 @@ pub impl<R: ReadState> View<R> {
         let events = (from..end).map(|number| key_event(self, number, kept)).collect::<Result<_, _>>()?;
         let (end, _) = key_events_end(self)?;
         Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
+    }
+
+    /// The oldest position from which [`Self::key_event_after`] finds the next event.
+    fn oldest_key_position(&self) -> Result<(u64, u32), StateError> {
+        let (end, kept) = key_events_end(self)?;
+        match end.saturating_sub(u64::from(kept)) {
+            0 => Ok((self.restored()?.map_or(0, |restored| restored.index), u32::MAX)),
+            oldest => Ok(key_event(self, oldest, kept)?.at),
+        }
+    }
+
+    /// The last `limit` events of one key, newest first, among the last `search_max` events of all keys.
+    fn last_events_of_key(
+        &self,
+        namespace: &str,
+        name: &str,
+        limit: usize,
+        search_max: u32,
+    ) -> Result<Vec<KeyEventRecord>, StateError> {
+        let (mut end, kept) = key_events_end(self)?;
+        let oldest = end.saturating_sub(u64::from(kept.min(search_max)));
+        let mut found = Vec::new();
+        let mut previous = (u64::MAX, u32::MAX);
+        while end > oldest {
+            // One scan cannot wrap around the end of the ring.
+            let lap_start = (end - 1) - (end - 1) % u64::from(kept);
+            let first = end.saturating_sub(EVENTS_PER_READ).max(lap_start).max(oldest);
+            let start = row_keys::key_event(first, kept);
+            for (_, row) in self.0.scan(Table::KeyEvents, &start, None, (end - first) as usize)?.iter().rev()
+            {
+                let event: KeyEventRecord = decode(row)?;
+                let is_overwritten = event.at >= previous;
+                if is_overwritten || found.len() == limit {
+                    return Ok(found);
+                }
+                previous = event.at;
+                if event.namespace == namespace && event.name == name {
+                    found.push(event);
+                }
+            }
+            end = first;
+        }
+        Ok(found)
     }
 }
 

@@ -6,6 +6,7 @@
 use crate::acquire::{acquisition_blocker, hold};
 use crate::commands::{Lock, LockToken};
 use crate::context::EntryContext;
+use crate::events::LockEnd;
 use crate::index::{extend_key, put_key, tell_renewal};
 use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
 use crate::outcome::{Grant, KeyRefusal, KeyResult, RenewedKey};
@@ -13,7 +14,7 @@ use crate::pages::change_lease;
 use crate::platform::Platform;
 use crate::reads::KeyReads;
 use crate::record::{Claim, KeyHolder, KeyRecord};
-use crate::release::free_key;
+use crate::release::{free_key, release_as};
 use crate::renew::put_renewability;
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
@@ -92,6 +93,14 @@ pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Key
 pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     free_key(cx, &held.namespace, &held.name, &key)?;
+    Ok(true)
+}
+
+/// As [`unlock`], for a holder that has missed a deadline. Only the event differs.
+pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Result<bool, StateError> {
+    let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
+    release_as(cx, &held.namespace, &held.name, &key, LockEnd::GivenBack)?;
+    P::key_freed(cx, &held.namespace, &held.name, &key)?;
     Ok(true)
 }
 

@@ -1,12 +1,13 @@
 //! Release, expiry and revocation: the three ways in which a key becomes free.
 
 use crate::context::EntryContext;
-use crate::events::{KeyChange, record_event};
+use crate::events::{KeyChange, LockEnd, record_event};
 use crate::outcome::{KeyNotice, KeyRefusal, KeyResult};
 use crate::pages::unindex_key;
 use crate::platform::Platform;
 use crate::reads::KeyReads;
-use crate::record::KeyRecord;
+use crate::record::{KeyHolder, KeyRecord};
+use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
 
 /// Frees a key whose holder has ended or given it up. The caller is the platform, which is therefore not told.
@@ -16,8 +17,32 @@ pub fn release(
     name: &str,
     key: &KeyRecord,
 ) -> Result<(), StateError> {
+    release_as(cx, namespace, name, key, LockEnd::Released)
+}
+
+/// As [`release`]. `reported` is how a lock has ended unless its record shows an expiry or a stop.
+pub(crate) fn release_as(
+    cx: &mut EntryContext<impl Platform>,
+    namespace: &str,
+    name: &str,
+    key: &KeyRecord,
+    reported: LockEnd,
+) -> Result<(), StateError> {
     let has_expired = key.expires_at_ms <= cx.now_ms;
-    let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
+    let change = match &key.holder {
+        KeyHolder::Program { name, expiry_ms } if cx.format_level >= FORMAT_LEVEL_LOCK_ENDS => {
+            let end = if has_expired { LockEnd::Expired } else { reported };
+            let is_stopped = key.is_stopped || (!key.allow_renew && end != LockEnd::Released);
+            KeyChange::LockEnded {
+                holder: name.clone(),
+                ttl_ms: *expiry_ms,
+                acquired_at_ms: key.acquired_at_ms,
+                end: if is_stopped { LockEnd::Stopped { has_expired } } else { end },
+            }
+        }
+        _ if has_expired => KeyChange::Expired,
+        _ => KeyChange::Released,
+    };
     record_event(cx, namespace, name, key.token, change)?;
     cx.txn.delete(Table::Keys, row_keys::pair(namespace, name));
     unindex_key(cx, namespace, name, key)?;

@@ -3,8 +3,10 @@
 use crate::harness::{KeyCommand, Reply};
 use crate::toy_platform::holder_name;
 use holdfast_keys::{
-    Claim, IDEMPOTENCY_KEEP_MS, KeyChange, KeyHolder, KeyRefusal, RenewKey, RenewOutcome, Renewer, Withdrawal,
+    Claim, IDEMPOTENCY_KEEP_MS, KeyChange, KeyHolder, KeyRefusal, LockEnd, RenewKey, RenewOutcome, Renewer,
+    Withdrawal,
 };
+use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster's ttl, which is also the longest.
@@ -31,6 +33,7 @@ pub struct Model {
     pub reserved: BTreeSet<String>,
     pub is_split: bool,
     pub is_superseded: bool,
+    pub level: u32,
     pub index: u64,
     pub now_ms: u64,
     /// The events of the current entry, each with the key's name and token.
@@ -150,7 +153,19 @@ impl Model {
 
     fn remove(&mut self, name: &str) -> u64 {
         let key = self.keys.remove(name).unwrap();
-        let change = if key.expires_at_ms <= self.now_ms { KeyChange::Expired } else { KeyChange::Released };
+        let has_expired = key.expires_at_ms <= self.now_ms;
+        let end = match has_expired {
+            true if key.allow_renew => LockEnd::Expired,
+            false if !key.is_stopped => LockEnd::Released,
+            _ => LockEnd::Stopped { has_expired },
+        };
+        let change = match key.holder {
+            KeyHolder::Program { name: holder, .. } if self.level >= FORMAT_LEVEL_LOCK_ENDS => {
+                KeyChange::LockEnded { holder, ttl_ms: key.ttl_ms, acquired_at_ms: key.acquired_at_ms, end }
+            }
+            _ if has_expired => KeyChange::Expired,
+            _ => KeyChange::Released,
+        };
         self.events.push((name.to_owned(), key.token, change));
         key.token
     }

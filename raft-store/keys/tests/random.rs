@@ -1,6 +1,6 @@
 //! Random logs of all commands, compared with the [`Model`] after each entry.
 
-use crate::harness::{Command, KeyCommand, NAMESPACE, Replica, Reply};
+use crate::harness::{Command, EVENTS_KEPT, KeyCommand, NAMESPACE, Replica, Reply};
 use crate::model::{Model, TTL_MS};
 use holdfast_keys::{KeyEventReads, KeyReads, RenewKey, Renewer, Withdrawal, page_number};
 use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
@@ -213,6 +213,7 @@ impl RandomRun {
         let first_event = self.replica.head.progress.key_events;
         let (reply, written) = self.replica.apply(command);
         let model = &mut self.model;
+        model.level = self.replica.head.format_level;
         model.index = self.replica.index;
         model.now_ms = self.replica.now_ms;
         match (command, &reply) {
@@ -242,6 +243,9 @@ impl RandomRun {
         }
         self.compare_keys();
         self.compare_events(first_event);
+        if self.replica.head.progress.key_events > first_event {
+            self.compare_search();
+        }
         check_indexes(&self.replica);
         reply
     }
@@ -267,6 +271,23 @@ impl RandomRun {
             )
         });
         assert_eq!(read.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+
+    /// A search finds what a watch from the oldest event would get.
+    fn compare_search(&self) {
+        let view = self.replica.view();
+        let oldest = self.replica.head.progress.key_events.saturating_sub(u64::from(EVENTS_KEPT));
+        let all = view.key_events(oldest, usize::MAX).unwrap().unwrap();
+        let Some(last) = all.last() else { return };
+        for (limit, search_max) in [(usize::MAX, u32::MAX), (2, u32::MAX), (usize::MAX, 3)] {
+            let searched = all.iter().rev().take(search_max as usize);
+            let expected = searched.filter(|event| event.name == last.name).take(limit).cloned();
+            let found = view.last_events_of_key(&last.namespace, &last.name, limit, search_max).unwrap();
+            assert_eq!(found, Vec::from_iter(expected));
+        }
+        assert_eq!(view.last_events_of_key("another", &last.name, 1, u32::MAX).unwrap(), []);
+        let resumed = view.key_event_after(view.oldest_key_position().unwrap()).unwrap();
+        assert_eq!(resumed, Some(if oldest == 0 { 0 } else { oldest + 1 }));
     }
 
     fn compare_events(&mut self, first: u64) {

@@ -103,6 +103,7 @@ impl ScriptRunner {
         let lines = events.iter().map(|event| {
             let change = match &event.change {
                 KeyChange::Acquired { holder, .. } => format!("Acquired by {}", holder_name(holder)),
+                KeyChange::LockEnded { holder, end, .. } => format!("{end:?} by {holder}"),
                 change => format!("{change:?}"),
             };
             format!("event {:?}: {} token={} {change}", event.at, event.name, event.token)

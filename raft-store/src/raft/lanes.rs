@@ -55,6 +55,7 @@ impl Lane {
             | Command::StopLock(_)
             | Command::Withdraw { .. }
             | Command::Unlock(_)
+            | Command::GiveBackLock(_)
             | Command::Machine(_)
             | Command::KeySettings(_)
             | Command::Backup { .. }

@@ -12,7 +12,7 @@ use crate::common::{
 };
 use bincode::{Decode, Encode};
 use holdfast_keys::{
-    Claim, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, LeasePage, Lock, LockClient, LockToken,
+    Claim, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, LeasePage, Lock, LockClient, LockEnd, LockToken,
     PagedLease, RenewKey, RenewOutcome, RenewRound, RenewStep, Renewable, Round, Rounds, SweepKey,
     Withdrawal,
 };
@@ -879,6 +879,13 @@ fn stopped_locks(out: &mut String, record: KeyRecord) {
     line(out, "record", "stopped_lock", &KeyRecord { allow_renew: false, is_stopped: true, ..record });
     part(out, "outcome", "stopped", &Outcome::Refused(Refusal::Stopped));
     part(out, "outcome", "stopped_in_round", &Outcome::Renewed(vec![RenewOutcome::Stopped]));
+    line_at(out, "proposal", "give_back_lock", &plain(Command::GiveBackLock(locked())), 7);
+    let ends =
+        [LockEnd::Released, LockEnd::GivenBack, LockEnd::Expired, LockEnd::Stopped { has_expired: true }];
+    part(out, "lock", "ends", &ends);
+    let ended =
+        KeyChange::LockEnded { holder: "cron".to_owned(), ttl_ms: 200, acquired_at_ms: 7, end: ends[1] };
+    part(out, "key-change", "lock-ended", &ended);
 }
 
 fn successors(out: &mut String) {

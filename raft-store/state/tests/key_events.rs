@@ -217,7 +217,9 @@ impl Reader {
                 self.held.insert(event.name.clone(), event.token).is_none()
             }
             KeyChange::FilesResumed { .. } => self.held.get(&event.name) == Some(&event.token),
-            KeyChange::Released | KeyChange::Expired => self.held.remove(&event.name) == Some(event.token),
+            KeyChange::Released | KeyChange::Expired | KeyChange::LockEnded { .. } => {
+                self.held.remove(&event.name) == Some(event.token)
+            }
         };
         assert!(was, "an event before {event:?} is missing, or it came twice");
     }
@@ -273,6 +275,7 @@ fn a_watch_does_not_continue_over_a_restore() {
     {
         assert_eq!(replica.view().key_event_after((index, u32::MAX)).unwrap(), next, "{index}");
     }
+    assert_eq!(replica.view().oldest_key_position().unwrap(), (restored_at, u32::MAX));
 }
 
 #[test]

@@ -8,12 +8,12 @@
 //! [BACKEND[:STATUS]…]` (the whole list of its session) · `listed DRONE SESSION BACKEND@TOKEN…` (one entry of
 //! a list) · `heartbeat DRONE SESSION LOCAL_TIME` · `acquire KEY [BACKEND DRONE…] [ns= tag= supplied=
 //! cluster= pool= labels= lifetime= max_idle= subdomain= confined=]` · `renew DRONE BACKEND… [token=]` ·
-//! `allow_renewal KEY` · `prevent_renewal KEY` · `revoke KEY` · `report DRONE BACKEND STATUS|lost|failed…
+//! `allow_renewal KEY` · `prevent_renewal KEY` · `revoke KEY` · `report DRONE BACKEND STATUS|lost|failed|expired…
 //! [token= data=]` · `ack DRONE ACTION…` · `terminate BACKEND [kind=]` · `drain NAME [deadline=]` · `undrain
 //! NAME` · `lost NAME INCARNATION` · `undo_lost NAME` · `stopping DRONE SESSION` · `enforce_time_limits` ·
 //! `revoke_tokens BACKEND USER` · `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep
 //! [KEY INDEXED_AT TOKEN]` · `sweep_records` · `lock KEY PROGRAM [expiry= claim= attempt= managed=]` ·
-//! `renew_lock KEY TOKEN` · `unlock KEY TOKEN` · `stop_lock KEY TOKEN` ·
+//! `renew_lock KEY TOKEN` · `unlock KEY TOKEN` · `give_back KEY TOKEN` · `stop_lock KEY TOKEN` ·
 //! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role=
 //! [ns= drone= expires=]` · `revoke_token NAME` · `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` ·
 //! `certificate CLUSTER PROXY lease ID|txt VALUE|release` · `put TEMPLATE [pool= labels= lifetime= max_idle=
@@ -135,6 +135,18 @@ fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
 /// What a Plane drone reports of a backend that it does not know.
 fn lost() -> BackendState {
     BackendState::lost(BackendStatus::Scheduled)
+}
+
+/// The end of a backend that its drone has terminated because its key was not renewed.
+fn expired() -> BackendState {
+    BackendState::Terminated {
+        last_status: BackendStatus::Ready,
+        termination: Some(TerminationKind::Soft),
+        reason: Some(TerminationReason::KeyExpired),
+        exit_code: None,
+        signal: Some(15),
+        message: None,
+    }
 }
 
 /// The end of a backend with an error.
@@ -361,6 +373,7 @@ impl World {
                         let state = match text.as_str() {
                             "lost" => lost(),
                             "failed" => failed(),
+                            "expired" => expired(),
                             other => state_of(status(other)?),
                         };
                         Ok(StateReport { backend_id: backend_id.clone(), state, token })
@@ -492,7 +505,7 @@ impl World {
                 };
                 Command::Withdraw { namespace: text_arg(args, "ns"), name: next(args, "the key")?, what }
             }
-            "renew_lock" | "unlock" | "stop_lock" => {
+            "renew_lock" | "unlock" | "give_back" | "stop_lock" => {
                 let namespace = text_arg(args, "ns");
                 let held = LockToken {
                     namespace,
@@ -501,6 +514,7 @@ impl World {
                 };
                 match name {
                     "unlock" => Command::Unlock(held),
+                    "give_back" => Command::GiveBackLock(held),
                     "stop_lock" => Command::StopLock(held),
                     _ => Command::RenewLock(held),
                 }

@@ -242,6 +242,9 @@ pub fn show_key_event(event: &KeyEventRecord) -> String {
         }
         KeyChange::Released => "released".to_owned(),
         KeyChange::Expired => "expired".to_owned(),
+        KeyChange::LockEnded { holder, acquired_at_ms, end, .. } => {
+            format!("{end:?} program={holder} since={}", seconds(*acquired_at_ms))
+        }
         KeyChange::FilesResumed { drone, from } => {
             format!("resumed without {drone} from {}", show_save(*from))
         }

@@ -51,6 +51,10 @@ pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
 pub const FORMAT_LEVEL_OWNED_FILES: u32 = 7;
 /// From this level on, a tenant starts only the templates that are granted to it, and runs no command beside their secrets.
 pub const FORMAT_LEVEL_GRANTS: u32 = 7;
+/// From this level on, the event that frees a lock names its holder, and says how the lock ended.
+pub const FORMAT_LEVEL_LOCK_ENDS: u32 = 7;
+/// From this level on, a drone's report that it has ended a backend for lack of a renewal replaces the reason `lost`.
+pub const FORMAT_LEVEL_LATE_ENDS: u32 = 7;
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
 /// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.

@@ -92,7 +92,7 @@ async fn acquire(
         biased;
         signal = signals.next() => Err(signal),
         lease = client.acquire_lock(&request) => Ok(lease?),
-        never = wait.warn_if_unreachable(client, out) => match never {},
+        never = wait.report(client, &request.namespace, &request.name, out) => match never {},
     };
     let lease = match acquired {
         Ok(lease) => lease,

@@ -156,7 +156,7 @@ pub fn routes() -> Vec<Route> {
             .streams::<KeyEvent>(
                 "The type of an event is its `kind`. An id without data reports the watch's current position.",
             )
-            .refuses(410, "`Gone`: the events after that position are not retained. List the keys again.")
+            .refuses(410, "`Gone`: the events after that position are not retained, and the message names the oldest that works. List the keys again.")
             .serve(Users::LockReaders, watch),
     ]
 }
@@ -182,9 +182,11 @@ async fn watch(
     let next = match point.view.key_event_after((at.index, at.sub))? {
         Some(next) if at.index <= point.applied => next,
         _ => {
+            let (index, sub) = point.view.oldest_key_position()?;
+            let oldest = KeyPosition { index, sub };
             let message = format!(
-                "the events after {at} are not known: they are too old, or of another cluster. List the keys, and watch \
-                 from the index of that listing"
+                "the events after {at} are not known: they are too old, or of another cluster. The oldest position that \
+                 works is {oldest}. For a complete view, list the keys, and watch from the index of that listing"
             );
             return Err(Failure::new(ApiErrorKind::Gone, message));
         }

@@ -1,6 +1,7 @@
 //! Keys that programs hold themselves, without a drone.
 
 mod attempt;
+mod holders;
 mod round;
 
 use crate::app::App;
@@ -32,6 +33,7 @@ use holdfast_state::files::FileReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
 use holdfast_tables::ClusterRecord;
+use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -90,6 +92,7 @@ pub fn routes() -> Vec<Route> {
             .body::<WithdrawClaim>()
             .answers::<ReleaseResult>("`updated` indicates whether the claim was holding the key.")
             .serve(Users::Lockers, withdraw),
+        holders::route(),
     ]
 }
 
@@ -302,7 +305,9 @@ async fn release(State(app): State<App>, caller: Caller, write: Write) -> Releas
     let ReleaseLock { name, namespace, token, lost } = write.json()?;
     let held = held(&caller, HeldLock { name, namespace, token })?;
     let was_stopped = is_stopped(&app, &held.namespace, &held.name)?;
-    let released = free(&app, Command::Unlock(held), Write { idempotency: None, ..write }).await?;
+    let is_given_back = lost && app.store.local().view.format_level()? >= FORMAT_LEVEL_LOCK_ENDS;
+    let command = if is_given_back { Command::GiveBackLock(held) } else { Command::Unlock(held) };
+    let released = free(&app, command, Write { idempotency: None, ..write }).await?;
     if was_stopped {
         sleep(STANDBYS_FIRST).await;
     }

@@ -96,9 +96,41 @@ pub struct ReleaseLock {
     pub namespace: String,
     /// The fencing token under which it is held.
     pub token: u64,
-    /// Whether the work was ended because the key could not be renewed in time. It is only counted.
+    /// Whether the work was ended because the key could not be renewed in time. It is counted, and shown in the lock's history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+}
+
+/// GET `/ctrl/key/holders`: the programs that have held a key, and how many wait for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct LockHolders {
+    /// The last ten holders that have ended, newest first, as far as the last 65,536 events of all keys go back.
+    pub ended: Vec<EndedHolder>,
+    /// Number of acquisitions that wait for the key, at all controllers that responded within a second.
+    pub waiters: u64,
+}
+
+/// A program that has held a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct EndedHolder {
+    /// The name that it gave.
+    pub holder: String,
+    /// The fencing token of its acquisition.
+    pub token: u64,
+    /// Cluster time of the acquisition, in milliseconds.
+    pub acquired_at: u64,
+    /// Cluster time at which the key became free, in milliseconds.
+    pub ended_at: u64,
+    /// `released`, `stopped`, `expired`, or `given_back` after a missed deadline.
+    pub end: String,
+    /// How long the cluster did not serve during the last ttl before the end, in milliseconds. Absent if the responding
+    /// controller does not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage_ms: Option<u64>,
+    /// The end and its likely cause, in human-readable form.
+    pub description: String,
 }
 
 /// POST `/ctrl/key/stop`.

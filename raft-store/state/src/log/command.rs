@@ -18,7 +18,8 @@ use crate::templates::Template;
 use bincode::{Decode, Encode};
 use holdfast_keys::{Lock, LockClient, LockToken, RenewStep, SweepKey, Withdrawal};
 use holdfast_tables::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LOCK_ROLE, FORMAT_LEVEL_OWNED_FILES, FORMAT_LEVEL_YIELDS,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LOCK_ENDS, FORMAT_LEVEL_LOCK_ROLE, FORMAT_LEVEL_OWNED_FILES,
+    FORMAT_LEVEL_YIELDS,
 };
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
@@ -290,6 +291,8 @@ pub enum Command {
         template: String,
         key: KeyConfig,
     },
+    /// As [`Self::Unlock`], and records that the holder has missed a deadline.
+    GiveBackLock(LockToken),
 }
 
 impl Command {
@@ -350,6 +353,7 @@ impl Command {
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::ClaimManaged { .. } | Self::StopLock(_) => FORMAT_LEVEL_STOPPED_LOCKS,
+            Self::GiveBackLock(_) => FORMAT_LEVEL_LOCK_ENDS,
             Self::Successor(SuccessorCommand::YieldTo { .. }) => FORMAT_LEVEL_YIELDS,
             Self::Successor(_) => FORMAT_LEVEL_SUCCESSORS,
             Self::RollBackSparingKeys { .. } | Self::UnpinKey { .. } => FORMAT_LEVEL_KEY_VERSIONS,

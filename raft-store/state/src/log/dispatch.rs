@@ -26,7 +26,9 @@ use crate::key_settings::apply_key_settings;
 use crate::machines::apply_machine;
 use crate::proxies::{lease_certificate, record_addresses, record_keep_alives, record_proxies};
 use crate::starts::{acquire_for_backend, record_condition, start_template};
-use holdfast_keys::{RenewMode, acquire_lock, renew_keys, renew_lock, revoke_key, stop_lock, unlock};
+use holdfast_keys::{
+    RenewMode, acquire_lock, give_back, renew_keys, renew_lock, revoke_key, stop_lock, unlock,
+};
 use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::time::{ClusterTime, WallTime};
 use holdfast_types::{KeyConfig, StartCause};
@@ -96,6 +98,7 @@ pub(super) fn dispatch(cx: &mut Context, command: &Command) -> Result<Outcome, S
         Command::RenewLock(held) => renew_lock(cx, held).map(Outcome::from),
         Command::RenewLocks { client, steps } => renew_locks(cx, client, steps),
         Command::Unlock(held) => unlock(cx, held).map(Outcome::Updated),
+        Command::GiveBackLock(held) => give_back(cx, held).map(Outcome::Updated),
         Command::StopLock(held) => stop_lock(cx, held).map(Outcome::Updated),
         Command::Successor(command) => apply_successor(cx, command),
         Command::DeclareDroneLost { cluster, drone, incarnation } => {

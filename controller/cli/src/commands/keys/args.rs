@@ -53,7 +53,7 @@ Example:
         #[arg(long)]
         renewals: bool,
     },
-    /// Show a key: its holder or why it is not running, its alarm, and how its last backends ended
+    /// Show a key: its holder or why it is not running, its waiters, its alarm, and how its last holders ended
     #[command(after_help = "\
 The exit code is 1 if the key is free. With --json only a held key is printed.
 

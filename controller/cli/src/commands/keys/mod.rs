@@ -20,6 +20,7 @@ use args::KeysCommand;
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
+use holdfast_api::lock::EndedHolder;
 use holdfast_api::templates::{KeepKey, RevokeKeyTokens, TemplateConfig};
 use holdfast_api::watch::{KeyEvent, KeyPosition};
 use holdfast_client::{Client, KeyFilter, KeyWatch};
@@ -131,13 +132,17 @@ pub(crate) async fn show(
         held => held,
     };
     // The holder is shown even if the requests for further details fail.
-    let status = client.key_status(name, namespace).await.ok();
+    let (status, lock) =
+        tokio::join!(client.key_status(name, namespace), client.lock_holders(name, namespace));
+    let status = status.ok();
+    let lock = lock.unwrap_or_default();
     let clock = Clock::read(client, out).await.unwrap_or_default();
     let mut lines = match &held {
         Ok(info) => holder_fields(info, &clock),
         Err(_) => vec![("name", name.clone()), ("namespace", namespace.clone())],
     };
     lines.extend(status.iter().flat_map(status_fields));
+    lines.extend((lock.waiters > 0).then(|| ("waiters", lock.waiters.to_string())));
     if let Ok(info) = &held
         && info.holder.is_none()
     {
@@ -155,6 +160,9 @@ pub(crate) async fn show(
         lines.extend(files::text::state_fields("files", &info, &clock));
     }
     out.text(&fields(&lines))?;
+    if !lock.ended.is_empty() {
+        out.text(&format!("\n{}", table(lock.ended.iter().map(|ended| ended_row(ended, &clock)))))?;
+    }
     if let Some(status) = status.as_ref().filter(|status| !status.backends.is_empty()) {
         let rows = status.backends.iter().map(|backend| backend_row(backend, &clock));
         out.text(&format!("\n{}", table(rows)))?;
@@ -182,6 +190,16 @@ fn status_fields(status: &KeyStatus) -> [(&'static str, String); 5] {
         ("kept with", status.kept.clone().unwrap_or_default()),
         ("alarm", alarm.unwrap_or_default()),
         ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),
+    ]
+}
+
+fn ended_row(ended: &EndedHolder, clock: &Clock) -> Vec<Cell> {
+    vec![
+        Cell::Left("HOLDER", ended.holder.clone()),
+        Cell::Right("TOKEN", ended.token.to_string()),
+        Cell::Left("FROM", clock.time(ended.acquired_at)),
+        Cell::Left("UNTIL", clock.time(ended.ended_at)),
+        Cell::Left("END", ended.description.clone()),
     ]
 }
 

@@ -164,7 +164,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         biased;
         signal = signals.next() => Err(signal),
         lease = acquire(client, &args) => Ok(lease),
-        never = args.wait.warn_if_unreachable(client, out) => match never {},
+        never = args.wait.report(client, &args.namespace, &args.name, out) => match never {},
     };
     let lease = match (acquired, args.conflict_exit_code) {
         (Err(signal), _) => {

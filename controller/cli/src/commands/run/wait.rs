@@ -1,16 +1,20 @@
 //! Waiting for a held key, which `run` and `lock acquire` do alike.
 
+use crate::common::format::{clean, key};
 use crate::common::{ANY_MS, Out};
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;
 use holdfast_client::{Client, ClientError};
 use holdfast_settings::duration_ms;
+use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// How long a wait lasts before it is checked that any controller can be reached.
 const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
+/// How often a wait on a terminal checks whether the holder has changed.
+const HOLDER_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyWaitArgs {
@@ -28,15 +32,35 @@ impl KeyWaitArgs {
         self.wait_timeout_ms.or(self.wait_ms).unwrap_or(0)
     }
 
-    /// A wait continues through any outage, so a wrong URL or CA would otherwise look like a healthy standby.
-    pub(crate) async fn warn_if_unreachable(&self, client: &Client, out: &Out) -> ! {
+    /// Warns if no controller responds: a wait continues through any outage, so a wrong URL or CA would otherwise look like a
+    /// healthy standby. On a terminal it also names each holder.
+    pub(crate) async fn report(&self, client: &Client, namespace: &str, name: &str, out: &Out) -> ! {
         if self.ms() > 0 {
             sleep(CHECK_WAIT_AFTER).await;
             if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {
                 out.note(&format!("holdfast: still waiting, but {error}"));
             }
+            if std::io::stderr().is_terminal() {
+                name_holders(client, namespace, name, out).await;
+            }
         }
         std::future::pending().await
+    }
+}
+
+async fn name_holders(client: &Client, namespace: &str, name: &str, out: &Out) -> ! {
+    let mut named_token = None;
+    loop {
+        if let Ok(info) = client.get_key(name, namespace).await
+            // A newer holder may be this program, whose response is still on its way.
+            && let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms)
+            && Duration::from_millis(now_ms.saturating_sub(info.acquired_at)) >= CHECK_WAIT_AFTER
+            && named_token.replace(info.token) != Some(info.token)
+        {
+            let holder = clean(info.holder.as_ref().unwrap_or(&info.backend));
+            out.note(&format!("holdfast: waiting for {}, which is held by {holder}", key(namespace, name)));
+        }
+        sleep(HOLDER_EVERY).await;
     }
 }
 

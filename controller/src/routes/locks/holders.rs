@@ -1,0 +1,86 @@
+//! GET `/ctrl/key/holders`: who has held a lock, how each holder ended, and how many programs wait for it.
+//!
+//! It is apart from `/ctrl/key/status`, which programs poll, because it searches the events of all keys. It shows nothing of
+//! backends, so the role `lock` may read it.
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::health::lock_ends::{Outages, ended_locks};
+use crate::http::args::{Clients, QueryArgs};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::scan;
+use crate::limits::turns::CountWaiters;
+use crate::routes::cluster::write_pauses;
+use crate::routes::keys::named_key;
+use axum::Json;
+use axum::extract::State;
+use futures::future::join_all;
+use holdfast_api::KeyConfig;
+use holdfast_api::http::LeaderChanges;
+use holdfast_api::lock::LockHolders;
+use holdfast_api::schemas::{Name, Namespace};
+use holdfast_api::time::WallTime;
+use holdfast_keys::{KEY_EVENTS_KEPT_DEFAULT, KeyEventReads};
+use std::time::Duration;
+use tokio::time::timeout;
+use utoipa::PartialSchema;
+
+const HOLDERS_MAX: usize = 10;
+/// How long the request waits for another member's count.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer than the request waits, because a relay that times out may close the connection that saves use.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn route() -> Route {
+    Operation::get("/ctrl/key/holders", "getLockHolders", "Get a lock's last holders, and count its waiters")
+        .required_query("name", Name::schema(), "The key's name.")
+        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .reads()
+        .answers::<LockHolders>("Also for a key that is free, or was never used.")
+        .serve(Users::LockReaders, holders)
+}
+
+async fn holders(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(client): Clients,
+    query: QueryArgs,
+) -> Result<Json<LockHolders>, Failure> {
+    let key = named_key(&caller, &query)?;
+    let slots = app.history_readers.begin(client)?;
+    let point = app.read(query.consistency()?).await?;
+    let cluster = app.cluster().await?.clone();
+    let list = LeaderChanges { pauses: write_pauses(&app)?, ..app.leaders.shown() };
+    let outages = Outages::new(&list, point.view.wall_clock()?, WallTime::now());
+    let waiters = count_waiters(&app, &key).await;
+    let ended = scan(move || {
+        // The search counts against its client until it ends, even if the client hangs up.
+        let _slots = slots;
+        let level = point.view.format_level()?;
+        // Each holder has two events, and the present one has one.
+        let limit = 2 * HOLDERS_MAX + 1;
+        let events =
+            point.view.last_events_of_key(&key.namespace, &key.name, limit, KEY_EVENTS_KEPT_DEFAULT)?;
+        let locks = ended_locks(&events).take(HOLDERS_MAX);
+        let shown = locks.map(|lock| {
+            let lease = cluster.lock_lease(Some(lock.ttl_ms), level).unwrap_or(cluster.lease);
+            lock.shown(&outages, &lease)
+        });
+        Ok(shown.collect())
+    });
+    Ok(Json(LockHolders { ended: ended.await?, waiters }))
+}
+
+/// Adds up the queues of all members. A member that is silent, or of the last release, counts as none.
+async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
+    let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
+    let message = serde_json::to_vec(&request).unwrap_or_default();
+    let others = app.store.status().members.into_iter().filter(|member| member.id != app.store.id());
+    let asked = others
+        .map(|member| timeout(COUNT_TIMEOUT, app.store.relay(member.id, message.clone(), RELAY_TIMEOUT)));
+    let responses = join_all(asked).await.into_iter().filter_map(|response| response.ok()?);
+    let counts = responses.filter_map(|response| serde_json::from_slice(&response).ok());
+    counts.fold(app.turns.count(&request), u64::saturating_add)
+}
