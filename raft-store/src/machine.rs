@@ -37,7 +37,12 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub struct AppliedTo {
     pub index: u64,
     pub cluster_time_ms: u64,
+    /// The sum of all steps of cluster time of at least [`PAUSE_MS_MIN`] between entries that this process has applied.
+    pub gaps_ms: u64,
 }
+
+/// An idle leader writes each second, so this long without a write is a pause, in milliseconds.
+pub const PAUSE_MS_MIN: u64 = 3_000;
 
 /// Entries for the state thread, and where to say that they are applied.
 struct Job {
@@ -92,9 +97,11 @@ impl Applier {
         let (applied, membership) = self.state.applied().map_err(io_error)?;
         self.publish_members(&membership)?;
         let progress = holdfast_tables::View(&self.state).progress().map_err(io_error)?;
+        let gaps_ms = self.applied.borrow().gaps_ms;
         self.publish(AppliedTo {
             index: applied.map_or(0, |id: LogId| id.index),
             cluster_time_ms: progress.cluster_time_ms,
+            gaps_ms,
         });
         Ok(())
     }
@@ -127,11 +134,14 @@ impl Applier {
         let mut membership = None;
         let mut last = None;
         let mut cluster_time_ms = self.stamper.last_applied_ms.load(Ordering::Acquire);
+        let mut gaps_ms = self.applied.borrow().gaps_ms;
         for (entry, responder) in batch {
             last = Some(entry.log_id);
             let (response, wakeups) = apply_entry(&mut txn, &entry)?;
             effects.extend(wakeups);
             if let Some(applied) = &response.0 {
+                let step_ms = applied.cluster_time_ms.saturating_sub(cluster_time_ms);
+                gaps_ms += if step_ms >= PAUSE_MS_MIN { step_ms } else { 0 };
                 cluster_time_ms = applied.cluster_time_ms;
             }
             if let EntryPayload::Membership(m) = &entry.payload {
@@ -153,7 +163,7 @@ impl Applier {
         if members_changed || level.is_some_and(|level| level != self.members.borrow().format_level) {
             self.publish_members(&self.state.applied().map_err(io_error)?.1)?;
         }
-        self.publish(AppliedTo { index: last.index, cluster_time_ms });
+        self.publish(AppliedTo { index: last.index, cluster_time_ms, gaps_ms });
         self.state.activity().batches.observe(began.elapsed().as_secs_f64());
         for (responder, response) in answers {
             responder.send(response);

@@ -3,6 +3,7 @@
 use crate::api::{Answer, LeaderInfo, ProposeError, ReadError, ReadPoint};
 use crate::forwarding::{self, LeaderSearch};
 use crate::in_flight::InFlight;
+use crate::machine::AppliedTo;
 use crate::membership::hand_over::hand_over;
 use crate::raft::lanes::Lane;
 use crate::read_groups::ReadQueue;
@@ -132,6 +133,11 @@ impl Store {
             term,
             applied: applied.index,
         }
+    }
+
+    /// How far this replica has applied the log.
+    pub fn applied(&self) -> AppliedTo {
+        *self.replica.applied.borrow()
     }
 
     /// Waits until this replica has applied `index` (so that a follower that proposed sees its own write).

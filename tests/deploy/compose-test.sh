@@ -67,16 +67,15 @@ free_prefix() {
 
 holdfast() { timeout "$CONNECT_TIMEOUT_S" "$BIN/holdfast" --controller "$urls" "$@"; }
 
-leader() { holdfast cluster status --json 2>/dev/null | json_field leader; }
+leader() { { holdfast cluster status --json 2>/dev/null || true; } | json_field leader; }
 
 cluster_ready() {
-    local status ended
+    local ended
     # The services that write the secrets and form the cluster end, with 0.
     ended=$(docker ps -a --filter "label=com.docker.compose.project=$project" --filter status=exited \
         --format '{{.Label "com.docker.compose.service"}} {{.Status}}' | grep -vE '^(init|secrets) Exited \(0\)' || true)
     [ -z "$ended" ] || fail "ended by themselves: $ended"
-    status=$(holdfast cluster status --json 2>/dev/null) || return 1
-    [ -n "$(json_field leader <<<"$status")" ] && [ "$(json_count ready true < <(holdfast drones list --json 2>/dev/null))" -eq "$DRONES" ]
+    [ -n "$(leader)" ] && [ "$(json_count ready true < <(holdfast drones list --json 2>/dev/null))" -eq "$DRONES" ]
 }
 
 init_ended() { [ "$(docker inspect -f '{{.State.Status}}' "$(container init)")" = exited ]; }
@@ -91,7 +90,7 @@ is_healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$(container "$
 
 has_all_copies() { [ "$(holdfast files status --json | json_field copies)" = "$CONTROLLERS" ]; }
 
-cluster_id() { holdfast cluster status --json | json_field cluster_id; }
+cluster_id() { { holdfast cluster status --json || true; } | json_field cluster_id; }
 
 # other_leader ID: there is a leader, and it is not ID.
 other_leader() {

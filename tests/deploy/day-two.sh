@@ -100,7 +100,7 @@ no_request_fails() {
 }
 
 # reported TEXT: waits until the verdict has this problem.
-reported() { eventually "$admin" "the verdict says: $1" "holdfast cluster status >status; cat status; grep 'NOT HEALTHY' status && grep -F '$1' status"; }
+reported() { eventually "$admin" "the verdict says: $1" "holdfast cluster status >status || true; cat status; grep 'NOT HEALTHY' status && grep -F '$1' status"; }
 
 # cas NUMBER: the fingerprint of each certificate in that machine's two files of CAs.
 cas() {

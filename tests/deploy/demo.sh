@@ -86,7 +86,7 @@ cluster_ready() {
         && [ "$(holdfast drones list --json 2>/dev/null | json_count ready true)" -ge "$DRONES" ]
 }
 
-leader() { holdfast cluster status --json 2>/dev/null | json_field leader; }
+leader() { { holdfast cluster status --json 2>/dev/null || true; } | json_field leader; }
 
 new_leader() {
     local now

@@ -62,7 +62,7 @@ check_still_held() {
 # The StatefulSet begins with rolling updates, as earlier manifests made it, and the documented `apply` must switch it.
 sed '/^  updateStrategy:/,/^  selector:/{/^  selector:/!d}' "$MANIFEST" | kubectl apply -f - >/dev/null
 follow operating/containers Kubernetes
-eventually "the cluster is healthy" in_cluster cluster status --check
+eventually "the cluster is healthy" in_cluster cluster status
 eventually "the proxies are ready" kubectl rollout status --timeout=5s deployment/holdfast-proxy
 eventually "the controllers are ready" all_are_ready
 check "each controller has a node of its own" \
@@ -76,7 +76,7 @@ for number in 0 1 2; do
     (
         export HOLDFAST_CONTROLLER=https://127.0.0.1:711$number HOLDFAST_CA=$work/certs/ca.pem HOLDFAST_TOKEN=$admin_token
         holdfast cluster ready
-        holdfast cluster status --check
+        holdfast cluster status
         holdfast doctor
         holdfast lock acquire "forwarded-$number"
         holdfast keys list
@@ -118,7 +118,7 @@ say "The leader's pod is deleted (after $SECONDS s)"
 leader=$(members '.[] | select(.role == "leader").peer_addr | split(".")[0]')
 kubectl delete pod "$leader" >/dev/null
 eventually "$leader is back" all_are_ready
-eventually "the cluster is healthy" in_cluster cluster status --check
+eventually "the cluster is healthy" in_cluster cluster status
 check_still_held
 
 say "A pod loses its volume (after $SECONDS s)"
@@ -135,7 +135,7 @@ follow operating/containers "Back up on Kubernetes"
 follow operating/containers "Back up on Kubernetes" 3
 check "only its owner can read the backup" "$(stat -Lc %a "$work/holdfast.backup")" 600
 in_cluster tokens create after-backup --role proxy >/dev/null
-old_cluster=$(in_cluster cluster status --json | jq -r .cluster_id)
+old_cluster=$({ in_cluster cluster status --json || true; } | jq -er .cluster_id)
 
 follow reference/containers "Restore on Kubernetes"
 check "the restore has left the volume of the backups" "$(kubectl get pvc holdfast-backups -o 'jsonpath={.status.phase}')" Bound
@@ -143,7 +143,7 @@ eventually "three controllers vote" has_voters "1 2 3"
 [ "$(in_cluster cluster status --json | jq -r .cluster_id)" != "$old_cluster" ] || fail "the old cluster is back"
 check "the state is that of the backup" "$(in_cluster tokens list | grep -oE '(before|after)-backup')" before-backup
 eventually "the old holder has ended" kubectl wait --for='jsonpath={.status.phase}=Failed' --timeout=5s pod/holder
-eventually "the cluster is healthy after the restore's wait" in_cluster cluster status --check
+eventually "the cluster is healthy after the restore's wait" in_cluster cluster status
 [ "$(in_cluster lock acquire held)" -gt "$token" ] || fail "the key's new fencing token is not larger than $token"
 ok "the key gets a larger fencing token"
 kubectl rollout restart deployment/holdfast-proxy >/dev/null

@@ -43,6 +43,7 @@ check "the timer waits" "$(on 1 'systemctl is-active holdfast-backup.timer')" ac
 for m in 2 4; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
 
 follow 1 operating/operations "Check a machine"
+healthy 1
 follow 1 operating/operations "Look at the cluster"
 follow 1 operating/operations "Test failover"
 follow 1 operating/monitoring "Sign in"
@@ -77,7 +78,7 @@ follow 1 operating/operations "Add a member"
 follow 4 operating/operations "Remove a member"
 lose_disk 3
 eventually 1 "the lost disk is reported, also if its controller is asked first" \
-    'holdfast --controller https://10.0.0.3:7101,https://10.0.0.1:7101 cluster status | grep "lost disk"'
+    '{ holdfast --controller https://10.0.0.3:7101,https://10.0.0.1:7101 cluster status || true; } | grep "lost disk"'
 follow 1 operating/operations "A lost disk"
 ip -n m2 address add 10.0.0.22/24 dev eth0
 give_certificate 2 10.0.0.22

@@ -149,5 +149,5 @@ eventually() {
     ok "$2"
 }
 
-# healthy [NUMBER]: waits until that machine, or the first, finds the cluster healthy.
+# healthy [NUMBER]: waits until that machine, or the first, finds the cluster healthy. The programs of 0.7 need --check.
 healthy() { eventually "${1:-1}" "the cluster is healthy" 'holdfast cluster status --check'; }

@@ -148,7 +148,11 @@ def check(cleanup):
     # The fourth takes the address of the first, whose name must then be resolved again.
     controller(3)
     emptied = controller(0)
-    wait("a pod with an empty volume is reported", lambda: "lost disk" in second.holdfast("cluster status"))
+    status = ["docker", "exec", second.id, "holdfast", "cluster", "status"]
+    wait(
+        "a pod with an empty volume is reported",
+        lambda: b"lost disk" in subprocess.run(status, check=False, capture_output=True, timeout=WAIT_S).stdout,
+    )
     assert not emptied.passes("readiness")
     assert "formed already" in init()
     second.holdfast("cluster remove 1")

@@ -19,6 +19,11 @@ pub fn said(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
+/// What `holdfast cluster status` prints, whatever the verdict.
+pub async fn cluster_status(url: &str) -> String {
+    said(&holdfast(&["--controller", url, "cluster", "status"]).await)
+}
+
 /// A command that must succeed, with `--json`.
 pub async fn json(args: &[&str]) -> Value {
     let output = holdfast(&[&["--json"], args].concat()).await;

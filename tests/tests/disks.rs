@@ -3,9 +3,10 @@
 mod file_systems;
 mod refused_writes;
 
+use crate::cli::{assert_exits, cluster_status};
 use crate::support::{mount_or_skip, not_ready_reason};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::http::ConnectResponse;
+use holdfast_api::http::{ConnectResponse, LeaderChanges};
 use holdfast_tests::harness::{Cluster, Disk, LONG, target_tmp, wait_slowly, wait_until};
 use holdfast_tests::power::Shim;
 use nix::sys::signal::Signal;
@@ -215,6 +216,35 @@ async fn a_snapshot_that_does_not_fit_is_deferred_until_there_is_space() {
     })
     .await;
     assert!(!cluster.controllers[0].log().contains("No space left"), "{}", cluster.controllers[0].log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_takes_no_writes_is_not_healthy_and_the_pause_is_noted_afterwards() {
+    let dir = work_dir("paused-");
+    let Some(disk) = SmallDisk::mount(&dir.path().join("small"), 32) else { return };
+    let builder = Cluster::builder().controllers(1).drones(0).controller_flag("--disk-reserve", "6MiB");
+    let cluster = builder.controller_disk(0, &disk.path.join("data"), Vec::new()).start().await;
+    let url = cluster.url(0);
+    let args = ["--controller", &url, "cluster", "status"];
+    let before = assert_exits(&args, &[], 0, LONG).await;
+    assert!(before.contains("note: member 1: the disk has "), "{before}");
+
+    disk.fill(3 << 20);
+    wait_slowly("the metrics say that writes fail", LONG, async || {
+        let metrics = cluster.metrics(0).await;
+        if metrics.contains("{kind=\"writes_failing\"} 1\n") { Ok(()) } else { Err(metrics) }
+    })
+    .await;
+    let during = assert_exits(&args, &[], 1, LONG).await;
+    assert!(during.starts_with("NOT SERVING\n- no write has succeeded for "), "{during}");
+    assert!(during.contains("note: member 1: the disk is full"), "{during}");
+
+    disk.empty();
+    wait_metric(&cluster, 0, "holdfast_healthy", "1").await;
+    let after = cluster_status(&url).await;
+    assert!(after.starts_with("healthy\n") && after.contains("note: writes paused for "), "{after}");
+    let listed: LeaderChanges = cluster.http.get(&format!("{url}/ctrl/cluster/leaders")).await.ok();
+    assert!(listed.pauses[0].length_ms >= 4_000, "{listed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -137,7 +137,7 @@ async fn status_says_that_all_addresses_have_changed_and_moves_end_it() {
     }
     relays.shutdown().await;
     crate::members::assert_equal_checksums(&cluster).await;
-    wait_status(&cluster, "healthy\n\n").await;
+    wait_status(&cluster, "healthy\n").await;
     assert_eq!(cluster.info().await.cluster_id, cluster_id);
 }
 

@@ -91,7 +91,7 @@ async fn status_and_metrics_show_a_kept_key_that_keeps_crashing() {
     keep(&cluster, "billing", &json!({"executable": {"command": ["sh", "-c", "exit 7"]}})).await;
     let health = wait_problems(&cluster, &["kept_keys_down", "crash_loop"]).await;
     assert!(health.problems[1].message.contains("billing ("), "{health:?}");
-    let status = holdfast(&["--controller", &url, "cluster", "status", "--check"]).await;
+    let status = holdfast(&["--controller", &url, "cluster", "status"]).await;
     assert_eq!(status.status.code(), Some(1), "{status:?}");
     assert!(said(&status).contains("- 1 kept key is crashing repeatedly: billing ("), "{status:?}");
     wait_until("the metrics agree", LONG, async || {

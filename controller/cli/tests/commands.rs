@@ -377,7 +377,7 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     assert!(stdout(&text).contains("lease         renew=30s,soft=40s,hard=50s,expiry=60s"), "{text:?}");
     assert!(stdout(&text).contains("checksum      00000000000000ff at index 8"), "{text:?}");
     let checked = run(&leader.url, &["cluster", "status", "--check"]).await;
-    assert_eq!([&output, &text, &checked].map(|run| run.status.code()), [Some(0), Some(0), Some(1)]);
+    assert_eq!([&output, &text, &checked].map(|run| run.status.code()), [Some(1); 3]);
     assert!(stdout(&text).contains("\n- the controller has not checked the cluster"), "{text:?}");
     let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8\n";
     assert!(stdout(&text).starts_with(differ), "{text:?}");
@@ -571,6 +571,7 @@ async fn status_and_doctor_show_the_controllers_verdict() {
     })
     .await;
     let status = run(&leader.url, &["cluster", "status"]).await;
+    assert_eq!(status.status.code(), Some(1), "{status:?}");
     assert!(stdout(&status).starts_with(&format!("NOT HEALTHY\n- {problem}")), "{status:?}");
     let doctor = run(&leader.url, &["doctor"]).await;
     assert!(

@@ -76,7 +76,7 @@ impl SeenLeaders {
         }
     }
 
-    /// The newest first.
+    /// The changes, newest first. The caller adds the pauses.
     pub fn shown(&self) -> LeaderChanges {
         let now = Instant::now();
         let seen = self.0.lock();
@@ -89,6 +89,7 @@ impl SeenLeaders {
         LeaderChanges {
             observed_ms: ms(now - seen.since),
             changes: seen.changes.iter().rev().map(shown).collect(),
+            pauses: Vec::new(),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! What operators are shown: metrics, the audit log, and changes of leader.
+//! What operators are shown: metrics, the audit log, changes of leader, and pauses of writes.
 
 pub mod audit;
 pub mod certificates;
 pub mod health_cache;
 pub mod leader_changes;
 pub mod metrics;
+pub mod write_pauses;

@@ -6,6 +6,7 @@ use super::key::{Key, saved_at_the_end};
 use super::service::{Service, Setup, plan};
 use super::site::{Site, export, untar};
 use super::store::Store;
+use crate::cli::cluster_status;
 use holdfast_api::files::SaveKind;
 use holdfast_api::template_versions::{TemplateVersionState, TrialRequest};
 use holdfast_api::{KeyConfig, TerminationKind};
@@ -85,11 +86,7 @@ async fn the_cluster_restores_the_files_without_the_command_that_began_the_trial
     .await;
     service.visitor.read_all().await;
     let note = format!("version {version} of template {TEMPLATE} has failed its trial: exit code 1");
-    wait_slowly("the status names the failure", LONG, async || {
-        let status = service.site.holdfast(&["cluster", "status"], 0).await;
-        if status.contains(&note) { Ok(()) } else { Err(status) }
-    })
-    .await;
+    service.site.wait_reported(&note).await;
 }
 
 #[tokio::test]
@@ -149,7 +146,7 @@ async fn a_migration_that_fails_for_one_customer_leaves_that_one_on_its_version_
     let counts = "apart from the trial, 1 backend restarted with it, and 1 with its previous version";
     assert!(said.contains(counts), "{said}");
     assert!(said.contains("Once the cause is fixed, `holdfast templates retry "), "{said}");
-    let status = site.holdfast(&["cluster", "status"], 0).await;
+    let status = cluster_status(&site.url()).await;
     assert!(status.contains(&pinned), "{status}");
     let saves = site.holdfast(&["files", "history", "b"], 0).await;
     assert!(saves.contains(&format!("{new} (never ready)")), "{saves}");

@@ -1,7 +1,7 @@
 //! What the tests do with a cluster whose drones have a store.
 
 use super::key::{Found, Key, Request};
-use crate::cli::assert_exits;
+use crate::cli::{assert_exits, cluster_status};
 use crate::support::metric;
 use holdfast_api::files::{FilesInfo, FilesState, FilesStores, Save};
 use holdfast_api::http::{BackendInfo, ConnectResponse, DrainRequest, DroneInfo, DronePage};
@@ -88,7 +88,7 @@ impl Site {
     /// Waits until `cluster status` says this.
     pub async fn wait_reported(&self, text: &str) {
         wait_slowly(&format!("the status says {text:?}"), LONG, async || {
-            let status = self.holdfast(&["cluster", "status"], 0).await;
+            let status = cluster_status(&self.url()).await;
             if status.contains(text) { Ok(()) } else { Err(status) }
         })
         .await;

@@ -176,7 +176,8 @@ async fn the_status_names_what_browsers_would_refuse_until_certificates_are_inst
     }
     let wait_for_status = async |texts: &[&str]| {
         wait_slowly("the status", LONG, async || {
-            let status = run(&mut one.cli_command("cluster status"))?;
+            let status =
+                String::from_utf8(one.cli_command("cluster status").output().unwrap().stdout).unwrap();
             if texts.iter().all(|text| status.contains(text)) { Ok(()) } else { Err(status) }
         })
         .await;
@@ -193,8 +194,7 @@ async fn the_status_names_what_browsers_would_refuse_until_certificates_are_inst
         }
     }
     assert_eq!(one.cli("hosts list").matches(" valid ").count(), 2);
-    wait_slowly("a healthy cluster", LONG, async || run(&mut one.cli_command("cluster status --check")))
-        .await;
+    wait_slowly("a healthy cluster", LONG, async || run(&mut one.cli_command("cluster status"))).await;
     one.cli(&format!("hosts certificate --remove {CUSTOMER}"));
     wait_for_status(&["1 of 1 certificates", "no proxy has a certificate"]).await;
 }

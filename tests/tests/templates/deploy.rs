@@ -1,7 +1,7 @@
 //! `holdfast templates deploy` and `rollback`, and `holdfast keys restart`.
 
 use super::admin::{Admin, TEMPLATE};
-use crate::cli::assert_exits;
+use crate::cli::{assert_exits, cluster_status};
 use futures::future::join_all;
 use holdfast_tests::harness::{
     Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, libfaketime, skip, wait_slowly, wait_until,
@@ -127,7 +127,7 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
     assert!(history.contains("has not worked yet") && history.contains("exit code 2"), "{history}");
     let status_has = async |text: &str, expected| {
         wait_slowly("the status follows the version", LONG, async || {
-            let status = site.holdfast(&["cluster", "status"], 0).await;
+            let status = cluster_status(&site.cluster.url(0)).await;
             if status.contains(text) == expected { Ok(()) } else { Err(status) }
         })
         .await;

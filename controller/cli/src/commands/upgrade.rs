@@ -37,8 +37,9 @@ const OTHERS_DEADLINE: Duration = Duration::from_secs(20);
 const FORCED_READ_MS_MAX: u64 = 4_000;
 const POLL: Duration = Duration::from_millis(250);
 /// With one of these, the cluster or its files may not survive the restart of a controller.
-const UNSAFE: [FindingKind; 7] = [
+const UNSAFE: [FindingKind; 8] = [
     FindingKind::NoLeader,
+    FindingKind::WritesFailing,
     FindingKind::StatesDiffer,
     FindingKind::MemberProblem,
     FindingKind::MemberUnreachable,

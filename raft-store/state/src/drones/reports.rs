@@ -13,6 +13,7 @@ use crate::backends::{
 };
 use crate::entry::{Context, Outcome, ReportOutcome, SPAWN_SUB};
 use holdfast_keys::{KeyReads, release};
+use holdfast_tables::codec::FORMAT_LEVEL_LATE_ENDS;
 use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
@@ -83,7 +84,8 @@ fn report_one(
     if is_news && (!is_alive || is_ending) {
         release_key_of(cx, id, backend)?;
     }
-    let has_changed = is_news || appeared || is_asked;
+    let is_corrected = correct_lost(cx, id, backend, &report.state)?;
+    let has_changed = is_news || appeared || is_asked || is_corrected;
     if has_changed {
         backend.ends_as_idle &= !must_end;
         index_backend_end(cx, id, backend);
@@ -94,6 +96,26 @@ fn report_one(
         (false, false) => ReportOutcome::Old,
     };
     Ok((outcome, has_changed))
+}
+
+/// Replaces the reason `lost` if the drone has ended the backend in time, and only its report came after the key's expiry, as
+/// after an outage of the controllers. Both ends count as interruptions, so nothing that was decided at the expiry changes.
+fn correct_lost(
+    cx: &mut Context,
+    id: &str,
+    backend: &mut BackendRecord,
+    reported: &BackendState,
+) -> Result<bool, StateError> {
+    let applies = cx.format_level >= FORMAT_LEVEL_LATE_ENDS
+        && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
+        && backend.lost_at_ms().is_some()
+        // The backends of a backup stay `lost`.
+        && cx.view().restored()?.is_none_or(|restored| backend.token > restored.index);
+    if applies && let Some((_, state)) = backend.history.last_mut() {
+        *state = reported.clone();
+        backend_changed(cx, id);
+    }
+    Ok(applies)
 }
 
 /// Frees the key of a terminated backend, if that is certain.

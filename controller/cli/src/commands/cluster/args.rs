@@ -8,10 +8,10 @@ use holdfast_settings::{checked, duration_ms};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show whether the cluster is healthy, and what to do if it is not
+    /// Show whether the cluster is healthy, and what to do if it is not; exits with 1 unless it is healthy
     Status {
-        /// Exit with 1 unless the cluster is healthy.
-        #[arg(long, conflicts_with = "watch")]
+        /// Has no effect; scripts for 0.7 pass it
+        #[arg(long, hide = true)]
         check: bool,
         /// Refresh every two seconds until Ctrl-C
         #[arg(long)]

@@ -33,7 +33,7 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
-        ClusterCommand::Status { watch, check } => status::run(client, urls, watch, check, out).await,
+        ClusterCommand::Status { watch, check: _ } => status::run(client, urls, watch, out).await,
         ClusterCommand::Ready => ready(client, urls, out).await,
         ClusterCommand::Members => status::members(client, urls, out).await,
         ClusterCommand::Init { members, lease, max_ttl_ms } => {

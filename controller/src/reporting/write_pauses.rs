@@ -1,0 +1,160 @@
+//! Tracks when a write last succeeded at this controller, and the pauses of writes since it started.
+//!
+//! An idle leader writes a tick each second, so silence means that writes fail, whatever the cause. A controller that was
+//! only cut off learns from the entries that it has missed that the others went on, and lists no pause.
+
+use holdfast_api::http::WritePause;
+use holdfast_api::time::WallTime;
+use holdfast_raft_store::{AppliedTo, PAUSE_MS_MIN, Store};
+use holdfast_state::log::{Command, Proposal};
+use holdfast_tables::Outage;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+
+pub const KEPT_MAX: usize = 50;
+const POLL_EVERY: Duration = Duration::from_millis(250);
+/// After this long without a write, the controller proposes a tick itself. An idle leader of 0.7 may write none.
+const PROBE_AFTER: Duration = Duration::from_millis(1_500);
+const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Clones share the history.
+#[derive(Debug, Clone)]
+pub struct SeenWrites(Arc<Mutex<WriteHistory>>);
+
+#[derive(Debug)]
+struct WriteHistory {
+    /// When the last write was seen, or the controller started.
+    written_at: Instant,
+    /// The log position at that write. `None` until the replica has caught up after its start.
+    applied: Option<AppliedTo>,
+    /// Oldest first, each with the cluster times of the writes around it.
+    pauses: VecDeque<(RangeInclusive<u64>, WritePause)>,
+}
+
+impl WriteHistory {
+    /// Records the log position of a replica that has caught up.
+    fn notice(&mut self, applied: AppliedTo, now: Instant, wall: WallTime) {
+        if let Some(before) = self.applied {
+            // The entries of an election have no cluster time, and are no writes.
+            if applied.cluster_time_ms == before.cluster_time_ms {
+                return;
+            }
+            // Cluster time stands still without a leader, and jumps after a pause under the same leader.
+            let advanced_ms = applied.cluster_time_ms.saturating_sub(before.cluster_time_ms);
+            let served_ms = advanced_ms.saturating_sub(applied.gaps_ms.saturating_sub(before.gaps_ms));
+            let elapsed_ms = u64::try_from((now - self.written_at).as_millis()).unwrap_or(u64::MAX);
+            let length_ms = elapsed_ms.saturating_sub(served_ms);
+            if length_ms >= PAUSE_MS_MIN {
+                let pause = WritePause { ended_at: wall.wall_ms(), length_ms };
+                self.pauses.push_back((before.cluster_time_ms..=applied.cluster_time_ms, pause));
+            }
+            if self.pauses.len() > KEPT_MAX {
+                self.pauses.pop_front();
+            }
+        }
+        self.applied = Some(applied);
+        self.written_at = now;
+    }
+}
+
+impl SeenWrites {
+    pub fn new() -> Self {
+        let history = WriteHistory { written_at: Instant::now(), applied: None, pauses: VecDeque::new() };
+        Self(Arc::new(Mutex::new(history)))
+    }
+
+    /// Follows the log forever.
+    pub async fn watch(self, store: Store) {
+        let notice = || self.0.lock().notice(store.applied(), Instant::now(), WallTime::now());
+        let mut polls = tokio::time::interval(POLL_EVERY);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            polls.tick().await;
+            let may_lag = self.0.lock().applied.is_none();
+            // The read catches up. It also keeps a leader that is cut off from appending a tick, which could hide the outage.
+            if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
+            {
+                continue;
+            }
+            notice();
+            let tick = Proposal { command: Command::Tick, idempotency: None };
+            if self.silence() >= PROBE_AFTER
+                && let Ok(answer) = store.propose(tick, PROBE_DEADLINE).await
+                && store.wait_applied(answer.index, PROBE_DEADLINE).await.is_ok()
+            {
+                notice();
+            }
+        }
+    }
+
+    /// The time since the last write.
+    pub fn silence(&self) -> Duration {
+        self.0.lock().written_at.elapsed()
+    }
+
+    /// The pauses, newest first. The long outages that the cluster has `recorded` add those from before this controller's start.
+    pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
+        let seen = &self.0.lock().pauses;
+        let is_new = |outage: &&Outage| !seen.iter().any(|(times, _)| times.contains(&outage.ended_at_ms));
+        let unseen = recorded.iter().filter(is_new).map(|outage| WritePause {
+            ended_at: outage.to_wall_ms,
+            length_ms: outage.to_wall_ms.saturating_sub(outage.from_wall_ms),
+        });
+        let mut all: Vec<WritePause> = seen.iter().map(|(_, pause)| *pause).chain(unseen).collect();
+        all.sort_by_key(|pause| std::cmp::Reverse(pause.ended_at));
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The history after polls at these seconds, each of which found this cluster time and sum of gaps in seconds.
+    fn seen(polls: impl IntoIterator<Item = (u64, u64, u64)>) -> SeenWrites {
+        let seen = SeenWrites::new();
+        let start = Instant::now();
+        for (at, time, gaps) in polls {
+            let applied = AppliedTo { index: at, cluster_time_ms: time * 1_000, gaps_ms: gaps * 1_000 };
+            seen.0.lock().notice(applied, start + Duration::from_secs(at), WallTime::from_ms(at * 1_000));
+        }
+        seen
+    }
+
+    fn pause(ended_at_s: u64, length_s: u64) -> WritePause {
+        WritePause { ended_at: ended_at_s * 1_000, length_ms: length_s * 1_000 }
+    }
+
+    #[test]
+    fn a_pause_is_listed_under_the_same_leader_and_across_elections() {
+        let same_leader = [(0, 100, 0), (1, 101, 0), (16, 116, 15), (17, 117, 15)];
+        let elections = [(25, 117, 15), (38, 118, 15)];
+        assert_eq!(
+            seen(same_leader.into_iter().chain(elections)).pauses(&[]),
+            [pause(38, 20), pause(16, 15)]
+        );
+    }
+
+    #[test]
+    fn a_controller_that_starts_or_was_cut_off_lists_no_pause() {
+        assert_eq!(seen([(60, 100, 40), (61, 101, 40), (91, 131, 40)]).pauses(&[]), []);
+    }
+
+    #[test]
+    fn a_recorded_outage_is_listed_once() {
+        let earlier = Outage { from_wall_ms: 10_000, to_wall_ms: 40_000, ended_at_ms: 90_000 };
+        let same = Outage { from_wall_ms: 51_000, to_wall_ms: 69_000, ended_at_ms: 119_000 };
+        let seen = seen([(50, 100, 0), (70, 120, 20)]);
+        assert_eq!(seen.pauses(&[earlier, same]), [pause(70, 20), pause(40, 30)]);
+    }
+
+    #[test]
+    fn the_list_is_bounded() {
+        let pauses = seen((0..100).map(|count| (count * 10, count, 0))).pauses(&[]);
+        assert_eq!((pauses.len(), pauses[0]), (KEPT_MAX, pause(990, 9)));
+    }
+}
