@@ -24,6 +24,17 @@ fn the_built_in_store_keeps_every_write_through_a_minute_of_faults() {
     run_a_minute(&["--focus", "files", "--built-in-store"]);
 }
 
+/// All disks fill up, and then the peer certificates go bad.
+#[test]
+fn the_verdict_follows_the_clients_through_a_minute_of_faults() {
+    run_a_minute(&["--focus", "health"]);
+}
+
+#[test]
+fn the_verdict_of_a_key_store_follows_its_locks_through_a_minute_of_faults() {
+    run_a_minute(&["--focus", "locks"]);
+}
+
 fn run_a_minute(flags: &[&str]) {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();
     let mut torture = command(&binary("torture"), None);

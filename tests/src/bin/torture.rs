@@ -4,6 +4,8 @@
 //! ```text
 //! torture [--minutes 60] [--seed N] [--schedule FILE] [--without FAULT]… [--dir DIR]    exit code 1 if anything is wrong
 //! torture --focus files [--minutes 60] [--seed N] [--dir DIR]    only keys with files, and faults around them
+//! torture --focus health [--minutes 60] [--seed N] [--dir DIR]    one fault at a time, to judge the cluster's verdict
+//! torture --focus locks [--minutes 60] [--seed N] [--dir DIR]    the same on a key store without drones
 //! torture --lasting all|FAULT,… [--voters 3,4,5] [--seconds 20] [--dir DIR]    only lasting faults
 //! torture --judge HISTORY    judge the history of an earlier run again
 //! ```

@@ -44,12 +44,17 @@ impl Disk {
 
 /// Takes nearly all free space of the file system with this root.
 pub(crate) fn fill_disk(root: &Path) -> io::Result<()> {
+    fill_disk_leaving(root, LEFT_BYTES)
+}
+
+/// Takes all but `left_bytes` of the free space of the file system with this root.
+pub(crate) fn fill_disk_leaving(root: &Path, left_bytes: u64) -> io::Result<()> {
     let file = File::options().create(true).append(true).open(root.join(BALLAST))?;
     let mut step_bytes = u64::MAX;
     loop {
         let free = statvfs(root)?;
         step_bytes =
-            step_bytes.min((free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES));
+            step_bytes.min((free.blocks_available() * free.fragment_size()).saturating_sub(left_bytes));
         if step_bytes < free.fragment_size() {
             return Ok(());
         }

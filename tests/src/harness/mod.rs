@@ -26,7 +26,7 @@ pub use certificates::Certificates;
 pub use chromium::chromium;
 pub use cluster::Cluster;
 pub use disk::Disk;
-pub(crate) use disk::{fill_disk, free_disk};
+pub(crate) use disk::{fill_disk, fill_disk_leaving, free_disk};
 pub use file_broker::open_shared;
 pub(crate) use file_broker::{BROKER_DIR, start_file_broker};
 pub use files::{copy_dir, files_below};

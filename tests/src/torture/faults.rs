@@ -83,6 +83,8 @@ impl Site {
             | Fault::Delay
             | Fault::SlowLink => self.hit_lines(planned, lasts, &mut target).await,
             Fault::DiskFull | Fault::SlowSync => self.hit_disk(planned, lasts, &mut target).await,
+            Fault::AllDisksFull => self.fill_all_disks(lasts, &mut target).await,
+            Fault::BadCertificates => self.spoil_certificates(planned.choice, lasts, &mut target).await,
             Fault::ClockStep => self.step_clock(planned.choice, lasts, &mut target).await,
             Fault::LostDisk => self.lose_disk(planned.choice, lasts, &mut target).await,
             Fault::RollingRestart => self.restart_all(lasts, &mut target).await,

@@ -26,6 +26,8 @@
 //!   (`copies`).
 //! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut
 //!   (`power_cuts`).
+//! - The cluster's verdict on its health is sampled each second (`verdict_watch`), and must agree with what the
+//!   clients saw (`verdicts`). Full disks and bad certificates stop all writes for long enough (`outages`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
@@ -43,6 +45,8 @@ mod guards;
 mod holders;
 mod machines;
 mod members;
+mod outages;
+mod peer_certificates;
 mod power_cuts;
 mod progress;
 mod report;
@@ -52,6 +56,8 @@ mod site;
 mod store;
 mod templates;
 mod timeline;
+mod verdict_watch;
+mod verdicts;
 
 pub use progress::LastingPlan;
 pub use report::{judge, sim_rules};

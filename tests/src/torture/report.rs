@@ -135,7 +135,7 @@ impl RunRecord<'_> {
         let count =
             |fault| self.made.iter().filter(|made| made.fault == fault && made.problem.is_none()).count();
         let faults = Fault::ALL.into_iter().filter(|fault| !without.contains(fault));
-        let faults = faults.map(|fault| (fault.label(), count(fault), bars.faults));
+        let faults = faults.map(|fault| (fault.label(), count(fault), bars.faults_of(fault)));
         let others = [
             ("answered requests", self.answered(), bars.operations),
             ("expiries", judged.expiries, bars.expiries),

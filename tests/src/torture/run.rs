@@ -12,9 +12,11 @@ use super::schedule::{Bars, Fault, Focus, Planned, schedule};
 use super::site::{Site, poll_until};
 use super::templates::TemplateKeys;
 use super::timeline;
+use super::verdicts::VerdictPeriod;
 use crate::checker::history::boot_us;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
+use holdfast_api::health::FindingKind;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, interval, sleep_until};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, interval, sleep, sleep_until};
 
 /// Clients that ask all the time.
 const CLIENTS: usize = 24;
@@ -32,6 +35,10 @@ const HOLDERS: usize = 3;
 const SAY_EVERY: Duration = Duration::from_secs(30);
 /// Interval of looks whether a process has ended by itself.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long [`Focus::Health`] goes on after its last fault, so that the verdict after that one is judged too.
+const LAST_RECOVERY: Duration = Duration::from_secs(18);
+/// The problems that the keys of [`Focus::All`] cause without a fault: its kept keys exit on purpose.
+const CAUSED_BY_KEYS: [FindingKind; 1] = [FindingKind::CrashLoop];
 
 /// What to do.
 #[derive(Debug, Clone)]
@@ -129,6 +136,7 @@ pub async fn run(options: &Options) -> io::Result<bool> {
         let (random_report, is_safe) = match options.focus {
             Focus::All => random_faults(options, minutes, dir).await?,
             Focus::Files => faults_around_files(options, minutes, dir).await?,
+            Focus::Health | Focus::Locks => faults_around_verdicts(options, minutes, dir).await?,
         };
         report += &random_report;
         is_well &= is_safe;
@@ -205,6 +213,88 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
     Ok((report, problems.is_empty()))
 }
 
+/// Starts the simulated drones, which run until `stop` is set.
+fn start_holders(site: &Site, seed: u64, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
+    let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
+    let start = |number: usize| {
+        let history = Arc::clone(&site.history);
+        let seed = seed ^ (1_000 + number as u64);
+        let drone = HolderDrone::new(&format!("dr-sim-{number}"), seed, history, Arc::clone(stop));
+        site.clients[number % site.clients.len()].handle().spawn(drone.run(urls.clone()))
+    };
+    (0..HOLDERS).map(start).collect()
+}
+
+/// Keeps the sampled verdicts in `dir`, adds the wrong ones to `problems`, and returns the lines for the report.
+fn judge_verdicts(
+    verdicts: &VerdictPeriod,
+    planned: &[Planned],
+    dir: &Path,
+    problems: &mut Vec<String>,
+) -> io::Result<String> {
+    fs::write(dir.join("verdicts.json"), serde_json::to_string(verdicts)?)?;
+    // A run that stopped early has no record of the faults that were still in force.
+    if verdicts.faults_us.len() < planned.len() {
+        return Ok("verdicts were not judged".to_owned());
+    }
+    Ok(verdicts.report(&verdicts.judge(), problems))
+}
+
+/// As [`random_faults`], without templates and files, so that the verdict has no problem between the faults.
+async fn faults_around_verdicts(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
+    let planned = plan(options, minutes, dir)?;
+    let has_engine = false;
+    let site = Site::make(dir, has_engine, options).await?;
+    if let Err(problem) = site.form().await {
+        return Ok((list_problems(&[problem]), false));
+    }
+    let mut problems = Vec::new();
+    let began_us = boot_us();
+    let stop = Arc::new(AtomicBool::new(false));
+    // Without drones, the watch's own locks are the only load.
+    let has_drones = !site.drones.is_empty();
+    let holders = if has_drones { start_holders(&site, options.seed, &stop) } else { Vec::new() };
+    let client = |number| Client { site: &site, number, began_us, stop: &stop }.run(options.seed);
+    let clients = join_all((0..CLIENTS).filter(|_| has_drones).map(client));
+    let faults = async {
+        let made = make_faults(&site, &planned, &mut problems).await?;
+        if made.len() == planned.len() {
+            sleep(LAST_RECOVERY).await;
+        }
+        Ok(made)
+    };
+    let watch = async {
+        let watched = site.watch_verdicts(&[], faults).await;
+        stop.store(true, Ordering::Relaxed);
+        watched
+    };
+    let (made, verdicts) = tokio::join!(watch, clients).0?;
+    for holder in holders {
+        holder.await.map_err(io::Error::other)?;
+    }
+    problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
+    let operations = site.history.operations();
+    drop(site);
+    problems.extend(alarming_lines(dir)?);
+    problems.extend(judge(&operations).problems);
+    let of_verdicts = judge_verdicts(&verdicts, &planned, dir, &mut problems)?;
+    let outages = planned.iter().filter(|planned| planned.fault == Fault::AllDisksFull).count();
+    problems.extend(verdicts.judge().missing(outages));
+    fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
+    let second = |at_us: u64| (at_us - began_us) / 1_000_000;
+    let line = |made: &Made| {
+        let Made { fault, target, began_us, recovered_us, .. } = made;
+        format!(
+            "from {} s to {} s: {} of {target}\n",
+            second(*began_us),
+            second(*recovered_us),
+            fault.label()
+        )
+    };
+    let of_faults: String = made.iter().map(line).collect();
+    Ok((format!("{of_faults}{of_verdicts}\n{}", list_problems(&problems)), problems.is_empty()))
+}
+
 /// Makes random faults for so many minutes. Returns the report and whether all is well.
 async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
@@ -220,23 +310,14 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     }
     let began_us = boot_us();
     let stop = Arc::new(AtomicBool::new(false));
-    let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
-    let holders: Vec<_> = (0..HOLDERS)
-        .map(|number| {
-            let history = Arc::clone(&site.history);
-            let stop = Arc::clone(&stop);
-            let seed = options.seed ^ (1_000 + number as u64);
-            let drone = HolderDrone::new(&format!("dr-sim-{number}"), seed, history, stop);
-            site.clients[number % site.clients.len()].handle().spawn(drone.run(urls.clone()))
-        })
-        .collect();
+    let holders = start_holders(&site, options.seed, &stop);
     let client = |number| Client { site: &site, number, began_us, stop: &stop }.run(options.seed);
     let clients = join_all((0..CLIENTS).map(client));
     let faults = async {
         let made = if problems.is_empty() {
-            make_faults(&site, &planned, &mut problems).await
+            site.watch_verdicts(&CAUSED_BY_KEYS, make_faults(&site, &planned, &mut problems)).await
         } else {
-            Ok(Vec::new())
+            Ok(Default::default())
         };
         site.mend_all().await;
         if problems.is_empty() {
@@ -260,7 +341,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         file_keys.write(&stop),
         greedy.run(&stop)
     );
-    let made = made?;
+    let (made, verdicts) = made?;
     for holder in holders {
         holder.await.map_err(io::Error::other)?;
     }
@@ -287,8 +368,9 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
-    let report =
-        seen.report(&judged, &format!("{of_reads}\n{of_templates}\n{of_files}\n{of_power}"), &problems);
+    let of_verdicts = judge_verdicts(&verdicts, &planned, dir, &mut problems)?;
+    let of_keys = [of_reads, of_templates, of_files, of_power, of_verdicts].join("\n");
+    let report = seen.report(&judged, &of_keys, &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
     Ok((report, problems.is_empty()))

@@ -10,6 +10,11 @@ const EACH_PER_HOUR: f64 = 26.0;
 const HOUR_MS: f64 = 3_600_000.0;
 /// With [`Focus::Files`], each kind is made once in this time, in milliseconds. Keys then run for about half of it.
 const FILES_ROUND_MS: f64 = 54_000.0;
+/// With [`Focus::All`], only one round in so many has the [`Fault::OUTAGES`], since little else happens during one.
+const ROUNDS_PER_OUTAGE: usize = 4;
+/// With [`Focus::Health`], the time from the end of a fault to the next one, in milliseconds. The hosts recover
+/// in it, the verdict may lag for 10 s, and the rest is judged.
+const HEALTH_PAUSE_MS: u64 = 25_000;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -89,6 +94,10 @@ pub enum Fault {
     LostCopy,
     /// The copies of two controllers take no new objects, while their logs work.
     ReadOnlyCopies,
+    /// The disks of all members have less free space than `--disk-reserve`.
+    AllDisksFull,
+    /// The peer certificate expires, or is renewed with one that no peer accepts. Then one member restarts, or two.
+    BadCertificates,
 }
 
 /// What a run concentrates on.
@@ -99,21 +108,16 @@ pub enum Focus {
     All,
     /// Only keys with files, and the faults that matter most to them, at a higher rate.
     Files,
-}
-
-impl Focus {
-    /// The kinds of faults, and the time in which each is made once, in milliseconds.
-    fn round(self) -> (Vec<Fault>, f64) {
-        match self {
-            Self::All => (Fault::ALL.to_vec(), HOUR_MS / EACH_PER_HOUR),
-            Self::Files => (Fault::AROUND_FILES.to_vec(), FILES_ROUND_MS),
-        }
-    }
+    /// One fault at a time, with a pause in which the cluster's verdict must become healthy.
+    Health,
+    /// As [`Self::Health`], on a key store without drones or proxies. Drones look silent while no write
+    /// succeeds, which hides a verdict that misses the outage itself.
+    Locks,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 39] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -151,6 +155,23 @@ impl Fault {
         Self::FlippedBits,
         Self::LostCopy,
         Self::ReadOnlyCopies,
+        Self::AllDisksFull,
+        Self::BadCertificates,
+    ];
+
+    /// The kinds that can stop all writes for longer than the cluster's verdict may lag.
+    pub(super) const OUTAGES: [Self; 2] = [Self::AllDisksFull, Self::BadCertificates];
+
+    /// The kinds that [`Focus::Locks`] makes between the outages.
+    const BETWEEN_OUTAGES: [Self; 8] = [
+        Self::KillController,
+        Self::StopController,
+        Self::Partition,
+        Self::DiskFull,
+        Self::ClockStep,
+        Self::RollingRestart,
+        Self::MemberReplacement,
+        Self::PowerCutAllControllers,
     ];
 
     const AROUND_FILES: [Self; 16] = [
@@ -222,6 +243,8 @@ impl Fault {
             Self::FlippedBits => "flipped bits",
             Self::LostCopy => "lost copy",
             Self::ReadOnlyCopies => "two read-only copies",
+            Self::AllDisksFull => "all disks full",
+            Self::BadCertificates => "bad peer certificates",
         }
     }
 
@@ -238,6 +261,9 @@ impl Fault {
             Self::PowerCutAllControllers | Self::TornCopy => 50..1_000,
             Self::EmptiedCopy | Self::FlippedBits | Self::LostCopy => 50..2_000,
             Self::ReadOnlyCopies => 1_000..3_000,
+            Self::AllDisksFull => 20_000..24_000,
+            // Writes stop only at the restart, after 7 s.
+            Self::BadCertificates => 25_000..29_000,
             Self::StoreDown | Self::StoreSlow | Self::StoreResponsesLost => 200..5_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {
@@ -260,15 +286,40 @@ pub struct Planned {
     pub choice: u64,
 }
 
-/// The faults of a run of this length, in their order. All kinds are equally frequent, and their moments are random, so
-/// that several meet.
+/// The faults of a run of this length, in their order.
 pub fn schedule(seed: u64, minutes: f64, focus: Focus) -> Vec<Planned> {
-    let mut random = StdRng::seed_from_u64(seed);
-    let (mut planned, mut begin_ms) = (Vec::new(), 0.0);
-    let (faults, round_ms) = focus.round();
+    let random = StdRng::seed_from_u64(seed);
     let end_ms = minutes * 60_000.0;
-    while begin_ms < end_ms {
-        let mut round = faults.clone();
+    match focus {
+        Focus::All => overlapping(random, end_ms, &Fault::ALL, HOUR_MS / EACH_PER_HOUR),
+        Focus::Files => overlapping(random, end_ms, &Fault::AROUND_FILES, FILES_ROUND_MS),
+        Focus::Health => one_at_a_time(random, end_ms as u64, &[Fault::KillDrone, Fault::StopDrone]),
+        Focus::Locks => one_at_a_time(random, end_ms as u64, &[]),
+    }
+}
+
+/// Plans rounds of both outages and two other faults. The first minute has both outages.
+fn one_at_a_time(mut random: StdRng, end_ms: u64, of_drones: &[Fault]) -> Vec<Planned> {
+    let mut others = [&Fault::BETWEEN_OUTAGES, of_drones].concat();
+    others.shuffle(&mut random);
+    let rounds = others.chunks(2).cycle().flat_map(|others| Fault::OUTAGES.iter().chain(others));
+    let mut next_ms = 0;
+    let plan = |fault: &Fault| {
+        let lasts_ms = random.random_range(fault.lasts_ms());
+        let planned = Planned { at_ms: next_ms, fault: *fault, lasts_ms, choice: random.random() };
+        next_ms += lasts_ms + HEALTH_PAUSE_MS;
+        planned
+    };
+    rounds.map(plan).take_while(|planned| planned.at_ms < end_ms).collect()
+}
+
+/// Plans each of `faults` once in every `round_ms`, at a random moment, so that several meet.
+fn overlapping(mut random: StdRng, end_ms: f64, faults: &[Fault], round_ms: f64) -> Vec<Planned> {
+    let mut planned = Vec::new();
+    for number in 1..=(end_ms / round_ms).ceil() as usize {
+        let begin_ms = (number - 1) as f64 * round_ms;
+        let mut round = faults.to_vec();
+        round.retain(|fault| number % ROUNDS_PER_OUTAGE == 0 || !Fault::OUTAGES.contains(fault));
         round.shuffle(&mut random);
         for fault in round {
             let at_ms = begin_ms + random.random_range(0.0..round_ms);
@@ -277,7 +328,6 @@ pub fn schedule(seed: u64, minutes: f64, focus: Focus) -> Vec<Planned> {
                 planned.push(Planned { at_ms: at_ms as u64, fault, lasts_ms, choice });
             }
         }
-        begin_ms += round_ms;
     }
     planned.sort_by_key(|planned| planned.at_ms);
     planned
@@ -310,6 +360,11 @@ impl Bars {
             file_writes: share(9_000.0),
         }
     }
+
+    /// The least number of faults of one kind.
+    pub(super) fn faults_of(self, fault: Fault) -> usize {
+        if Fault::OUTAGES.contains(&fault) { self.faults / ROUNDS_PER_OUTAGE } else { self.faults }
+    }
 }
 
 #[cfg(test)]
@@ -323,11 +378,22 @@ mod tests {
         assert_ne!(planned, schedule(8, 60.0, Focus::All));
         for fault in Fault::ALL {
             let count = planned.iter().filter(|planned| planned.fault == fault).count();
-            assert!(count >= Bars::of_minutes(60.0).faults, "{fault:?}: {count}");
+            assert!(count >= Bars::of_minutes(60.0).faults_of(fault), "{fault:?}: {count}");
         }
         assert!(planned.is_sorted_by_key(|planned| planned.at_ms));
         let overlap =
             planned.windows(2).filter(|pair| pair[0].at_ms + pair[0].lasts_ms > pair[1].at_ms).count();
         assert!(overlap > 50, "{overlap}");
+    }
+
+    #[test]
+    fn a_focus_on_health_begins_with_both_outages_and_pauses_after_each_fault() {
+        for seed in 0..20 {
+            let minute = schedule(seed, 1.0, Focus::Health);
+            assert_eq!(Vec::from_iter(minute.iter().map(|planned| planned.fault)), Fault::OUTAGES);
+        }
+        let planned = schedule(7, 15.0, Focus::Health);
+        assert!(Fault::BETWEEN_OUTAGES.iter().all(|fault| planned.iter().any(|it| it.fault == *fault)));
+        assert!(planned.array_windows().all(|[one, next]| next.at_ms - one.at_ms - one.lasts_ms > 20_000));
     }
 }

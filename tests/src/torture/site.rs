@@ -1,8 +1,10 @@
 //! The hosts of a run, with everything on them that can be broken.
 
 use super::engine::{Engine, IMAGE};
+use super::peer_certificates::PeerCertificates;
 use super::power_cuts::PowerCutCounts;
 use super::run::Options;
+use super::schedule::Focus;
 use super::store::{FaultyStore, unpack};
 use crate::checker::durability::DurabilityCheck;
 use crate::checker::history::{History, boot_us};
@@ -219,6 +221,7 @@ impl LineFaults {
 pub(super) struct Site {
     /// Those of the members and the spare.
     pub(super) controllers: Vec<Node>,
+    pub(super) certificates: PeerCertificates,
     pub(super) drones: Vec<Node>,
     /// It lacks the templates' program. It is on the operator's host, and runs only after the faults.
     pub(super) broken_drone: Node,
@@ -226,7 +229,7 @@ pub(super) struct Site {
     pub(super) engine: Option<tokio::sync::Mutex<Engine>>,
     pub(super) clients: Vec<HostThreads>,
     /// No fault hits this host, which also has the S3 server.
-    operator: HostThreads,
+    pub(super) operator: HostThreads,
     /// `None` with the built-in store.
     pub(super) s3: Option<FaultyStore>,
     proxies: Mutex<Vec<Process>>,
@@ -254,10 +257,13 @@ impl Site {
         let Options { has_built_in_store, isolates_backends, .. } = *options;
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
-        let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
+        let drone_count = if options.focus == Focus::Locks { 0 } else { DRONES };
+        let net = Network::make(MEMBERS + 1 + drone_count + CLIENTS + 1);
         let file_system = |number: usize| FileSystem::ALL[number % FileSystem::ALL.len()];
         let disk_mib = if has_built_in_store { COPY_DISK_MIB } else { DISK_MIB };
-        let (controller_hosts, drone_hosts) = make_hosts(&net, MEMBERS + 1, DRONES, dir);
+        let (controller_hosts, drone_hosts) = make_hosts(&net, MEMBERS + 1, drone_count, dir);
+        let addresses = controller_hosts.iter().map(|host| net.addr(host.at).to_string()).collect();
+        let certificates = PeerCertificates::make(dir, addresses)?;
         let mut controllers = Vec::new();
         for (at, mut host) in controller_hosts.into_iter().enumerate() {
             let machine = Machine::new(&dir.join(format!("disk-{}", at + 1)), file_system(at), disk_mib);
@@ -266,6 +272,7 @@ impl Site {
                 let copy = machine.mount_point().join(FILES_DIR);
                 host.process.set_flag("--files-dir", &copy.display().to_string());
             }
+            certificates.offer_to(&mut host);
             controllers.push(Node::new(host, dir, Some(machine), Some(shim)));
         }
         let urls: Vec<String> = controllers.iter().map(|node| node.url.clone()).collect();
@@ -295,7 +302,7 @@ impl Site {
             resource.serve_on(net.listener_at(host.at, RESOURCE_PORT));
             engine = Some(tokio::sync::Mutex::new(started));
         }
-        let first_client = MEMBERS + 1 + DRONES;
+        let first_client = MEMBERS + 1 + drone_count;
         let clients = (first_client..first_client + CLIENTS).map(|at| HostThreads::start(&net, at)).collect();
         let mut broken = Host::drone(&net, first_client + CLIENTS, "dr-broken", &urls, dir);
         broken.process.set_env("PATH", SYSTEM_PATH);
@@ -309,6 +316,7 @@ impl Site {
         };
         Ok(Self {
             controllers,
+            certificates,
             drones,
             broken_drone: Node::new(broken, dir, None, None),
             engine,
@@ -345,6 +353,9 @@ impl Site {
         let first = &self.controllers[0];
         let init = InitCluster::new(members).with_lease(LEASE);
         poll_until("the cluster is formed", async || first.client.init(&first.url, &init).await).await?;
+        if self.drones.is_empty() {
+            return self.wait_all().await;
+        }
         for node in self.store_drones() {
             self.offer_store(&mut *node.host.lock().await);
         }
@@ -409,7 +420,7 @@ impl Site {
         for node in &self.drones {
             self.wait_drone(node).await?;
         }
-        if self.isolates_backends {
+        if self.isolates_backends && !self.drones.is_empty() {
             self.wait_probe(Self::process).await?;
         }
         if self.engine.is_some() { self.wait_container().await } else { Ok(()) }
@@ -472,6 +483,8 @@ impl Site {
     pub(super) async fn mend_all(&self) {
         self.lines.lock().by_id.clear();
         self.net.heal();
+        // A certificate that stays bad is noticed.
+        let _ = self.certificates.renew(None);
         if let Some(engine) = &self.engine {
             let mut engine = engine.lock().await;
             if engine.dockerd.pid().is_none() {
