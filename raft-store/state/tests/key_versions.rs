@@ -268,6 +268,18 @@ fn a_key_that_is_behind_tries_the_next_version_by_itself() {
 }
 
 #[test]
+fn an_undo_leaves_a_key_with_the_copy_of_its_version_whose_original_may_be_deleted() {
+    let mut k = Customer::new();
+    k.put();
+    k.fail();
+    // The first start after a restore has an undo, whatever its version.
+    let copy = k.roll_back_sparing_keys(k.first);
+    assert_eq!(k.fail(), copy);
+    let new = (0..TEMPLATE_VERSIONS_MAX).map(|_| k.put()).max().unwrap();
+    assert_eq!([k.fail(), k.fail(), k.serve()], [new, new, copy]);
+}
+
+#[test]
 fn no_fault_of_a_machine_pins_a_key() {
     let mut k = Customer::new();
     let new = k.put();

@@ -7,7 +7,7 @@ use crate::backends::{BackendReads, BackendTemplate};
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, KeyVersions, VersionPeriod, change_key_versions};
 use holdfast_tables::StateError;
-use holdfast_tables::codec::FORMAT_LEVEL_REQUIRED_FILES;
+use holdfast_tables::codec::{FORMAT_LEVEL_LASTING_UNDOS, FORMAT_LEVEL_REQUIRED_FILES};
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveKind};
@@ -107,7 +107,12 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default()).map(drop);
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            known.periods.iter().rfind(|period| period.from < *generation)
+            // An undone start counts as served only if it ran a copy of the key's version. The original may be deleted by now.
+            let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
+            known
+                .periods
+                .iter()
+                .rfind(|period| period.from < *generation || (keeps_copy && period.has_served))
         }
         (SaveKind::Restore, None) => known.periods.iter().rfind(|period| period.after_ms < save.as_of_ms),
         _ => return Ok(()),
