@@ -60,17 +60,15 @@ async fn stand_in() {
         (StatusCode::OK, r#"{"cluster_id":"c","members":[]}"#)
     };
     let unclaimed = Path::new(&flag("--data-dir").unwrap()).with_file_name("unclaimed");
-    let stores = move || async move {
-        let epoch = (!unclaimed.exists()).then_some(1);
-        json!({"stores": [{"url": "cluster://", "epoch": epoch, "drones": 1, "keys": 0, "bytes": 0}]})
-            .to_string()
+    // A drone is ready only once its store is claimed.
+    let drones = move || async move {
+        if unclaimed.exists() { drones.replace(r#""ready":true"#, r#""ready":false"#) } else { drones }
     };
     let app = Router::new()
-        .route("/ctrl/files/stores", get(stores))
         .route("/ctrl/files/status", get(|| async { r#"{"in_use":false,"copies":0,"controllers":[]}"# }))
         .route("/ctrl/cluster/init", post(init))
         .route("/ctrl/ready", get(|| async { "{}" }))
-        .route("/ctrl/drones", get(move || async move { drones }));
+        .route("/ctrl/drones", get(drones));
     let listener = holdfast_sockets::listen(listen.parse().unwrap()).unwrap();
     axum::serve(listener, app).await.unwrap();
 }

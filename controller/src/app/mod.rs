@@ -33,7 +33,7 @@ use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
 use holdfast_copies::BuiltInStore;
-use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
+use holdfast_raft_store::{Answer, PAUSE_MS_MIN, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
 use holdfast_state::entry::Idempotency;
 use holdfast_state::log::Command;
@@ -180,13 +180,16 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
-/// Machines can report to this controller only once it has caught up, since it must check their tokens.
-async fn expect_reports(store: Store, reports: MachineReports) {
+/// Machines can report to this controller only while it has a leader, since it must check their tokens.
+async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReports) {
+    let mut is_expecting = false;
     loop {
-        match store.linearizable(READ_DEADLINE).await {
-            Ok(point) => return reports.begin(point.now_ms),
-            Err(_) => tokio::time::sleep(LOOK_AHEAD_INTERVAL).await,
+        is_expecting &= writes.silence() < Duration::from_millis(PAUSE_MS_MIN);
+        if !is_expecting && let Ok(point) = store.linearizable(READ_DEADLINE).await {
+            reports.begin(point.now_ms);
+            is_expecting = true;
         }
+        tokio::time::sleep(Duration::from_millis(250)).await;
     }
 }
 
@@ -253,7 +256,11 @@ impl App {
         spawn_until(&tasks, &stopping, follow_names);
         let machine_reports = MachineReports::default();
         if settings.authority_dir.is_some() {
-            spawn_until(&tasks, &stopping, expect_reports(store.clone(), machine_reports.clone()));
+            spawn_until(
+                &tasks,
+                &stopping,
+                expect_reports(store.clone(), writes.clone(), machine_reports.clone()),
+            );
         }
         let sessions = LiveSessions::default();
         let probers = Probers::default();

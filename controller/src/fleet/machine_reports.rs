@@ -12,8 +12,7 @@ const REPORT_MS_PER_MACHINE: u64 = 30;
 /// A machine is silent when it has missed three reports, and this many more milliseconds have passed.
 const SILENCE_SLACK_MS: u64 = 5_000;
 
-/// The last report of each machine to this controller. Times are cluster times, which stand still during an
-/// outage. Clones share them.
+/// The last report of each machine to this controller. Times are cluster times. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct MachineReports(Arc<Mutex<Received>>);
 
@@ -38,9 +37,9 @@ impl Received {
 }
 
 impl MachineReports {
-    /// Called once this controller has caught up with the cluster.
+    /// Called once this controller has caught up with the cluster, and again after each pause of writes.
     pub fn begin(&self, now_ms: u64) {
-        self.0.lock().since_ms.get_or_insert(now_ms);
+        self.0.lock().since_ms = Some(now_ms);
     }
 
     /// The number of machines decides how often each reports.
@@ -84,5 +83,7 @@ mod tests {
         assert_eq!(reports.receive("m".into(), MachineReport::default(), 200_000), REPORT_MS_MIN);
         assert_eq!(reports.of("m", 200_001), (Some(MachineReport::default()), false));
         assert_eq!(reports.of("m", 200_000 + late_ms), (None, true));
+        reports.begin(300_000);
+        assert_eq!([late_ms - 1, late_ms].map(|ms| reports.of("m", 300_000 + ms).1), [false, true]);
     }
 }

@@ -99,7 +99,14 @@ impl SeenWrites {
     /// The pauses, newest first. The long outages that the cluster has `recorded` add those from before this controller's start.
     pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
         let seen = &self.0.lock().pauses;
-        let is_new = |outage: &&Outage| !seen.iter().any(|(times, _)| times.contains(&outage.ended_at_ms));
+        // The leader can date the end of an outage after the first write, but then the two overlap by the wall clock.
+        let is_new = |outage: &&Outage| {
+            !seen.iter().any(|(times, WritePause { ended_at, length_ms })| {
+                let overlaps = outage.from_wall_ms < *ended_at
+                    && ended_at.saturating_sub(*length_ms) < outage.to_wall_ms;
+                overlaps || times.contains(&outage.ended_at_ms)
+            })
+        };
         let unseen = recorded.iter().filter(is_new).map(|outage| WritePause {
             ended_at: outage.to_wall_ms,
             length_ms: outage.to_wall_ms.saturating_sub(outage.from_wall_ms),
@@ -149,7 +156,9 @@ mod tests {
         let earlier = Outage { from_wall_ms: 10_000, to_wall_ms: 40_000, ended_at_ms: 90_000 };
         let same = Outage { from_wall_ms: 51_000, to_wall_ms: 69_000, ended_at_ms: 119_000 };
         let seen = seen([(50, 100, 0), (70, 120, 20)]);
-        assert_eq!(seen.pauses(&[earlier, same]), [pause(70, 20), pause(40, 30)]);
+        for same in [same, Outage { ended_at_ms: 120_500, ..same }] {
+            assert_eq!(seen.pauses(&[earlier, same]), [pause(70, 20), pause(40, 30)]);
+        }
     }
 
     #[test]
