@@ -14,12 +14,32 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// A slower read is no sample. Over the shortest measured span, 8 s, delays thus cause an error of at most 4 %.
 const READ_MAX: Duration = Duration::from_millis(320);
 
+/// Measures the clock of one leader at a time.
+#[derive(Default)]
+struct LeaderDrift {
+    /// The term and the cluster time of the last read.
+    last: (u64, u64),
+    drift: Drift,
+}
+
+impl LeaderDrift {
+    /// Returns the rate in parts per million, once it is measured.
+    fn read(&mut self, term: u64, cluster_ms: u64, own_ms: i64) -> Option<i64> {
+        let (last_term, last_ms) = std::mem::replace(&mut self.last, (term, cluster_ms));
+        // Cluster time stands still until the first write of a term, so a read counts only if it has moved.
+        if term != last_term || cluster_ms <= last_ms {
+            self.drift = Drift::default();
+            return None;
+        }
+        self.drift.heartbeat(cluster_ms.cast_signed(), own_ms)
+    }
+}
+
 /// Keeps `leader_clock` of `app.failed_visits` current.
 pub async fn measure_leader(app: App) {
     let follower = app.store.id();
     let began = Instant::now();
-    let mut term = 0;
-    let mut drift = Drift::default();
+    let mut drift = LeaderDrift::default();
     loop {
         sleep(INTERVAL).await;
         let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
@@ -31,13 +51,8 @@ pub async fn measure_leader(app: App) {
         if heard - asked > READ_MAX {
             continue;
         }
-        // Cluster time stands still between terms.
-        if point.term != term {
-            term = point.term;
-            drift = Drift::default();
-        }
         let own_ms = i64::try_from((heard - began).as_millis()).unwrap_or(i64::MAX);
-        if let Some(ppm) = drift.heartbeat(point.now_ms.cast_signed(), own_ms) {
+        if let Some(ppm) = drift.read(point.term, point.now_ms, own_ms) {
             app.failed_visits.lock().leader_clock = Some(LeaderClockRate { follower, leader, ppm });
         }
     }
@@ -67,6 +82,15 @@ pub fn judge(rates: impl IntoIterator<Item = LeaderClockRate>) -> Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_that_could_not_write_at_first_has_no_slow_clock() {
+        let mut drift = LeaderDrift::default();
+        let rate =
+            |own_ms: i64| drift.read(2, 100_000 + own_ms.cast_unsigned().saturating_sub(7_500), own_ms);
+        let rates = Vec::from_iter((0..60_000).step_by(2_000).filter_map(rate));
+        assert!(!rates.is_empty() && rates.iter().all(|ppm| *ppm == 0), "{rates:?}");
+    }
 
     #[test]
     fn a_wrong_rate_is_blamed_on_the_leader_only_if_all_followers_measure_it() {
