@@ -248,13 +248,20 @@ async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed
     back_up(&one).await;
     write(&one, "k", "real", "cluster://", &[]).await;
     let real = one.client().get_cluster().await.unwrap().cluster_id.unwrap();
+    // A take-over counts a new copy only once its marker says that it has caught up.
+    wait_slowly("the copy's marker", LONG, async || {
+        let marker = fs::read_to_string(one.dir.join("lib/files-1/keys/COPY")).unwrap();
+        if marker.contains(r#""was_complete":true"#) { Ok(()) } else { Err(marker) }
+    })
+    .await;
     one.stop("controller", Signal::SIGTERM);
     one.kill();
 
     let data = one.dir.join("lib");
     let survivor = site.dir.path().join("survivor");
     fs::rename(&data, &survivor).unwrap();
-    begin(&mut one, "restore --yes --accept-loss", &programs).await;
+    // Only `holdfast-renew` notes the longest ttl, and it does not run here.
+    begin(&mut one, "restore --yes --accept-loss --quarantine 6s", &programs).await;
     printed(&one, "restore", "holdfast tokens list").await;
     write(&one, "k", "rehearsed", "cluster://", &[]).await;
     back_up(&one).await;
@@ -267,7 +274,7 @@ async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed
     assert!(said.contains(&format!("{rehearsal}, which was itself restored from cluster {real}")), "{said}");
     fs::rename(&survivor, &data).unwrap();
 
-    begin(&mut one, "restore --yes", &programs).await;
+    begin(&mut one, "restore --yes --quarantine 6s", &programs).await;
     let said = printed(&one, "restore", "holdfast tokens list").await;
     assert_eq!(one.client().get_cluster().await.unwrap().restored_from.unwrap().cluster_id, real);
     assert_eq!(read(&one, "k", &[]).await, "real");
