@@ -719,7 +719,8 @@ impl Model {
                     self.k.finish_serving(&id);
                 }
                 self.acknowledged += 1;
-                self.may_go_back &= version == self.served;
+                // A copy of the key's version is the same version, so serving with it uses up no permission.
+                self.may_go_back &= order == self.versions[&self.served].0;
                 self.served = version;
                 return true;
             }
