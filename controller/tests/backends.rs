@@ -74,7 +74,7 @@ async fn a_key_that_is_not_running_has_its_reason_in_its_status_and_in_the_kept_
         let (_, status) = server.get(&format!("/ctrl/key/status?name={name}")).await;
         status["reason"].as_str().unwrap().to_owned()
     };
-    assert!(reason("k").await.starts_with("free: it is not kept"));
+    assert!(reason("k").await.starts_with("free until a request"));
     assert_eq!(server.request("PUT", "/ctrl/templates/t", &[], Some(&process())).await.0, StatusCode::OK);
     assert_eq!(server.post("/ctrl/key/keep", &json!({"name": "k", "template": "t"})).await.0, StatusCode::OK);
     let no_drone = "waiting for a drone: no drone of its cluster and pool is connected";

@@ -47,8 +47,8 @@ pub async fn order_certificates(app: App) {
 async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error + Send + Sync>> {
     let mut point = app.store.local();
     if point.view.tls_settings()?.acme.is_some() {
-        // A follower's own cluster time stands still in an idle cluster, so it would never take over from a
-        // leader that cannot reach the CA. This also keeps a replica that is behind from taking leases.
+        // The read keeps a replica that is behind from taking leases. It also gives a follower the leader's time,
+        // which it needs to take over from an idle leader of 0.7 that cannot reach the CA.
         point = app.read_when_possible().await?;
     }
     // When ordering is turned on, all hosts are due at once.

@@ -147,7 +147,7 @@ fn why_free<R: ReadState>(
         _ if is_kept => "free, and due to be started".to_owned(),
         _ => match view.alarm(&key.namespace, &key.name)? {
             Some(alarm) => format!("free until its alarm at {}, or a request", rfc3339(alarm.at_ms)),
-            None => "free: it is not kept, so only a request starts it".to_owned(),
+            None => "free until a request asks for it".to_owned(),
         },
     })
 }

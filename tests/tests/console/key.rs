@@ -54,7 +54,7 @@ async fn a_running_or_sleeping_key_is_shown_as_far_as_the_token_allows() {
     page.run(RECORD_RESPONSES).await;
     details(&mut page, KEY, &[KEY, HOST, "PASSWORD", "Kept with", &format!("{version}, ready")]).await;
     // A key does not show the hosts of a longer name.
-    assert!(!details(&mut page, "<b>", &["only a request starts it"]).await.contains(HOST));
+    assert!(!details(&mut page, "<b>", &["until a request asks for it"]).await.contains(HOST));
 
     let backend = cluster.key(KEY).await.unwrap().backend;
     page.visit(&format!("backends/{backend}"), "answer 42").await;

@@ -59,7 +59,7 @@ fn own_names(app: &App) -> Vec<String> {
 
 fn read<R: ReadState>(view: &View<R>, now_ms: u64, facts: &mut CertificateFacts) -> Result<(), StateError> {
     let mut reader = CertificateReader::new(view, now_ms)?;
-    // On an idle follower, the local cluster time stands still.
+    // The local cluster time stands still while no entry is applied.
     reader.now_ms = reader.now_ms.max(WallTime::now().wall_ms());
     facts.now_ms = reader.now_ms;
     let mut page = view.tls_names("", SCAN_ROWS)?;
