@@ -9,7 +9,7 @@ use crate::{Arm, Containment, command_cgroup, isolation, processes, start_error,
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::{ForkResult, Pid, fork, setpgid};
+use nix::unistd::{ForkResult, Pid, fork, getsid, setpgid};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,6 +21,9 @@ use std::process::Command;
 /// Exit codes of a command that cannot be executed, or was not found, as shells have them.
 pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
 pub(crate) const EXIT_NOT_FOUND: i32 = 127;
+/// Longest wait for workers whose main process has died of SIGTERM. It equals systemd's default stop timeout.
+const CLEAN_UP_MS_MAX: i64 = 90_000;
+const CLEAN_UP_POLL_MS: i64 = 100;
 
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +55,38 @@ pub struct Job {
     pub witness: Option<i32>,
 }
 
+/// The time for which a job's other processes may outlive its main process.
+pub(crate) struct GracePeriod {
+    /// When to call [`Self::is_over`] next.
+    pub(crate) until: i64,
+    /// The period is extended up to this time while a worker still runs.
+    clean_up_until: i64,
+}
+
+impl GracePeriod {
+    /// Returns true once the remaining processes must be killed. A worker is any process in the command's
+    /// session except the guard's `deputy`, so a daemon that has detached itself extends nothing.
+    pub(crate) fn is_over(&mut self, now: i64, deputy: Option<Pid>) -> bool {
+        let is_worker = |pid| Some(pid) != deputy && getsid(Some(pid)) == getsid(None);
+        if (self.until..self.clean_up_until).contains(&now)
+            && let Ok(left) = processes::below(Pid::this().as_raw())
+            && left.iter().any(|process| is_worker(Pid::from_raw(process.pid)))
+        {
+            self.until = now + CLEAN_UP_POLL_MS;
+        }
+        now >= self.until
+    }
+}
+
 impl Job {
+    /// Starts the grace period after the main process has exited, or has died of `signal`. A shell dies of
+    /// SIGTERM at once while its worker still cleans up, so that signal allows a longer period.
+    pub(crate) fn grace_period(&self, signal: Option<i32>) -> GracePeriod {
+        let now = boot_ms();
+        let clean_up_ms = if signal == Some(Signal::SIGTERM as i32) { CLEAN_UP_MS_MAX } else { 0 };
+        GracePeriod { until: now.saturating_add_unsigned(self.grace_ms), clean_up_until: now + clean_up_ms }
+    }
+
     /// Contains later children of this process, which must have one thread. No method means that none works.
     pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
         prctl::set_child_subreaper(true)?;

@@ -7,6 +7,7 @@ use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, hang_up, report};
 use crate::freezer::Freezer;
+use crate::job::GracePeriod;
 use crate::launch::{Launch, check_deadline};
 use crate::log::log_line;
 use crate::output::{BACKED_UP_POLL_MS, Output, both};
@@ -121,7 +122,7 @@ fn run(streams: Streams) -> io::Result<()> {
         arm,
         job,
         method,
-        grace_until: None,
+        grace: None,
         has_more_to_reap: false,
         timeline,
         deadline,
@@ -142,8 +143,8 @@ struct Guard {
     job: Option<Job>,
     /// What contains the job.
     method: Option<Method>,
-    /// When to kill what the job's main process has left behind.
-    grace_until: Option<i64>,
+    /// Set once the job's main process has exited, until its other processes are killed.
+    grace: Option<GracePeriod>,
     /// [`REAPS_MAX`] was reached, so the next wait must not block.
     has_more_to_reap: bool,
     timeline: Timeline,
@@ -216,7 +217,7 @@ impl Guard {
                     if self.backend.is_some() {
                         report(if by_deadline { &Report::SoftDeadline } else { &Report::EndAsked });
                     }
-                    if self.backend.is_some() || self.grace_until.is_some() {
+                    if self.backend.is_some() || self.grace.is_some() {
                         term_all(&self.container, self.backend);
                     }
                 }
@@ -229,7 +230,7 @@ impl Guard {
                     }
                 }
             }
-            if self.grace_until.is_some_and(|until| now >= until) {
+            if self.grace.as_mut().is_some_and(|grace| grace.is_over(now, self.container.deputy())) {
                 self.kill();
             }
             if self.reap() {
@@ -253,7 +254,8 @@ impl Guard {
                     .is_err();
             }
             self.serve_commands();
-            timer.arm(self.timeline.next_wake().into_iter().chain(self.grace_until).min())?;
+            let grace_ends = self.grace.as_ref().map(|grace| grace.until);
+            timer.arm(self.timeline.next_wake().into_iter().chain(grace_ends).min())?;
             self.wait(input, signals, timer, output.as_mut())?;
         }
     }
@@ -348,7 +350,7 @@ impl Guard {
     fn kill(&mut self) {
         self.killing = true;
         kill_all(&self.container, self.backend);
-        self.grace_until = None;
+        self.grace = None;
         // This process is still needed to say how the backend has ended. A tracer has no watchdog, and one pass over a growing
         // tree may miss a process, so its alarm stays.
         if self.method != Some(Method::Ptrace) {
@@ -394,9 +396,7 @@ impl Guard {
                 // Its descendants do not outlive it, except in a soft end, when all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
-                        Some(job) if !self.killing => {
-                            self.grace_until = Some(boot_ms().saturating_add_unsigned(job.grace_ms))
-                        }
+                        Some(job) if !self.killing => self.grace = Some(job.grace_period(signal)),
                         _ => self.kill(),
                     }
                 }

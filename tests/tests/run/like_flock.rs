@@ -165,6 +165,21 @@ async fn the_grace_period_ends_by_itself_or_by_a_signal() {
 }
 
 #[tokio::test]
+async fn a_worker_finishes_its_clean_up_after_sigterm_has_killed_its_shell_but_a_daemon_is_not_awaited() {
+    let cluster = cluster().await;
+    let worker =
+        r#"$| = 1; $SIG{TERM} = sub { sleep 1; print "cleaned up\n"; exit }; print "up\n"; sleep 30"#;
+    let shell = r#"setsid sh -c 'trap "" TERM; sleep 20; echo survived' & perl -e "$0"; echo next"#;
+    for containment in containments() {
+        let flags = ["--containment", containment, "--grace", "100ms"];
+        let job = Started::new(run(&cluster, &flags).args(["sh", "-c", shell, worker]));
+        kill(job.pid(), Signal::SIGTERM).unwrap();
+        let (rest, status) = job.finish();
+        assert_eq!((rest.as_str(), status.signal()), ("cleaned up\n", Some(libc::SIGTERM)), "{containment}");
+    }
+}
+
+#[tokio::test]
 async fn the_soft_deadline_also_applies_during_the_grace_period() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(super::LEASE).start().await;
     let text = r#"exit if fork; $| = 1; $SIG{TERM} = sub { print "term\n"; exit }; print "up\n"; sleep 30"#;
