@@ -14,7 +14,8 @@ use holdfast_types::planted::{Bug, planted};
 
 /// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
 ///
-/// The caller has checked [`acquisition_blocker`]. A key that has not expired stops the replica.
+/// The caller must have checked [`acquisition_blocker`]. Fails with a fatal error if `expired` is still
+/// valid.
 pub fn hold(
     cx: &mut EntryContext<impl Platform>,
     key: &KeyConfig,
@@ -53,16 +54,16 @@ pub fn hold(
     Ok(token)
 }
 
-/// Why no free key can be acquired now, whichever it is.
+/// Returns the reason, if any, why the cluster currently refuses every acquisition.
 pub fn acquisition_blocker(cx: &EntryContext<impl Platform>) -> Result<Option<KeyRefusal>, StateError> {
     if let Some(by) = &cx.superseded_by {
         return Ok(Some(KeyRefusal::Superseded { by: by.clone() }));
     }
     if let Some(split) = &cx.checksums.split {
-        // On some replica the key may be held (invariant 6).
+        // The replicas have diverged, so the key may be held on one of them (invariant 6).
         return Ok(Some(KeyRefusal::ChecksumsDiffer { index: split.index }));
     }
-    // The backup cannot know who got the key after it was made (invariant 1).
+    // Quarantine after a restore: the key may have been acquired after the backup was made (invariant 1).
     let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
     let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
     Ok(quarantine.map(|wait_ms| KeyRefusal::Restored { wait_ms }))

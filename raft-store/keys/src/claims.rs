@@ -1,4 +1,4 @@
-//! Claims make a lock's acquisition safe to retry and to withdraw, and leave nothing once the key is free.
+//! Claims make acquiring a lock idempotent and revocable. A claim is deleted with its key.
 //!
 //! All attempts of one request carry the same claim. The first to be applied acquires the key, and the others get its token again
 //! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring
@@ -14,7 +14,7 @@ use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::free_key;
 use holdfast_tables::StateError;
 
-/// As [`crate::acquire_lock`], but a repetition under the claim `id` gets the same token.
+/// Like [`crate::acquire_lock`], but a retry with the same claim `id` gets the same token.
 pub fn claim_lock(
     cx: &mut EntryContext<impl Platform>,
     lock: &Lock,
@@ -34,8 +34,8 @@ pub fn claim_lock(
     })
 }
 
-/// Frees a key whose token no program has received, and returns whether there was one. The caller must refuse later
-/// attempts of a withdrawn claim.
+/// Frees a key whose token no program has received, and returns whether it freed one. The caller must refuse
+/// later attempts of a withdrawn claim.
 pub fn withdraw(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

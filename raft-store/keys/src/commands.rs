@@ -1,4 +1,4 @@
-//! What requests say about keys. These types are a part of the log's format.
+//! The arguments of commands on keys. These types are part of the log's format.
 
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
@@ -7,26 +7,26 @@ use holdfast_types::KeyConfig;
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Lock {
     pub key: KeyConfig,
-    /// What the program calls itself.
+    /// The holder's name, as the program reports it.
     pub holder: String,
-    /// The ttl: how long the key is held after the acquisition and each renewal; by default the cluster's, and at most its ceiling.
+    /// The lock's ttl. Defaults to the cluster's ttl, and must not exceed the cluster's ceiling.
     pub expiry_ms: Option<u64>,
 }
 
-/// What a `Command::Withdraw` takes back.
+/// The acquisition that a `Command::Withdraw` cancels.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Withdrawal {
     /// The controller that served this attempt never responded with the token.
     Attempt {
         attempt: u64,
-        /// The attempt's `Idempotency-Key`, whose record goes with the key.
+        /// The attempt's `Idempotency-Key`. Its record is deleted when the key is freed.
         recorded_as: Option<String>,
     },
     /// The client has given up all attempts of this claim.
     Claim(u128),
 }
 
-/// A key that a program holds.
+/// Identifies one acquisition of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LockToken {
     pub namespace: String,
@@ -44,13 +44,13 @@ pub struct SweepKey {
     pub token: u64,
 }
 
-/// Renews all members of a [`crate::Round`] but those that leave it.
+/// Renews all members of a [`crate::Round`], except the keys in `leave`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewRound {
     pub own_ttl_ms: Option<u64>,
     /// The round's serial before the proposer read its members.
     pub serial: u64,
-    /// The [ids](RenewKey::id) of the keys that keep the expiry that they have now.
+    /// The [ids](RenewKey::id) of the keys that leave the round without being renewed.
     pub leave: Vec<String>,
     /// How many members must remain after those in `leave` have left.
     pub members: u32,
@@ -68,7 +68,7 @@ pub struct RenewKey {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LockClient {
     pub namespace: String,
-    /// Chosen by the client. It only groups the locks: their tokens decide what is renewed.
+    /// An id that the client picks to group its locks. Only their tokens authorize a renewal.
     pub id: u128,
 }
 
@@ -78,7 +78,7 @@ impl<'a> From<&'a LockClient> for Renewer<'a> {
     }
 }
 
-/// One part of a renewal.
+/// One step of a batched renewal: a whole round, or a list of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum RenewStep {
     Round(RenewRound),
@@ -87,7 +87,7 @@ pub enum RenewStep {
 }
 
 impl RenewStep {
-    /// How much of an entry it takes (`BATCH_ITEMS_MAX`).
+    /// Returns how many items this step counts towards an entry's `BATCH_ITEMS_MAX`.
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Round(round) => round.leave.len(),

@@ -1,4 +1,4 @@
-//! One log entry while it is applied.
+//! The context in which one log entry is applied.
 
 use crate::outcome::{KeyNotice, Tally};
 use holdfast_tables::codec::{Format, encode_at};
@@ -8,7 +8,7 @@ use holdfast_tables::{
 };
 use holdfast_types::planted::{Bug, planted, wall_ms};
 
-/// What every rule takes as `cx`: the transaction, the entry's position and time, and the cluster's own records.
+/// The `cx` of every rule: the transaction, the entry's position and time, and the cluster-wide records.
 pub struct EntryContext<'s, 'b, P> {
     pub txn: &'s mut Txn<'b>,
     pub at: Position,
@@ -18,14 +18,13 @@ pub struct EntryContext<'s, 'b, P> {
     pub format_level: u32,
     /// `None` until the cluster is formed.
     pub cluster: Option<ClusterRecord>,
-    /// Written back when the entry ends.
+    /// The cluster's counters and time, which [`Self::finish`] writes back.
     pub progress: ProgressRecord,
     pub checksums: ChecksumsRecord,
-    /// The cluster that was restored in the place of this one. While it is set, no key is acquired or renewed.
+    /// The restored cluster that has replaced this one. While set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
-    /// Whether the outcome is that of an earlier attempt of the same request.
+    /// True if the outcome is a replay of an earlier attempt of the same request.
     pub replayed: bool,
-    /// The state of the [`crate::Platform`].
     pub platform: P,
     pub(crate) tally: Tally,
     pub(crate) notices: Vec<KeyNotice>,
@@ -33,7 +32,7 @@ pub struct EntryContext<'s, 'b, P> {
 }
 
 impl<'s, 'b, P> EntryContext<'s, 'b, P> {
-    /// `head` comes from [`Txn::take_head`], and has the entry's cluster time.
+    /// Begins an entry. `head` comes from [`Txn::take_head`] and must carry the entry's cluster time.
     pub fn begin(txn: &'s mut Txn<'b>, at: Position, head: Head, platform: P) -> Self {
         let Head { format_level, cluster, progress, checksums, superseded_by } = head;
         Self {
@@ -60,22 +59,22 @@ impl<'s, 'b, P> EntryContext<'s, 'b, P> {
         (self.platform, self.notices, self.tally)
     }
 
-    /// Reads the state, with the writes of this entry.
+    /// Returns a view of the state that includes this entry's writes.
     pub fn view(&self) -> View<&Txn<'b>> {
         View(&*self.txn)
     }
 
-    /// The bytes of a record at the level in force.
+    /// Encodes `record` at the current format level.
     pub fn encode(&self, record: &impl Format) -> Vec<u8> {
         encode_at(record, self.format_level)
     }
 
-    /// The cluster's record. Only the entry that forms the cluster runs without one.
+    /// Returns the cluster's record, which exists for every entry after the one that forms the cluster.
     pub fn cluster(&self) -> Result<&ClusterRecord, StateError> {
         self.cluster.as_ref().ok_or_else(|| damaged("a command ran before the cluster was formed"))
     }
 
-    /// Moves the entry of `row` in an index by time. `None` stands for no entry.
+    /// Moves `row` from `from_ms` to `to_ms` in the time index `table`. `None` means not indexed.
     pub fn reindex(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
         if from_ms == to_ms {
             return;

@@ -1,7 +1,7 @@
 //! The recent changes of holders, for watches and for the history of a lock.
 //!
-//! Events are numbered without gaps, alike on all replicas, and kept in a ring buffer. Entries that are applied during a read
-//! may overwrite rows, so a reader rechecks the write position afterwards, or the order of the rows.
+//! Events are in a ring buffer, numbered without gaps and identically on all replicas. Entries applied during
+//! a read may overwrite rows. To detect that, a reader rechecks the write position or the rows' order.
 
 use crate::context::EntryContext;
 use crate::outcome::KeyNotice;
@@ -18,8 +18,8 @@ const EVENTS_PER_READ: u64 = 1024;
 
 impl OneVersion for KeyEventRecord {}
 
-/// `key_events/{number modulo the number kept}`: a change of who holds a key. The newest replaces the oldest, so an event costs
-/// one row and no deletion.
+/// `key_events/{number modulo the number kept}`: a change of a key's holder. The newest event overwrites the
+/// oldest, so an event costs one write and no deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct KeyEventRecord {
     /// Log index of the entry, and the number of the event within it.
@@ -27,7 +27,7 @@ pub struct KeyEventRecord {
     pub time_ms: u64,
     pub namespace: String,
     pub name: String,
-    /// Of the holder that the event is about.
+    /// The fencing token of the holder that the event is about.
     pub token: u64,
     pub change: KeyChange,
 }
@@ -38,17 +38,17 @@ pub enum KeyChange {
         tag: String,
         holder: KeyHolder,
     },
-    /// Its holder has ended or has released it, or the drone was declared lost.
+    /// The holder has ended or released the key, or its drone was declared lost.
     Released,
-    /// Its holder did not renew it in time.
+    /// The holder did not renew the key in time.
     Expired,
-    /// Its holder goes on from the last save, if there is one, without what that drone had not saved.
+    /// The holder resumes from the last save, if any. Changes that `drone` had not saved are lost.
     FilesResumed {
         drone: String,
         from: Option<Save>,
     },
-    /// A lock is free. It repeats the acquisition, whose event a long-lived holder outlasts. Below
-    /// `FORMAT_LEVEL_LOCK_ENDS`, a lock ends with `Released` or `Expired`.
+    /// A lock was freed. Repeats the acquisition's details, since its event may have been overwritten. Below
+    /// `FORMAT_LEVEL_LOCK_ENDS`, a lock ends with `Released` or `Expired` instead.
     LockEnded {
         holder: String,
         ttl_ms: u64,
@@ -57,7 +57,6 @@ pub enum KeyChange {
     },
 }
 
-/// How a program's hold on a key has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum LockEnd {
     Released,
@@ -72,10 +71,10 @@ pub enum LockEnd {
 
 #[ext(KeyEventReads)]
 pub impl<R: ReadState> View<R> {
-    /// The number of the first event after `after`, which is a log index and the number of an event within that entry. `None`
-    /// if events between them may have been replaced by newer ones, or if a restored cluster never had that index.
+    /// Returns the number of the first event after position `after` (log index, event within that entry).
+    /// Returns `None` if later events may have been overwritten, or if `after` precedes a restore.
     fn key_event_after(&self, after: (u64, u32)) -> Result<Option<u64>, StateError> {
-        // The cluster of the backup may have gone on after it.
+        // The original cluster may have had events after the backup that this one lacks.
         if self.restored()?.is_some_and(|restored| after.0 < restored.index) {
             return Ok(None);
         }
@@ -90,13 +89,13 @@ pub impl<R: ReadState> View<R> {
                 beyond = middle;
             }
         }
-        // Only the event before `first` shows that none is missing, unless `first` is the very first.
+        // Unless `first` is event 0, its predecessor must still be in the buffer to prove there is no gap.
         let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))
     }
 
-    /// Up to `limit` events from number `from` on, oldest first. `None` if newer ones have replaced them.
+    /// Returns up to `limit` events from number `from`, oldest first, or `None` if they were overwritten.
     fn key_events(&self, from: u64, limit: usize) -> Result<Option<Vec<KeyEventRecord>>, StateError> {
         let (end, kept) = key_events_end(self)?;
         let end = end.min(from.saturating_add(limit as u64));
@@ -105,7 +104,7 @@ pub impl<R: ReadState> View<R> {
         Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
     }
 
-    /// The oldest position from which [`Self::key_event_after`] finds the next event.
+    /// Returns the oldest position for which [`Self::key_event_after`] still finds the next event.
     fn oldest_key_position(&self) -> Result<(u64, u32), StateError> {
         let (end, kept) = key_events_end(self)?;
         match end.saturating_sub(u64::from(kept)) {
@@ -114,7 +113,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// The last `limit` events of one key, newest first, among the last `search_max` events of all keys.
+    /// Returns a key's last `limit` events, newest first. Searches the last `search_max` events of all keys.
     fn last_events_of_key(
         &self,
         namespace: &str,
@@ -149,7 +148,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Records a change of who holds a key, for those who watch.
+/// Appends an event to the ring buffer, and notifies watchers.
 pub fn record_event(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -173,7 +172,7 @@ pub fn record_event(
     Ok(())
 }
 
-/// Number of the next event, and how many are kept.
+/// Returns the number of the next event and the capacity of the ring buffer.
 fn key_events_end(view: &View<impl ReadState>) -> Result<(u64, u32), StateError> {
     let kept = view.cluster()?.map_or(1, |cluster| cluster.key_events_kept);
     Ok((view.progress()?.key_events, kept))

@@ -1,4 +1,4 @@
-//! Writes of a key's own row, and of the index by which sweeps find it.
+//! Writes a key's row and its entry in the expiry index, which sweeps scan.
 
 use crate::context::EntryContext;
 use crate::outcome::{KeyNotice, Renewal, RenewedKey};
@@ -10,7 +10,7 @@ pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, namespace: &str, nam
     cx.txn.put(Table::Keys, row_keys::pair(namespace, name), cx.encode(record));
 }
 
-/// Renews a key that is in no page. To write only one record, it leaves the expiry index stale.
+/// Renews a key that is not in a page. Leaves the expiry index stale, to save a write.
 pub(crate) fn extend_key(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -35,7 +35,6 @@ pub(crate) fn tell_renewal(
     }
 }
 
-/// Adds a key to the expiry index, under its `indexed_at_ms`.
 pub(crate) fn index_key(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

@@ -1,7 +1,7 @@
-//! Keys that programs hold without a drone.
+//! Locks: keys that programs hold without a drone.
 //!
-//! They share everything with the keys of backends: names, tokens, expiry, sweep. A program counts its deadlines from the
-//! moment when it sent the request, and ends what relies on the key by itself.
+//! Locks share names, tokens, expiry and sweeps with the keys of backends. A program counts its deadlines
+//! from when it sent the request, and must stop its own work before the key expires.
 
 use crate::acquire::{acquisition_blocker, hold};
 use crate::commands::{Lock, LockToken};
@@ -20,13 +20,13 @@ use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
+/// Acquires a free key. Refuses a held key even to its holder, which only a token could identify.
 pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {
     let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
     grant_if_free(cx, lock, held, None)
 }
 
-/// `held` is the key's record, which may have expired.
+/// Grants the lock if the key is free. `held` is the key's current record, which may have expired.
 pub(crate) fn grant_if_free<P: Platform>(
     cx: &mut EntryContext<P>,
     Lock { key, holder, expiry_ms }: &Lock,
@@ -60,7 +60,7 @@ pub(crate) fn grant_if_free<P: Platform>(
     Ok(Ok(Grant { token, lease }))
 }
 
-/// Extends a lock by its ttl, and keeps its token. Keeps invariant 4.
+/// Extends a lock by its ttl, keeping its token. Enforces invariant 4.
 pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> KeyResult<Grant> {
     let Some((mut key, expiry_ms)) = find_lock(cx, held)? else { return Ok(Err(KeyRefusal::NotHolder)) };
     if key.expires_at_ms <= cx.now_ms {
@@ -89,14 +89,14 @@ pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Key
     Ok(Ok(Grant { token, lease }))
 }
 
-/// Returns whether the token held the key until now.
+/// Releases a lock. Returns false if the token does not hold the key.
 pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     free_key(cx, &held.namespace, &held.name, &key)?;
     Ok(true)
 }
 
-/// As [`unlock`], for a holder that has missed a deadline. Only the event differs.
+/// Like [`unlock`], for a holder that has missed a deadline. Only the recorded event differs.
 pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     release_as(cx, &held.namespace, &held.name, &key, LockEnd::GivenBack)?;
@@ -104,8 +104,8 @@ pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Res
     Ok(true)
 }
 
-/// Refuses all further renewals, and returns whether the token holds the key. It frees nothing: the program may be at
-/// work until it learns of the stop, or until its lease ends (invariant 1).
+/// Refuses all further renewals of a lock, and returns whether the token holds the key. Does not free the
+/// key: the program may keep working until it learns of the stop or its lease ends (invariant 1).
 pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     if planted(Bug::StopFreesTheKey) {
@@ -116,7 +116,7 @@ pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Resu
     Ok(true)
 }
 
-/// Records that the holder releases this lock by itself, so that an operator should not.
+/// Sets [`KeyRecord::is_managed`] on a held lock.
 pub fn mark_managed(
     cx: &mut EntryContext<impl Platform>,
     KeyConfig { namespace, name, .. }: &KeyConfig,
@@ -127,7 +127,8 @@ pub fn mark_managed(
     Ok(())
 }
 
-/// The key and its ttl, if a program has it under this token, even if it has expired. A backend's key is freed only when the backend has ended.
+/// Returns the record and ttl of the lock with this token, even if it has expired. Ignores a backend's key,
+/// which only the backend's termination may release.
 fn find_lock(
     cx: &EntryContext<impl Platform>,
     held: &LockToken,

@@ -1,13 +1,14 @@
-//! What the rules return, and what they tell those who wait.
+//! The results of operations on keys, and the notifications that they produce.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
 use holdfast_types::LeaseConfig;
 
-/// The outer error stops the replica. The inner one is the response to the request, and nothing has changed.
+/// The outer error is fatal to the replica. The inner error refuses the request and leaves the state
+/// unchanged.
 pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
 
-/// A program holds the key under this lease, which counts from the moment when it sent its request.
+/// A granted lock. The lease counts from the moment when the program sent its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     pub token: u64,
@@ -16,23 +17,23 @@ pub struct Grant {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyRefusal {
-    /// `holder` is the backend's id, what the program calls itself, or who has reserved the key.
+    /// `holder` is a backend's id, a program's name, or the owner of a reservation.
     Held {
         holder: String,
     },
-    /// The token does not hold the key, or no longer does.
+    /// The token does not hold the key.
     NotHolder,
     RenewalPrevented,
-    /// The holder was told to stop.
+    /// A request has stopped the lock, so it cannot be renewed.
     Stopped,
     NoSuchKey,
     /// Only an expired key can be revoked.
     NotExpired,
-    /// The ttl breaks the rule of the timeline, as this text says.
+    /// The requested ttl is invalid. The string says why.
     Lease(String),
     /// See [`crate::KEYS_HELD_FOR_LOCK_MAX`].
     TooManyKeys,
-    /// The cluster was restored from a backup, and holders of the old one may be at work for this long.
+    /// The cluster was restored from a backup, and the old cluster's holders may run for another `wait_ms`.
     Restored {
         wait_ms: u64,
     },
@@ -40,13 +41,13 @@ pub enum KeyRefusal {
     ChecksumsDiffer {
         index: u64,
     },
-    /// After a restore, that cluster goes on in place of this one.
+    /// The restored cluster `by` has replaced this one.
     Superseded {
         by: String,
     },
 }
 
-/// What an entry has changed, for those who wait for a key or watch it.
+/// A notification from an applied entry to tasks that wait for a key or watch it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyNotice {
     Freed {
@@ -55,37 +56,37 @@ pub enum KeyNotice {
     },
     /// There is a new [`crate::KeyEventRecord`].
     Event,
-    /// See [`holdfast_tables::Txn::tell_renewals`].
+    /// A lease was renewed. Emitted only if [`holdfast_tables::Txn::tell_renewals`] has enabled it.
     Renewed(Renewal),
 }
 
-/// What an entry did that metrics count and its outcome does not say.
+/// Counts for metrics that an entry's outcome does not include.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Keys that were held until they expired. Each of them means that a drone or a program was lost.
+    /// Keys that expired instead of being released. Each indicates a lost drone or program.
     pub expired_keys: u64,
-    /// Keys that were renewed after more than half of the time between `renew` and `soft_terminate`.
+    /// Keys renewed later than halfway between their `renew` and `soft_terminate` deadlines.
     pub late_renewals: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum RenewOutcome {
-    /// With the cluster's timeline.
+    /// Renewed for the cluster's default ttl.
     Renewed,
-    /// Renewal is not allowed. The deadlines stand.
+    /// Renewal is not allowed. The key keeps its current deadlines.
     Prevented,
     /// The backend does not hold its key under this drone and token, or the key has expired.
     NotHolder,
     /// There is no such backend, or the lock is in a page of another client.
     Unknown,
-    /// Renewed with this ttl of the key's own.
+    /// Renewed for the key's own ttl, in milliseconds.
     RenewedFor(u64),
-    /// As [`Self::Prevented`], but for good: the lock was stopped.
+    /// Like [`Self::Prevented`], but permanent: the lock was stopped.
     Stopped,
 }
 
 impl RenewOutcome {
-    /// The granted timeline, in a cluster that was formed with `formed`; `None` if the key was not renewed.
+    /// Returns the granted lease, or `None` if the key was not renewed. `formed` is the cluster's default.
     pub fn granted(self, formed: &LeaseConfig) -> Option<LeaseConfig> {
         match self {
             Self::Renewed => Some(*formed),
@@ -103,7 +104,6 @@ pub struct Renewal {
     pub expires_at_ms: u64,
 }
 
-/// Which key was renewed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RenewedKey {
     Named {
@@ -111,14 +111,14 @@ pub enum RenewedKey {
         name: String,
         token: u64,
     },
-    /// A page does not have the name, and applying an entry must not wait for a read that only a watch needs.
+    /// A backend's key. Pages lack its name, and looking that up only for watchers would slow down apply.
     OfBackend {
         id: String,
         token: u64,
     },
-    /// Nor for the members of a round. `View::renewed_keys` finds them.
+    /// All members of a round. Watchers look them up with `View::renewed_keys`, outside apply.
     OfRound {
-        /// See [`crate::Renewer::row`].
+        /// The renewer's key in `rounds` ([`crate::Renewer::row`]).
         row: Vec<u8>,
         own_ttl_ms: Option<u64>,
     },

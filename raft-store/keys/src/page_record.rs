@@ -1,4 +1,4 @@
-//! The expiries of keys that a drone or a client renews, many in one row.
+//! Lease pages, which pack the expiries of many keys of one drone or client into one row.
 
 use crate::limits::{LEASES_PER_PAGE_MAX, PAGE_ID_BYTES_MAX};
 use bincode::de::Decoder;
@@ -11,21 +11,20 @@ use holdfast_tables::appended_field;
 
 appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 
-/// A row of `lease_pages`: all that a renewal needs to know of some keys of one [`crate::Renewer`].
+/// A row of `lease_pages`: the data needed to renew some of the keys of one [`crate::Renewer`].
 ///
 /// A renewer renews all its keys of one ttl at once. With a row per key, that would dominate the cost of a
 /// large cluster. So a key's first renewal moves its expiry here, if the page has room, until the key is
 /// freed. While the key is a member of a [round](crate::Round), its renewals do not write the page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LeasePage {
-    /// In the order of ids; at most [`LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
+    /// Sorted by id; at most [`LEASES_PER_PAGE_MAX`]. An empty page remains until it is swept.
     pub leases: Vec<PagedLease>,
-    /// The time under which `page_expiry` has it. A page that was last indexed at format level 1 does not know, and takes no key
-    /// with a timeline of its own.
+    /// The page's time in the index `page_expiry`. `None` if it was last indexed at format level 1; such a
+    /// page accepts no key with its own ttl.
     pub indexed_at_ms: Option<u64>,
 }
 
-/// A held key in a [`LeasePage`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PagedLease {
     /// The id of the backend that holds it, or the name of a lock.
@@ -36,21 +35,21 @@ pub struct PagedLease {
     pub renewable: Renewable,
 }
 
-/// What a page knows of the next renewal of a key. The first two variants are stored like a `bool`.
+/// Caches whether a key's next renewal is allowed. The first two variants are encoded like a `bool`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Renewable {
-    /// Something may forbid it. The records of backend and key decide.
+    /// Not cached: the next renewal must read the records of the backend and the key.
     NeedsCheck,
-    /// A renewal is granted, with the cluster's timeline.
+    /// Renewable for the cluster's default ttl.
     Yes,
-    /// A renewal is granted, with this ttl of the key's own.
+    /// Renewable for the key's own ttl, in milliseconds.
     For(u64),
-    /// Renewable as a member of its renewer's round of this ttl; `None` stands for the cluster's timeline.
+    /// Renewable as a member of the renewer's round of this ttl. `None` is the cluster's default ttl.
     InRound(Option<u64>),
 }
 
 impl Renewable {
-    /// Of a key that is in no round.
+    /// Returns the value for a renewable key that is not in a round.
     pub(crate) fn granted(own_ttl_ms: Option<u64>) -> Self {
         own_ttl_ms.map_or(Self::Yes, Self::For)
     }
@@ -63,10 +62,10 @@ impl PagedLease {
 }
 
 impl LeasePage {
-    /// The time under which a page is indexed if it has only members of rounds.
+    /// The index time of a page whose keys are all in rounds, so that no sweep visits it.
     pub const NEVER: u64 = u64::MAX;
 
-    /// When the first of its keys expires that are in no round.
+    /// Returns the earliest expiry among the page's keys that are not in a round.
     pub fn due_at_ms(&self) -> u64 {
         let alone = self.leases.iter().filter(|lease| !lease.is_in_round());
         alone.map(|lease| lease.expires_at_ms).min().unwrap_or(Self::NEVER)
@@ -77,7 +76,7 @@ impl LeasePage {
         self.leases.len() < LEASES_PER_PAGE_MAX && bytes + id.len() <= PAGE_ID_BYTES_MAX
     }
 
-    /// Where a lease is, or where it belongs.
+    /// Returns the position of lease `id`, or as `Err` the position at which to insert it.
     pub fn find(&self, id: &str) -> Result<usize, usize> {
         self.leases.binary_search_by(|lease| lease.id.as_str().cmp(id))
     }
@@ -105,7 +104,7 @@ impl Encode for PagedId {
     }
 }
 
-/// Only from bytes in memory, as [`holdfast_tables::codec`] decodes.
+/// Works only with a reader over a byte slice, which [`holdfast_tables::codec`] always uses.
 impl<C> Decode<C> for PagedId {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let length = usize::decode(decoder)?;

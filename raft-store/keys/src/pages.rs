@@ -1,4 +1,4 @@
-//! What keeps a [`LeasePage`] in step with keys and backends.
+//! Keeps each [`LeasePage`] consistent with the records of keys and backends.
 //!
 //! ```text
 //!   acquired ──▶ expiry in `keys` ──first renewal──▶ in its page, renewable ◀──renewal is granted──┐
@@ -6,9 +6,10 @@
 //!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
 //! ```
 //!
-//! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round. Renewals leave that
-//! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages. One
-//! that had only members of rounds is never due, so it is deleted with its last lease.
+//! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round.
+//! Renewals leave that entry stale, a sweep advances it, and a lease that expires sooner moves it back.
+//! Sweeps delete empty pages. A page that had only members of rounds is never swept, so it is deleted with
+//! its last lease.
 
 use crate::context::EntryContext;
 use crate::page_record::{LeasePage, PagedLease, Renewable};
@@ -39,7 +40,8 @@ pub(crate) fn unindex_key(
     }
 }
 
-/// Has the next renewal of a key decided by its records. Whatever forbids a renewal must call this.
+/// Clears the cached `renewable` flag, so that the next renewal reads the key and its backend again. Every
+/// change that forbids a renewal must call this.
 pub fn invalidate_renewability(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -48,7 +50,7 @@ pub fn invalidate_renewability(
     change_lease(cx, renewer, id, |leases, at| leases[at].renewable = Renewable::NeedsCheck)
 }
 
-/// Takes a lease out of its round and changes it, if a page has it.
+/// Takes lease `id` out of its round and applies `change` to it. Does nothing if no page has the lease.
 pub(crate) fn change_lease(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -68,7 +70,7 @@ pub(crate) fn change_lease(
     Ok(())
 }
 
-/// Writes a page, and reindexes it if it is due sooner than its entry says.
+/// Writes a page, and reindexes it if its first expiry precedes its index entry.
 pub(crate) fn store_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
     if page.leases.is_empty() && page.indexed_at_ms == Some(LeasePage::NEVER) {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(LeasePage::NEVER, &row_key));
@@ -91,7 +93,7 @@ pub(crate) fn put_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, p
     cx.txn.put(Table::LeasePages, row_key, cx.encode(page));
 }
 
-/// Indexes a page under `at_ms` instead of the time that it knows. The caller writes the page.
+/// Moves a page's entry in `page_expiry` to `at_ms`. The caller must write the page.
 pub(crate) fn index_page(
     cx: &mut EntryContext<impl Platform>,
     row_key: &[u8],

@@ -1,20 +1,19 @@
-//! All that the keys know of what is built on them.
+//! The interface from the key store to the layer that is built on it.
 
 use crate::context::EntryContext;
 use crate::record::KeyRecord;
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 
-/// Whatever runs backends for keys. Its functions are called within the entry, and may read and write the state.
+/// The layer that runs backends. Its hooks run while an entry is applied, and may read and write the state.
 pub trait Platform: Sized {
-    /// Who has reserved a free key, so that no program may lock it.
+    /// Returns the owner of a reservation on the free `key`, if any. A reserved key cannot be locked.
     fn reserved_by(cx: &EntryContext<Self>, key: &KeyConfig) -> Result<Option<String>, StateError>;
 
-    /// Finds a backend by its id, which is how a drone names the keys that it renews. It must find every
-    /// backend that holds a key.
+    /// Looks up a backend by the id that a drone's renewal names. Must find every backend that holds a key.
     fn backend_lease(cx: &EntryContext<Self>, id: &str) -> Result<Option<BackendLease>, StateError>;
 
-    /// A key was unlocked, withdrawn, revoked or has expired. If a backend held it, that backend is lost.
+    /// Called after a key is unlocked, withdrawn, revoked or expired. A backend that held it is lost.
     fn key_freed(
         cx: &mut EntryContext<Self>,
         namespace: &str,
@@ -23,12 +22,12 @@ pub trait Platform: Sized {
     ) -> Result<(), StateError>;
 }
 
-/// What a renewal needs to know of a backend.
+/// The fields of a backend that a renewal needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendLease {
     pub key: KeyConfig,
-    /// The drone that may renew the key; `None` if none may any more.
+    /// The drone that may renew the key, or `None` if no drone may.
     pub renewed_by: Option<i32>,
-    /// `None` if the key has the cluster's timeline.
+    /// `None` if the key has the cluster's default ttl.
     pub own_ttl_ms: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Reads of keys, with their present expiry.
+//! Reads of keys, with their current expiry resolved from pages and rounds.
 
 use crate::commands::SweepKey;
 use crate::limits::PAGES_PER_DRONE;
@@ -11,7 +11,7 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use std::collections::btree_map::{BTreeMap, Entry};
 
-/// Most rows beyond its limit that a search in all namespaces reads. They are wasted if every name matches.
+/// Most rows that a prefix search across namespaces reads beyond its limit. Wasted if all names match.
 const EXTRA_ROWS_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct NamedKey {
 
 #[ext(KeyReads)]
 pub impl<R: ReadState> View<R> {
-    /// `None` if the key is free. It may have expired: compare `expires_at_ms` with the cluster time.
+    /// Returns a key's record, or `None` if it is free. The caller must check `expires_at_ms` for expiry.
     fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         let mut missed = None;
         while let Some(key) = self.key_row(namespace, name)? {
@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
             if let Some(expires_at_ms) = PageExpiries::read(self, renewer, id)?.of(id, key.token) {
                 return Ok(Some(KeyRecord { expires_at_ms, ..key }));
             }
-            // Entries can be applied between reads, but a lease leaves its page only when its key is freed.
+            // The key may have been freed between the two reads. Missing the same token twice is corruption.
             if missed.replace(key.token) == Some(key.token) {
                 return Err(damaged(format!("key {name:?} is not in its page")));
             }
@@ -39,22 +39,21 @@ pub impl<R: ReadState> View<R> {
         Ok(None)
     }
 
-    /// The record as it is stored: the expiry of a [paged](KeyRecord::paged) key is out of date.
+    /// Returns the record as stored, in which the expiry of a [paged](KeyRecord::paged) key is stale.
     fn key_row(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         self.read(Table::Keys, &row_keys::pair(namespace, name))
     }
 
-    /// Whether the key is held, or has expired and was not freed yet.
+    /// Returns whether the key is held, or has expired and was not freed yet.
     fn has_key_row(&self, namespace: &str, name: &str) -> Result<bool, StateError> {
         Ok(self.0.get(Table::Keys, &row_keys::pair(namespace, name))?.is_some())
     }
 
-    /// The page at [`Renewer::page`].
     fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
         self.read(Table::LeasePages, row_key)
     }
 
-    /// All pages of a renewer, with their keys.
+    /// Returns all pages of `renewer`, each with its row key.
     fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let start = renewer.row();
         let end = renewer.numbered_page(PAGES_PER_DRONE);
@@ -66,13 +65,12 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::Rounds, &renewer.into().row())?.unwrap_or_default())
     }
 
-    /// The members of a renewer's round of that ttl.
     fn members(&self, renewer: Renewer, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
         let leases = self.lease_pages(renewer)?.into_iter().flat_map(|(_, page)| page.leases);
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
-    /// Keys that may have expired at `now_ms`, by the expiry index, which ignores renewals and paged keys.
+    /// Returns keys whose index entry is due at `now_ms`. Some may have been renewed. Excludes paged keys.
     fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
         let rows = self.0.scan(Table::KeyExpiry, &[], Some(&row_keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
@@ -85,9 +83,9 @@ pub impl<R: ReadState> View<R> {
         rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()
     }
 
-    /// Up to `limit` keys whose names begin with `prefix`, of one namespace or of all, after `cursor` (namespace, name).
-    /// Returns them with the cursor for the next page, if there is one. It looks at little more than `limit` rows, so a
-    /// page can hold few keys or none although others follow.
+    /// Lists up to `limit` keys whose names begin with `prefix`, in `namespace` or in all, after `cursor`
+    /// (namespace, name). Also returns the next cursor, if any. Reads little more than `limit` rows, so a
+    /// page can be short or empty although more keys follow.
     #[allow(clippy::type_complexity)]
     fn keys(
         &self,
@@ -104,7 +102,7 @@ pub impl<R: ReadState> View<R> {
             start = start.max(row_keys::after(row_keys::pair(ns, name)));
         }
         let end = namespace.map(|ns| [ns.as_bytes(), &[1]].concat());
-        // Within a namespace the names with that prefix follow each other; over all namespaces they do not.
+        // Names with one prefix are contiguous within a namespace, but not across namespaces.
         let scattered = namespace.is_none() && !prefix.is_empty();
         let extra_rows = if scattered { limit.saturating_mul(9).min(EXTRA_ROWS_MAX) } else { 1 };
         let look_max = limit.saturating_add(extra_rows);
@@ -131,7 +129,7 @@ pub impl<R: ReadState> View<R> {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) => new.insert(PageExpiries::read(self, renewer, id)?),
                 };
-                // A key that was freed since the scan has no expiry to show.
+                // Skip a key that was freed since the scan.
                 let Some(expires_at_ms) = page.of(id, record.token) else { continue };
                 record.expires_at_ms = expires_at_ms;
             }
@@ -141,21 +139,21 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// The present expiries of the keys in one lease page.
+/// A lease page and its renewer's rounds, which together give the current expiries of the page's keys.
 struct PageExpiries {
     rounds: Rounds,
     page: LeasePage,
 }
 
 impl PageExpiries {
-    /// Reads the page that the lease `id` belongs to.
     fn read(view: &View<impl ReadState>, renewer: Renewer, id: &str) -> Result<Self, StateError> {
-        // This order yields an expiry that a key really had, even if it joins or leaves a round meanwhile.
+        // Read the rounds first. This yields an expiry that the key really had, even if it joins or leaves a
+        // round between the two reads.
         let rounds = view.rounds(renewer)?;
         Ok(Self { rounds, page: view.lease_page(&renewer.page(id))?.unwrap_or_default() })
     }
 
-    /// Returns `None` if the page no longer has the lease.
+    /// Returns the expiry of lease `id`, or `None` if the page does not have it with `token`.
     fn of(&self, id: &str, token: u64) -> Option<u64> {
         let lease = &self.page.leases[self.page.find(id).ok()?];
         (lease.token == token).then(|| self.rounds.expiry_of(lease))

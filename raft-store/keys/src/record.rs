@@ -1,5 +1,3 @@
-//! The record of a key.
-
 use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
@@ -13,22 +11,21 @@ appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_manage
 pub struct KeyRecord {
     pub tag: String,
     pub holder: KeyHolder,
-    /// Log index of the acquisition.
+    /// The fencing token, which is the log index of the acquisition.
     pub token: u64,
-    /// Whether renewals are accepted.
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
-    /// Out of date in the row of a [paged](Self::paged) key. A [`holdfast_tables::View`] gives the present one.
+    /// Stale in the stored row of a [paged](Self::paged) key. [`holdfast_tables::View`] resolves it.
     pub expires_at_ms: u64,
-    /// The expiry under which the expiry index has the key, or [`Self::PAGED`]. Renewals leave it behind, and sweeps move it.
+    /// The key's time in the expiry index, or [`Self::PAGED`]. Renewals leave it stale; sweeps advance it.
     pub indexed_at_ms: u64,
     /// Set if a `Command::Claim` acquired the key.
     pub claim: Option<Claim>,
     /// The id of the [`crate::LockClient`] whose page has this lock.
     pub client: Option<u128>,
-    /// The program releases this lock by itself once its work has ended, so an operator should not.
+    /// True if the program releases this lock itself when its work ends, so an operator should not.
     pub is_managed: bool,
-    /// The program was told to end its work. `allow_renew` is false, and stays so.
+    /// True if a request has stopped this lock. `allow_renew` is then permanently false.
     pub is_stopped: bool,
 }
 
@@ -40,7 +37,6 @@ pub struct Claim {
     pub only_attempt: Option<u64>,
 }
 
-/// Who holds a key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum KeyHolder {
     Backend {
@@ -49,10 +45,9 @@ pub enum KeyHolder {
     },
     /// A program that renews the key itself, without a drone.
     Program {
-        /// What it calls itself. Nothing is decided by it.
+        /// The name that the program reports. Informational only.
         name: String,
-        /// How long the key is held after each renewal. Never longer than the cluster's ceiling, which the quarantine after a
-        /// restore relies on.
+        /// The lock's ttl. Never above the cluster's ceiling; the quarantine after a restore relies on that.
         expiry_ms: u64,
     },
 }
@@ -65,7 +60,7 @@ impl KeyRecord {
         self.indexed_at_ms == Self::PAGED
     }
 
-    /// Whose [`crate::LeasePage`] has the expiry of this key, and under which id. `None` if the row has it.
+    /// Returns the renewer and id under which a [`crate::LeasePage`] has this key, or `None` if not paged.
     pub fn paged<'a>(&'a self, namespace: &'a str, name: &'a str) -> Option<(Renewer<'a>, &'a str)> {
         match &self.holder {
             _ if !self.is_paged() => None,
@@ -74,14 +69,14 @@ impl KeyRecord {
         }
     }
 
-    /// Whether a repeated request under this claim gets the key's token. Like an idempotency record, a claim stops counting after
-    /// a while: a caller may use the same `Idempotency-Key` for the next run of its job.
+    /// Returns whether a retry with claim `id` gets the key's token. Like an idempotency record, a claim
+    /// times out, because a caller may reuse its `Idempotency-Key` for the next run of its job.
     pub fn is_claimed_by(&self, id: u128, now_ms: u64) -> bool {
         self.claim.is_some_and(|claim| claim.id == id)
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Records that a renewal proves the holder has its token, so the acquiring attempt cannot free the key.
+    /// Records that the holder has renewed and so has its token. The acquiring attempt then cannot withdraw.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim
             && !planted(Bug::ReceivedLockIsWithdrawn)
@@ -90,7 +85,6 @@ impl KeyRecord {
         }
     }
 
-    /// The backend that holds the key, if one does.
     pub fn backend_id(&self) -> Option<&str> {
         match &self.holder {
             KeyHolder::Backend { id, .. } => Some(id),

@@ -1,4 +1,4 @@
-//! Renewal of many keys at once, by name or as a round, and how it is prevented.
+//! Renews many keys at once, by name or as a round, and prevents renewals.
 
 use crate::commands::{RenewKey, RenewRound};
 use crate::context::EntryContext;
@@ -42,7 +42,7 @@ pub fn renew_keys(
         let stored = cx.view().lease_page(&row_key)?;
         let is_new = stored.is_none();
         let mut page = stored.unwrap_or_default();
-        // A key that leaves its round may have to move the page's entry back.
+        // Joining needs the page's index time, because leaving the round may move that entry back.
         let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
         for &(_, at) in of_page {
             let item = &items[at];
@@ -76,8 +76,8 @@ pub fn renew_keys(
     Ok(outcomes)
 }
 
-/// Renews all members of a round with one write. Returns `None`, and changes nothing, if the round has expired or has
-/// other members than the proposer saw.
+/// Renews all members of a round with one write. Returns `None`, and changes nothing, if the round has
+/// expired or its members have changed since the proposer read them.
 pub fn renew_round(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -129,7 +129,7 @@ pub fn renew_round(
     Ok(Some(renewed(own_ttl_ms)))
 }
 
-/// Allows or prevents the renewals of a held key, and returns whether that is a change. A stopped lock stays stopped.
+/// Allows or prevents renewals of a held key, and returns whether it changed. Ignores a stopped lock.
 pub fn set_allow_renew(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -144,7 +144,7 @@ pub fn set_allow_renew(
     Ok(is_change)
 }
 
-/// Writes a key whose `allow_renew` has changed, and makes its next renewal read it.
+/// Writes a key whose `allow_renew` has changed, and clears the cached `renewable` flag in its page.
 pub(crate) fn put_renewability(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -155,10 +155,11 @@ pub(crate) fn put_renewability(
     key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| invalidate_renewability(cx, renewer, id))
 }
 
-/// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
+/// Renews a key after checking its record and its backend's, and moves it into `page` if there is room.
+/// `page` is the caller's modified copy, which is newer than the stored row.
 ///
-/// A backend that is ending still renews its key, which it needs until none of its processes is left. The platform decides when it
-/// no longer may ([`crate::BackendLease::renewed_by`]).
+/// A terminating backend still renews its key, which it needs until its last process is gone. The platform
+/// decides when renewal ends ([`crate::BackendLease::renewed_by`]).
 fn renew_by_records<P: Platform>(
     cx: &mut EntryContext<P>,
     renewer: Renewer,
@@ -185,8 +186,7 @@ fn renew_by_records<P: Platform>(
             backend_ttl_ms
         }
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
-            // Readers rely on a lease staying in its page, and one log entry cannot afford a page write
-            // per key.
+            // Never move a lock between clients: readers rely on that, and it would cost a write per key.
             if key.is_paged() && key.client != client {
                 return Ok(RenewOutcome::Unknown);
             }
@@ -231,7 +231,7 @@ fn renew_by_records<P: Platform>(
     Ok(renew_paged(cx, renewer, &mut page.leases[at], item, formed, own_ttl_ms))
 }
 
-/// Renews a key whose records are known to allow it.
+/// Renews a paged key whose records are known to allow renewal.
 fn renew_paged(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -262,7 +262,7 @@ fn renew_paged(
     renewed(own_ttl_ms)
 }
 
-/// Whether a renewal names the token of an unexpired key. With its callers, this keeps invariant 4.
+/// Returns whether the key is unexpired and matches the renewal's token, if any (part of invariant 4).
 fn is_held_by(cx: &EntryContext<impl Platform>, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
     (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
         && (expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
@@ -272,7 +272,7 @@ fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
     own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
 }
 
-/// Only a drone's renewal can be late. When a client renews says nothing about the cluster.
+/// Returns whether a renewal counts as late. Clients choose when to renew, so only drones are counted.
 fn is_late(
     cx: &EntryContext<impl Platform>,
     renewer: Renewer,

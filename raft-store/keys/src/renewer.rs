@@ -1,18 +1,18 @@
-//! The owner of pages and rounds, and the keys of their rows.
+//! The owner of lease pages and rounds, and the row keys under which they are stored.
 
 use crate::limits::PAGES_PER_DRONE;
 use holdfast_tables::row_keys;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// No drone's id begins with this byte.
+/// The first byte of a client's row key. No drone's row key begins with it.
 const CLIENT_MARK: u8 = 0xff;
 
-/// One that renews many keys at once, and has [pages](crate::LeasePage) and [rounds](crate::Rounds) for them.
+/// A drone or client that renews many keys at once, in [pages](crate::LeasePage) and [rounds](crate::Rounds).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Renewer<'a> {
-    /// Names its keys by the ids of their backends.
+    /// A drone, which identifies keys by the ids of their backends.
     Drone(i32),
-    /// A [`crate::LockClient`]. Names its locks by their names.
+    /// A [`crate::LockClient`], which identifies locks by name.
     Client { namespace: &'a str, id: u128 },
 }
 
@@ -23,7 +23,7 @@ impl From<i32> for Renewer<'_> {
 }
 
 impl<'a> Renewer<'a> {
-    /// Its key in `rounds`.
+    /// Returns the renewer's row key in `rounds`.
     pub fn row(self) -> Vec<u8> {
         match self {
             Self::Drone(id) => row_keys::drone(id),
@@ -33,14 +33,14 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// The key of one of its pages in `lease_pages`.
+    /// Returns the row key of page `number` in `lease_pages`.
     pub fn numbered_page(self, number: u8) -> Vec<u8> {
         let mut key = self.row();
         key.push(number);
         key
     }
 
-    /// The key of the page that a lease belongs to.
+    /// Returns the row key of the page that lease `id` belongs to.
     pub fn page(self, id: &str) -> Vec<u8> {
         self.numbered_page(page_number(id))
     }
@@ -56,7 +56,7 @@ impl<'a> Renewer<'a> {
     }
 }
 
-/// Which of its renewer's pages a lease belongs to.
+/// Hashes a lease's `id` to one of its renewer's pages.
 pub fn page_number(id: &str) -> u8 {
     xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
 }

@@ -1,4 +1,4 @@
-//! The expiry that the keys of one [`crate::Renewer`] and one ttl share.
+//! The record of a round: one expiry shared by a [`crate::Renewer`]'s keys that have the same ttl.
 
 use crate::page_record::{PagedLease, Renewable};
 use bincode::{Decode, Encode};
@@ -9,16 +9,16 @@ impl OneVersion for Rounds {}
 /// A row of `rounds`. The renewer's [pages](crate::LeasePage) say which keys are members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Rounds {
-    /// At most [`crate::ROUNDS_PER_DRONE_MAX`], each with another ttl.
+    /// One round per ttl, and at most [`crate::ROUNDS_PER_DRONE_MAX`].
     pub rounds: Vec<Round>,
-    /// The time under which `round_expiry` has the row; `None` until it is written.
+    /// The row's time in the index `round_expiry`, or `None` until the row is written.
     pub indexed_at_ms: Option<u64>,
 }
 
 /// Keys that one write renews together. A member expires at the later of its own expiry and the round's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Round {
-    /// `None` for the cluster's timeline.
+    /// `None` for the cluster's default ttl.
     pub own_ttl_ms: Option<u64>,
     pub expires_at_ms: u64,
     pub members: u32,
@@ -35,7 +35,7 @@ impl Rounds {
         self.rounds.iter_mut().find(|round| round.own_ttl_ms == own_ttl_ms)
     }
 
-    /// When a key of this renewer expires.
+    /// Returns the effective expiry of `lease`, taking its round into account.
     pub fn expiry_of(&self, lease: &PagedLease) -> u64 {
         let Renewable::InRound(own_ttl_ms) = lease.renewable else { return lease.expires_at_ms };
         self.get(own_ttl_ms).map_or(0, |round| round.expires_at_ms).max(lease.expires_at_ms)

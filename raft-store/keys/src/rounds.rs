@@ -6,11 +6,12 @@
 //!            └────────────────────────────────┘ not named, invalidated, freed, or the round has expired
 //! ```
 //!
-//! A key joins only when it has just been renewed, and leaves with the expiry that it has then, so neither changes its expiry.
-//! Both raise the round's serial. A [`crate::RenewRound`] that is granted has therefore renewed exactly the keys that its proposer saw.
+//! A key joins only when it has just been renewed, and leaves with its current expiry, so neither step
+//! changes the expiry. Both raise the round's serial. A granted [`crate::RenewRound`] has therefore renewed
+//! exactly the keys that its proposer saw.
 //!
-//! Each row of `rounds` has one entry in `round_expiry`, no later than its first expiry. The sweep moves that entry on, or
-//! dissolves the round; its keys are then swept with their pages.
+//! Each row of `rounds` has one entry in `round_expiry`, no later than its first expiry. A sweep advances
+//! that entry, or dissolves an expired round, whose keys are then swept with their pages.
 
 use crate::context::EntryContext;
 use crate::limits::ROUNDS_PER_DRONE_MAX;
@@ -21,7 +22,7 @@ use crate::round_record::{Round, Rounds};
 use holdfast_tables::{StateError, Table, damaged};
 use holdfast_types::planted::{Bug, planted};
 
-/// Adds a just renewed key to the round of its ttl, creating that if needed. Returns whether it joined.
+/// Adds a just renewed key to the round of its ttl, creating the round if needed. Returns whether it joined.
 pub(crate) fn join_round(
     cx: &EntryContext<impl Platform>,
     rounds: &mut Rounds,
@@ -35,7 +36,7 @@ pub(crate) fn join_round(
     if rounds.get(own_ttl_ms).is_none() && rounds.rounds.len() < ROUNDS_PER_DRONE_MAX {
         rounds.rounds.push(Round { own_ttl_ms, expires_at_ms: lease.expires_at_ms, members: 0, serial: 0 });
     }
-    // An expired round waits for its sweep.
+    // No key joins a round that has expired and is waiting to be swept.
     let Some(round) = rounds.get_mut(own_ttl_ms).filter(|round| round.expires_at_ms > cx.now_ms) else {
         return false;
     };

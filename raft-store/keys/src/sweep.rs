@@ -1,5 +1,5 @@
-//! The sweep frees expired keys, in bounded batches. Only memory and those who wait depend on it: an expired key can be
-//! acquired without a sweep.
+//! Frees expired keys in bounded batches. Sweeps only reclaim space and wake waiters: an expired key can be
+//! acquired without one.
 
 use crate::commands::SweepKey;
 use crate::context::EntryContext;
@@ -18,7 +18,7 @@ use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// `seen` are the keys that the proposer found in the expiry index. Those in pages and rounds are found here.
+/// Frees expired keys in pages, in rounds, and in `seen`, which the proposer read from the expiry index.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
     for key in seen.iter().take(SWEEP_KEYS_MAX) {
         sweep_key(cx, key)?;
@@ -41,7 +41,7 @@ fn sweep_key(cx: &mut EntryContext<impl Platform>, seen: &SweepKey) -> Result<()
         Some(key) if key.expires_at_ms <= cx.now_ms || planted(Bug::SweepTrustsItsProposer) => {
             expire(cx, namespace, name, &key)?
         }
-        // Renewed since it was indexed.
+        // The key was renewed since it was indexed, so reindex it.
         Some(mut key) => {
             cx.txn.delete(Table::KeyExpiry, entry);
             key.indexed_at_ms = key.expires_at_ms;
@@ -67,7 +67,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // There can be far more clients than drones, each with a few locks.
+                // Count a client's actual pages: clients can be numerous, with a few locks each.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

@@ -11,7 +11,6 @@ use holdfast_types::planted::{Bug, planted};
 /// After this long without a leader, heartbeats of earlier terms no longer count as fresh.
 pub const LONG_OUTAGE_MS: u64 = 5_000;
 
-/// A term that this node leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LedTerm {
     term: u64,
@@ -22,26 +21,26 @@ struct LedTerm {
 }
 
 impl LedTerm {
-    /// Never less than the last stamp.
+    /// Returns the cluster time at `boot_ms`, which is never less than the last stamp.
     fn now_ms(&self, boot_ms: u64) -> u64 {
         let elapsed_ms = boot_ms.saturating_sub(self.began_boot_ms);
         self.base_ms.saturating_add(elapsed_ms).max(self.last_stamp_ms)
     }
 }
 
-/// Makes the stamps of one node.
+/// Stamps entries with the cluster time while this node is the leader.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterClock {
     led: Option<LedTerm>,
 }
 
 impl ClusterClock {
-    /// The stamp for an entry that this node appends as the leader of `term`. An entry is stamped when it is appended, so a
-    /// proposal that had to wait for a later term gets a stamp of that term.
+    /// Returns the stamp for an entry that this node appends as the leader of `term`. Entries are stamped on
+    /// append, so a proposal that waited for a later term gets a stamp of that term.
     ///
-    /// The last two arguments count only for the first stamp of a term. `last_logged_ms` is its `base`; in a
-    /// new cluster, that is the wall clock of the leader that forms it. `leaderless_ms` is how long this node
-    /// had heard of no leader before it became one, `None` if that is unknown, as after a start.
+    /// The last two arguments matter only for a term's first stamp. `last_logged_ms` becomes the term's
+    /// `base`; in a new cluster it is the leader's wall clock. `leaderless_ms` is how long this node knew of
+    /// no leader before its election, or `None` if unknown, as after a restart.
     pub fn stamp(
         &mut self,
         term: u64,
@@ -64,18 +63,18 @@ impl ClusterClock {
         Stamp { cluster_time_ms: led.last_stamp_ms, own_term_only: led.own_term_only }
     }
 
-    /// Cluster time now, while this node leads `term` and has stamped in it.
+    /// Returns the current cluster time, if this node leads `term` and has stamped an entry in it.
     pub fn now_ms(&self, term: u64, boot_ms: u64) -> Option<u64> {
         self.led.as_ref().filter(|led| led.term == term).map(|led| led.now_ms(boot_ms))
     }
 
-    /// The cluster time at which `term` began, under the same condition.
+    /// Returns the cluster time at which `term` began, if this node leads it and has stamped an entry in it.
     pub fn base_ms(&self, term: u64) -> Option<u64> {
         self.led.as_ref().filter(|led| led.term == term).map(|led| led.base_ms)
     }
 }
 
-/// When an entry was appended. The leader stamps each entry at that moment ([`ClusterClock`]).
+/// The time at which the leader appended an entry, from its [`ClusterClock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Stamp {
     /// Cluster time in milliseconds since the epoch.
