@@ -14,35 +14,33 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How to open a replica.
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
-    /// Directory of this replica alone.
+    /// The data directory, which no other replica may share.
     pub data_dir: PathBuf,
-    /// Where to listen for peers.
     pub peer_listen: SocketAddr,
-    /// Where clients reach this replica's HTTP API; told to the peers.
+    /// The URL at which clients reach this replica's HTTP API. It is announced to the peers.
     pub advertise_url: String,
-    /// How long terminated backends are kept, in milliseconds of cluster time; used when this one is asked to form a cluster.
+    /// How long terminated backends are kept, in cluster time. Used only if this replica forms the cluster.
     pub terminated_keep_ms: u64,
-    /// How many changes of holders are kept for those who watch keys; used as the one before.
+    /// How many key events are kept for watchers. Used only if this replica forms the cluster.
     pub key_events_kept: u32,
     /// Time without a leader's message after which a follower asks for an election, in milliseconds.
     pub election_timeout_ms: u64,
     /// Log entries between snapshots.
     pub snapshot_every: u64,
-    /// Disk space to keep free, in bytes: with less than that this replica does not lead.
+    /// Disk space to keep free. With less free space, this replica does not lead.
     pub disk_reserve_bytes: u64,
     /// Memory for the cache and write buffers of the state.
     pub state_memory: StateMemory,
-    /// Certificates for connections between members. All members have some, or none.
+    /// Certificates for connections between members. Either all members use TLS or none does.
     pub peer_tls: Option<PeerTls>,
-    /// Whether only the processes of this machine's user may connect as peers.
+    /// If true, only local processes of the same user may connect as peers.
     pub owner_only: bool,
 }
 
 impl StoreConfig {
-    /// The settings of a replica without an HTTP API, TLS or a disk reserve. Its election timeout suits a busy machine.
+    /// Returns defaults without an HTTP API, TLS or disk reserve. The election timeout suits a busy machine.
     pub fn new(data_dir: PathBuf, peer_listen: SocketAddr) -> Self {
         Self {
             data_dir,
@@ -60,28 +58,25 @@ impl StoreConfig {
     }
 }
 
-/// The replica can't be opened. Nothing was changed.
+/// An error from opening a replica. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A setting is wrong.
     #[error("{field} {problem}")]
     Config { field: &'static str, problem: String },
-    /// Another process uses the data directory.
     #[error("the data directory {0} is in use by another process")]
     Locked(PathBuf),
-    /// The disk or the database failed, or what it holds is damaged.
+    /// The disk or the database failed, or its data is corrupt.
     #[error("{what}: {error}")]
     Storage {
-        /// What was being done, and the file or directory.
+        /// The operation that failed, and its path.
         what: String,
         error: String,
     },
-    /// The peer listener can't be bound.
     #[error("can't listen for peers on {addr}: {error}")]
     Listen { addr: SocketAddr, error: std::io::Error },
 }
 
-/// Makes an [`OpenError::Storage`] of an error that came up while `path` was being used.
+/// Returns a function that wraps an error of operation `what` on `path` in [`OpenError::Storage`].
 pub(crate) fn storage<E: Display>(what: &str, path: &Path) -> impl FnOnce(E) -> OpenError + use<E> {
     let what = format!("{what} ({})", path.display());
     move |error| OpenError::Storage { what, error: error.to_string() }
@@ -90,9 +85,8 @@ pub(crate) fn storage<E: Display>(what: &str, path: &Path) -> impl FnOnce(E) -> 
 /// The response to an applied proposal. The order of its fields is part of the peer protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Answer {
-    /// The result of applying it.
     pub outcome: Outcome,
-    /// The outcome is the recorded one of an earlier proposal with the same idempotency key.
+    /// True if the outcome is replayed from an earlier proposal with the same idempotency key.
     pub replayed: bool,
     /// Log index of the entry.
     pub index: u64,
@@ -100,26 +94,24 @@ pub struct Answer {
     pub cluster_time_ms: u64,
 }
 
-/// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum MemberChange {
     /// Adds the process that waits at this address as a learner, which is promoted once it has caught up.
     Add {
-        /// Its peer address, `HOST:PORT`; it must answer there.
+        /// The new member's `HOST:PORT`, at which it must be reachable.
         peer_addr: String,
     },
-    /// Changes a member's address. Its id and its disk stay. If no member ever had the id, and a process waits at the address,
-    /// that process is added under it.
+    /// Changes a member's address, keeping its id and disk. If `id` was never used and a new process waits at
+    /// the address, adds that process under `id`.
     Move {
         id: u64,
-        /// Its new peer address, `HOST:PORT`; it must answer there.
+        /// The member's new `HOST:PORT`, at which it must be reachable.
         peer_addr: String,
     },
-    /// Removes a member, forever.
+    /// Removes a member permanently.
     Remove { id: u64 },
 }
 
-/// What a member is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum MemberRole {
     /// Receives the log; becomes a voter when it has caught up.
@@ -128,84 +120,77 @@ pub enum MemberRole {
     Removed,
 }
 
-/// A change that was made, or was not needed.
+/// The result of a successful membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberChanged {
     pub id: u64,
-    /// What the member is now.
+    /// The member's role after the change.
     pub role: MemberRole,
-    /// Whether anything had to be done.
+    /// False if the membership already was as requested.
     pub changed: bool,
 }
 
-/// A change of the membership that was not made. Only [`MemberError::OutcomeUnknown`] leaves that open.
+/// A failed membership change. Except after [`MemberError::OutcomeUnknown`], nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]
 pub enum MemberError {
-    /// No leader was found in time. Try again.
     #[error("no leader was found in time; nothing was done")]
     NotLeader,
-    /// Made or not made. Asking again is safe.
     #[error("the outcome is unknown: {0}; it is safe to retry")]
     OutcomeUnknown(String),
-    /// The id was that of a member that was removed.
     #[error(
         "member {0} was removed, and ids are never reused: empty its data directory and add it as a new member"
     )]
     IdUsed(u64),
-    /// The address is that of a member whose disk was lost: what answers there is a new process.
+    /// The address belongs to a member whose disk was lost, and a new process listens there.
     #[error(
         "peer_addr belongs to member {0}, but the process there has a new disk: the entries that member {0} had \
          acknowledged are lost. Remove member {0}, then add the new process"
     )]
     LostDisk(u64),
-    /// The process is not waiting: its disk is a member already.
+    /// The process at the address cannot be added, because it is already a member of a cluster.
     #[error(
         "peer_addr {peer_addr} belongs to member {member} of cluster {cluster_id}, which is not waiting to be added: empty \
          its data directory first"
     )]
     Named {
         peer_addr: String,
-        /// The member that answers there.
+        /// The member id of the process at `peer_addr`.
         member: u64,
         cluster_id: String,
     },
-    /// A field breaks a rule.
     #[error("{field} {problem}")]
     Invalid { field: String, problem: String },
-    /// There never was a member with this id.
     #[error("there is no member {0}")]
     NoSuchMember(u64),
-    /// One change at a time. Try again.
+    /// Another membership change is in progress. The caller may retry.
     #[error("{0}; nothing was done")]
     Busy(String),
-    /// The cluster could not continue after it.
+    /// The change would leave the cluster unable to continue.
     #[error("{0}; nothing was done")]
     Unsafe(String),
-    /// This replica has failed, is stopping or was removed. Ask another.
+    /// This replica has failed, is stopping or was removed. The caller should try another.
     #[error("this replica has stopped: {0}")]
     Stopped(String),
 }
 
 impl MemberError {
-    /// A field that breaks a rule.
     pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Self {
         Self::Invalid { field: field.to_owned(), problem: problem.into() }
     }
 }
 
-/// A proposal without an answer.
+/// The reason why a proposal got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Certainly not done: no leader was found before the deadline. Try again.
     #[error("no leader was found in time; nothing was done")]
     NoLeader,
-    /// Done or not done. Repeat it if it is safe to repeat.
+    /// The proposal may or may not have been applied. Retry it only if it is idempotent.
     #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(String),
     /// Certainly not done: the proposal is larger than an entry may be.
     #[error("the proposal is {0} bytes, at most {1} are allowed")]
     TooLarge(usize, usize),
-    /// Certainly not done: too many proposals are in flight on this replica.
     #[error("too many proposals are in flight; nothing was done")]
     Overloaded,
     /// This replica has failed or is stopping.
@@ -217,10 +202,9 @@ pub enum ProposeError {
     Unfit(String),
 }
 
-/// A read without an answer. Reads change nothing, so all of these can be tried again, here or elsewhere.
+/// A failed read. Reads change nothing, so it is safe to retry on any replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// No leader confirmed the read before the deadline.
     #[error("no leader confirmed the read in time")]
     NoLeader,
     /// The cluster's format level must be raised first.
@@ -231,16 +215,15 @@ pub enum ReadError {
     Stopped(String),
 }
 
-/// The state as of some moment.
+/// A view of the state, with the time, term and log index at which it was obtained.
 pub struct ReadPoint {
-    /// Typed reads.
     pub view: View<StateHandle>,
     /// Cluster time of the read in milliseconds: the leader's live clock for a linearizable read, that of the last
     /// applied entry for a local one.
     pub now_ms: u64,
     /// Term of the leader that confirmed it (linearizable reads), or this replica's.
     pub term: u64,
-    /// Log index up to which this replica had applied at least.
+    /// A lower bound on the log index that `view` reflects.
     pub applied: u64,
 }
 
@@ -251,8 +234,8 @@ impl Clone for ReadPoint {
 }
 
 impl ReadPoint {
-    /// Runs a read that scans one table once. Returns also the log index of the last entry that the scan has seen, which can be
-    /// larger than `applied`.
+    /// Runs `read`, which must scan one table once. Also returns the log index that the scan reflects, which
+    /// can be larger than `applied`.
     pub fn dated<T, E>(
         &self,
         read: impl FnOnce(&View<DatedState<'_>>) -> Result<T, E>,
@@ -267,16 +250,15 @@ impl ReadPoint {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderInfo {
     pub id: u64,
-    /// URL of its HTTP API, once it is known.
+    /// The URL of the leader's HTTP API, once it is known.
     pub url: Option<String>,
 }
 
 /// How the replicas' checksums compare, as far as this replica knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChecksumStatus {
-    /// What follows for this replica.
     pub state: ChecksumState,
-    /// Log index at which it follows; 0 while nothing is known.
+    /// The log index at which `state` was determined, or 0 if nothing is known yet.
     pub index: u64,
     /// Member id and checksum at that index, where members differ without a majority.
     pub values: Vec<(u64, u64)>,
@@ -284,26 +266,26 @@ pub struct ChecksumStatus {
     pub differing: Vec<u64>,
 }
 
-/// See [`ChecksumStatus`].
+/// The verdict of the checksum comparison for this replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ChecksumState {
     /// Too few checksums are known, and none contradicts another.
     #[default]
     Waiting,
-    /// This replica's is that of a majority.
+    /// This replica's checksum matches a majority's.
     Agrees,
-    /// They differ, and too few are known to say whether a majority agrees. No key is acquired here.
+    /// Checksums differ, and too few are known to tell if a majority agrees. This replica grants no keys.
     Undecided,
-    /// They differ and no majority agrees. No key is acquired until an operator decides.
+    /// Checksums differ and no majority agrees. No key is acquired until an operator decides.
     Split,
-    /// A majority has another one than this replica, which stops for good.
+    /// A majority agrees on a different checksum, so this replica stops permanently.
     Minority,
 }
 
 impl ChecksumState {
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Agrees, Self::Undecided, Self::Split, Self::Minority];
 
-    /// Its name in the API and in metrics.
+    /// Returns the name used in the API and in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -319,9 +301,9 @@ impl ChecksumState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherCluster {
     pub cluster_id: String,
-    /// The peer address at which a successor responds, or else the URL of a controller that has connected.
+    /// A successor's peer address, or else the URL of the controller that connected to this one.
     pub address: String,
-    /// Whether that cluster was restored in place of this one. Otherwise this is the restored one.
+    /// True if the other cluster was restored from this one, false if this is the restored one.
     pub is_successor: bool,
 }
 
@@ -330,58 +312,54 @@ pub struct OtherCluster {
 pub struct MemberStatus {
     pub id: u64,
     pub peer_addr: String,
-    /// Its disk.
     pub identity: DiskIdentity,
-    /// URL of its HTTP API, once it told us.
+    /// The URL of the member's HTTP API, once it has reported it.
     pub url: Option<String>,
-    /// Why this replica can't reach it, and what to do.
+    /// Why this replica can't reach the member, and how to fix that.
     pub problem: Option<String>,
-    /// Version of its program, once it told us.
+    /// The member's program version, once it has reported it.
     pub version: Option<String>,
-    /// The newest format level that it knows, once it told us.
+    /// The newest format level that the member supports, once it has reported it.
     pub format_level_max: Option<u32>,
-    /// Whether it votes. While there is a leader, a new member counts only once its promotion has ended.
+    /// Whether the member votes. While there is a leader, true only once its promotion is complete.
     pub voter: bool,
-    /// Whether it has answered this replica lately, if this one leads.
+    /// Whether the member has responded recently. `None` unless this replica leads.
     pub answers: Option<bool>,
-    /// The median round trip from this replica; none if the member does not answer it.
+    /// The median round-trip time from this replica, or `None` if the member does not respond.
     pub round_trip: Option<Duration>,
-    /// Last log index known to be on it (of all members on the leader, of itself elsewhere).
+    /// The member's last log index. The leader knows it for all members, a follower only for itself.
     pub last_log: Option<u64>,
 }
 
-/// Why a replica knows no leader that it can use.
+/// The reason why a replica has no usable leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoLeader {
     /// One of [`Self::CAUSES`].
     pub cause: &'static str,
-    /// A sentence for the operator, which says who answers and how fast.
+    /// An explanation for the operator, which lists the members that respond and their latency.
     pub detail: String,
 }
 
 impl NoLeader {
-    /// Too few voters answer; they answer, but too slowly; enough answer, and an election or a hand-over is due.
+    /// In order: too few voters respond; they respond too slowly; an election or hand-over is pending.
     pub const CAUSES: [&str; 3] = ["no_majority", "slow_majority", "electing"];
 }
 
-/// This replica and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    /// This member.
     pub id: u64,
     pub term: u64,
     pub leader: Option<LeaderInfo>,
-    /// Why there is no `leader`.
+    /// The reason why `leader` is `None`.
     pub no_leader: Option<NoLeader>,
     pub is_leader: bool,
-    /// Last log index here.
+    /// The index of this replica's last log entry.
     pub last_log: u64,
-    /// Last applied index here.
+    /// The index of the last entry that this replica has applied.
     pub applied: u64,
-    /// Index of the last snapshot here.
+    /// The log index of this replica's last snapshot.
     pub snapshot: u64,
     pub members: Vec<MemberStatus>,
-    /// How the replicas' checksums compare.
     pub checksums: ChecksumStatus,
     /// The format level in force, as far as this replica has applied the log.
     pub format_level: u32,

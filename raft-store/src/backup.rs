@@ -4,9 +4,9 @@
 //!   Store::backup ──▶ blocking thread: RocksDB snapshot ──rows──▶ Writer ──frames──▶ [channel] ──▶ HTTP body
 //! ```
 //!
-//! Nothing is copied on disk and nothing is flushed for it: the rows are read from a RocksDB snapshot (in RocksDB's
-//! sense: a sequence number) while entries are applied. Memory is bounded by the frames in the channel. A backup
-//! whose reader stops reading is ended: the snapshot that it holds keeps overwritten values on disk.
+//! A backup copies and flushes nothing on disk: it reads a RocksDB snapshot (a sequence number) while entries
+//! are applied. The channel bounds its memory. A backup whose reader stalls is aborted, because its snapshot
+//! pins overwritten values on disk.
 
 use crate::data_dir::lock::lock_whole_dir;
 use crate::data_dir::replay::{Replayed, replay};
@@ -28,40 +28,36 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Backups in progress on one replica. Each occupies a thread and keeps overwritten values on disk.
+/// Most concurrent backups per replica. Each occupies a thread and pins overwritten values on disk.
 pub const BACKUPS_MAX: usize = 2;
-/// Frames that wait for the reader of one backup.
+/// Most frames that are buffered for the reader of one backup.
 const FRAMES_QUEUED_MAX: usize = 8;
-/// A backup whose reader takes nothing for this long is ended.
+/// A backup is aborted if its reader consumes nothing for this long.
 const STALL: Duration = Duration::from_secs(20);
-/// A backup may take this long in all.
+/// The timeout for a whole backup.
 const BACKUP_MAX: Duration = Duration::from_secs(3600);
 
-/// A backup that has begun.
 #[derive(Debug)]
 pub struct Backup {
     pub header: Header,
-    /// Its bytes. An error ends them early. A backup without its last bytes is refused when it is read.
+    /// The backup's bytes. An error ends the stream early, and readers reject a truncated backup.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// Why there is no backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupRefused {
-    /// Too many others are in progress. Try again later, or at another replica.
+    /// Too many backups are in progress. The caller may retry later or at another replica.
     #[error("{BACKUPS_MAX} backups are in progress at this controller")]
     Busy,
-    /// There is nothing to back up yet.
     #[error("the cluster is not formed yet")]
     NotFormed,
-    /// The state can't be read.
     #[error("reading the state failed: {0}")]
     State(String),
 }
 
 impl Store {
-    /// Begins a backup of the state as this replica has it now. (After [`Store::linearizable`], that is everything that
-    /// was acknowledged before.)
+    /// Starts a backup of this replica's current state. Call [`Store::linearizable`] first to include every
+    /// acknowledged write.
     pub async fn backup(&self) -> Result<Backup, BackupRefused> {
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| BackupRefused::Busy)?;
         let state = self.replica.storage.state.clone();
@@ -82,8 +78,8 @@ impl Store {
     }
 }
 
-/// Backs up a stopped replica as if all of its log were committed, and leaves its state as it is. The header
-/// names member 0. Returns a sentence about the entries that could not be used, if there are any.
+/// Backs up a stopped replica as if its whole log were committed, without modifying it. The header names
+/// member 0. Returns a warning if some entries could not be applied.
 pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Option<String>> {
     let root = data_dir.join("state");
     if !root.try_exists()? {
@@ -94,7 +90,7 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
         let (applied, membership) = frozen.applied().map_err(io::Error::other)?;
         let Replayed { txn, last, memberships, left_out } = replay(frozen, applied, &data_dir.join("log"));
         let mut header = header(&txn, last, &membership, 0).map_err(io::Error::other)?;
-        // A restore checks that all members are off, so one whose removal may be uncommitted stays listed.
+        // Keep members whose removal may be uncommitted: a restore checks that all members are down.
         for later in &memberships {
             header.members.extend(later.nodes().map(|(id, node)| (*id, node.peer_addr.clone())));
             header.voters = later.voter_ids().collect();
@@ -104,7 +100,7 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
     })?
 }
 
-/// Where the frames go.
+/// The sending end of a backup's channel, with the backup's deadline.
 struct Sink {
     sender: mpsc::Sender<io::Result<Bytes>>,
     runtime: tokio::runtime::Handle,
@@ -112,7 +108,7 @@ struct Sink {
 }
 
 impl Sink {
-    /// Waits for room. An error ends the backup.
+    /// Sends a frame, blocking while the channel is full. An error aborts the backup.
     fn put(&self, bytes: Vec<u8>) -> io::Result<()> {
         let late = |what: &str| io::Error::new(io::ErrorKind::TimedOut, what.to_owned());
         if Instant::now() >= self.ends {
@@ -180,7 +176,6 @@ fn write(
         let header = match position.and_then(|(applied, members)| header(frozen, applied, &members, member)) {
             Ok(header) => header,
             Err(refused) => {
-                // The caller may have gone.
                 let _ = begun.send(Err(refused));
                 return;
             }
@@ -200,7 +195,7 @@ fn write(
     }
 }
 
-/// Writes the rows of `frozen` as they are after the writes in `newer`.
+/// Writes the rows of `frozen`, overlaid with the writes in `newer`.
 fn write_rows(
     frozen: &Frozen<'_>,
     newer: &Writes,

@@ -1,7 +1,7 @@
 //! Raising the format level ([`holdfast_tables::codec`]).
 //!
-//! The leader asks each member which levels it knows, and proposes an entry that names those that know the new one. The
-//! entry takes effect only if no one else is a member then.
+//! The leader asks each member which levels it supports, and proposes an entry that lists the members that
+//! support the new one. The entry takes effect only if it lists every member.
 
 use crate::api::MemberError;
 use crate::checksums::accept::decide;
@@ -13,15 +13,15 @@ use holdfast_state::log::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a change of the membership that is in progress is waited for.
+/// How long to wait for a membership change that is in progress.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Raises the format level, if this replica leads. Gives whether it was lower before.
+/// Raises the format level to `level` if this replica leads. Returns false if it already was at `level`.
 pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberError> {
     if let Some(why) = replica.stopped() {
         return Err(MemberError::Stopped(why));
     }
-    // No member is added meanwhile.
+    // Hold the membership lock, so that no member is added meanwhile.
     let Ok(_alone) = tokio::time::timeout(CHANGE_DEADLINE, replica.changing.lock()).await else {
         return Err(MemberError::Busy("a membership change is in progress".into()));
     };
@@ -36,7 +36,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     if level < now {
         return Err(MemberError::Unsafe(format!("the format level is {now}, and is never lowered")));
     }
-    // Each is asked now: what it said earlier may have been said by another version.
+    // Ask every member afresh, since it may have restarted with another version.
     let asked = metrics.membership_config.membership().nodes().map(|(id, node)| async move {
         let versions = if *id == replica.id() {
             Ok(Versions::own())

@@ -25,20 +25,20 @@
 //! | module | holds |
 //! | --- | --- |
 //! | `open`, `store`, `orders`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
-//! | `peer_server` | serves what peers send |
+//! | `peer_server` | serves requests from peers |
 //! | `forwarding`, `read_groups` | proposals and reads, on their way to the leader |
-//! | `tasks`, `checksums`, `format_level` | what a running replica does by itself, or when the leader is asked |
+//! | `tasks`, `checksums`, `format_level` | a running replica's background tasks, and requests to the leader |
 //! | `membership` | forming the cluster, and changing its members |
-//! | `replica` | a running replica, as all of the above share it |
-//! | `data_dir` | the data directory of a replica that does not run |
-//! | `migration` | opens what earlier releases stored, and raises its format level |
+//! | `replica` | the shared state of a running replica |
+//! | `data_dir` | the data directory of a stopped replica |
+//! | `migration` | opens data of earlier releases, and raises its format level |
 //! | `raft_rpc`, `machine` | openraft's network and state machine |
 //! | `snapshot` | building, sending and installing snapshots |
 //! | `transport` | connections between members |
-//! | `election` | who leads: pulses between members, elections and hand-overs |
-//! | `cluster_view` | who belongs to the cluster, and whether their checksums agree |
+//! | `election` | leadership: pulses between members, elections and hand-overs |
+//! | `cluster_view` | the membership, and whether the members' checksums agree |
 //! | `api` | the types of the handle |
-//! | `state`, `log` | what is on disk |
+//! | `state`, `log` | storage on disk |
 //! | `raft`, `rocksdb`, `system`, `identity` | openraft, RocksDB and the machine, as this crate uses them; members' names |
 //!
 //! No type of openraft or RocksDB appears in `api` or [`Store`].
@@ -50,10 +50,11 @@
 //!    begins to count from the last stamp that the log still holds, so a truncated entry's stamp is forgotten.
 //! 5. *Acknowledged means durable*: an append is acknowledged after its WAL sync; the state is made durable before the
 //!    log that could rebuild it is purged; snapshots and pointers are renamed into place after they are synced.
-//! 6. *Replicas agree*: what is applied depends on the entry and the state alone; membership, position and writes of a
-//!    batch commit together.
+//! 6. *Replicas agree*: an entry's effect depends only on the entry and the state; membership, position and
+//!    writes of a batch commit together.
 //! 7. *Bounded*: proposals, frames, batches, connections and queues have named limits beside their use.
-//! 8. *Unknown outcomes are reported as unknown*: [`ProposeError`] tells "certainly not done" from "done or not done".
+//! 8. *Unknown outcomes are reported as unknown*: [`ProposeError`] distinguishes "certainly not done" from
+//!    "possibly done".
 
 mod api;
 mod backup;
@@ -110,7 +111,7 @@ pub use store::{PROPOSAL_BYTES_MAX, Store};
 #[doc(hidden)]
 pub use system::raft_thread::disk_waits;
 
-/// The disk of a data directory, whether its replica runs or not.
+/// Checks and cleanup of a data directory's disk, for a running or a stopped replica.
 pub mod disk {
     pub use crate::data_dir::leftovers::remove_leftovers;
     pub use crate::data_dir::lock::has_log;
@@ -119,23 +120,22 @@ pub mod disk {
     };
 }
 
-/// The hosts of peer addresses and URLs.
+/// Extracts and classifies the host of a peer address or URL.
 pub mod address {
     pub use crate::identity::address::{host, is_local_host, url_host};
 }
 
-/// How the process shares its open files with the replica.
+/// Divides the process's limit on open files between the replica and its other users.
 pub mod open_files {
     pub use crate::rocksdb::open_files::{limit, reserve};
 }
 
-/// Makes a data directory from a backup.
 pub mod restore {
     pub use crate::data_dir::first_index::INDEX_JUMP;
     pub use crate::data_dir::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 }
 
-/// What reads bytes from peers and disks, for the fuzzer in `tests/fuzz`. No interface for others.
+/// The parsers of bytes from peers and disks, exported only for the fuzzer in `tests/fuzz`.
 #[doc(hidden)]
 pub mod fuzzed {
     pub use crate::identity::naming::{Founding, Start};
@@ -149,7 +149,7 @@ pub mod fuzzed {
     pub use crate::transport::wire::*;
 }
 
-/// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
+/// The replica's logic that does no IO, exported only for the simulation in `tests/simulation`.
 #[doc(hidden)]
 pub mod simulated {
     pub use crate::cluster_view::membership::{AppliedMembers, MembershipView};

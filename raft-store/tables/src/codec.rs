@@ -1,4 +1,4 @@
-//! The encoding of what is stored and sent: a version byte, then standard bincode. Tests pin the bytes.
+//! The encoding of records and messages: a version byte, then standard bincode. Tests pin the bytes.
 //!
 //! During a rolling upgrade, members of two adjacent releases apply the same log, and must write the same bytes (invariant 10). The
 //! *format level* makes them agree: a replicated number that says which commands, layouts, tables and rules every member
@@ -17,10 +17,11 @@
 //!   other, keep the old struct under another name and implement [`Format`]: write the old struct below the new level, and read both.
 //!   Below that level the field must keep the value with which an old record is read. A type that is only a part of others marks its
 //!   new layout itself, as `added_fields.rs` in `holdfast-types` does.
-//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below that level. So does
-//!   `Store::propose`, because a leader that cannot decode a proposal leaves its outcome unknown.
+//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below
+//!   that level. So does `Store::propose`, because a leader that cannot decode a proposal leaves its outcome
+//!   unknown.
 //! - **A table** is appended to [`crate::Table`], and is written only from the new level on.
-//! - **A rule** of `apply` that changes asks for the level in force.
+//! - **A changed rule** of `apply` must check the current format level.
 //! - **A message** between members depends on the *peer protocol* of its connection instead: see `raft-store`'s `transport::wire`.
 
 use crate::state_error::{StateError, damaged};
@@ -31,59 +32,61 @@ use holdfast_types::files::FilesRecord;
 use std::cell::Cell;
 use std::fmt::Display;
 
-/// Version of this program.
 pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 /// The format level that is in force until a cluster is formed.
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
-/// The lowest format level at which a cluster serves. A cluster below it raises itself first.
+/// The lowest format level at which a cluster serves requests. A cluster below it raises its level first.
 pub const FORMAT_LEVEL_MIN: u32 = 6;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 7;
-/// From this level on, a restored cluster stops when it learns that the old one goes on.
+/// From this level on, a restored cluster stops when it learns that the original cluster is still serving.
 pub const FORMAT_LEVEL_YIELDS: u32 = 7;
-/// From this level on, a start of a key that has files is refused unless it asks for them.
+/// From this level on, starting a key that has files is refused unless the request asks for files.
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
-/// From this level on, a first start has an undo wherever its files came from, and only a restore ends an undo that is due.
+/// From this level on, the first start with a new version can be undone whatever the origin of its files, and
+/// only a restore clears a pending undo.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// From this level on, access tokens can have the role `lock`.
 pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
-/// From this level on, only the template that last had a key's files starts on them.
+/// From this level on, only the template that last used a key's files may start with them.
 pub const FORMAT_LEVEL_OWNED_FILES: u32 = 7;
-/// From this level on, a tenant starts only the templates that are granted to it, and runs no command beside their secrets.
+/// From this level on, a tenant may start only templates granted to it, and may not run its own commands
+/// where their secrets are.
 pub const FORMAT_LEVEL_GRANTS: u32 = 7;
 /// From this level on, the event that frees a lock names its holder, and says how the lock ended.
 pub const FORMAT_LEVEL_LOCK_ENDS: u32 = 7;
-/// From this level on, a drone's report that it has ended a backend for lack of a renewal replaces the reason `lost`.
+/// From this level on, a drone's late report that it stopped an unrenewed backend replaces the reason `lost`.
 pub const FORMAT_LEVEL_LATE_ENDS: u32 = 7;
-/// The version byte of types that have had one layout only.
+/// The version byte of types that have only ever had one layout.
 const VERSION: u8 = 1;
-/// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.
+/// The text of the [`DecodeError::Other`] that a decoder returns for an unknown field.
 pub const UNKNOWN_FIELD: &str = "an unknown field";
 /// Most memory that decoding one value may allocate. Without it a damaged length could abort the process.
 pub const DECODED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The same for [`decode_small`].
+/// The allocation limit of [`decode_small`].
 const SMALL_BYTES_MAX: usize = 1024 * 1024;
 const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODED_BYTES_MAX>> =
     standard().with_limit::<DECODED_BYTES_MAX>();
-/// A thread keeps its buffer for encoding unless it has grown above this size.
+/// A thread reuses its encoding buffer unless the buffer has grown above this size.
 const SCRATCH_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A type that is stored or sent by itself, in any number of layouts.
+/// A top-level record or message, whose version byte selects one of its layouts.
 pub trait Format: Sized {
-    /// Appends the version byte and the layout that belong to `level`: see [`write_version`].
+    /// Appends the version byte and the layout for format `level`, usually with [`write_version`].
     fn write(&self, level: u32, to: &mut Vec<u8>);
-    /// Reads the layout of that version ([`read_body`]), and says how many bytes follow. An unknown one is [`newer`].
+    /// Decodes layout `version`, and returns the count of unread bytes. Fails with [`newer`] if it is
+    /// unknown.
     fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError>;
 }
 
 /// A [`Format`] that has had one layout only.
 pub trait OneVersion: Encode + Decode<()> {}
 
-/// A [`Format`] whose bytes depend on the value alone.
+/// A [`Format`] whose encoding does not depend on the format level.
 pub trait SameAtAllLevels: Format {}
 
 impl OneVersion for FilesRecord {}
@@ -99,8 +102,9 @@ impl<T: OneVersion> Format for T {
     }
 }
 
-/// Implements [`Format`] for a struct whose later layouts each append one field, an `Option`, a `bool` or a number. A field that is
-/// `None`, `false` or 0 is a single zero byte, and a value is written in the first layout that has all of its other fields.
+/// Implements [`Format`] for a struct whose later layouts each append one `Option`, `bool` or number. Such a
+/// field is a single zero byte when it is `None`, `false` or 0. A value is written in the oldest layout that
+/// has all of its nonzero fields.
 #[macro_export]
 macro_rules! appended_field {
     ($record:ty, $($field:ident: $type:ty),+) => {
@@ -139,7 +143,6 @@ macro_rules! appended_field {
     };
 }
 
-/// Appends a version byte and a layout.
 pub fn write_version(version: u8, layout: &impl Encode, to: &mut Vec<u8>) {
     to.push(version);
     write_body(layout, to);
@@ -152,7 +155,7 @@ pub fn write_body(layout: &impl Encode, to: &mut Vec<u8>) {
     }
 }
 
-/// Reads a layout, and says how many bytes follow.
+/// Decodes a layout, and returns it with the count of unread bytes.
 pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
     read_within(body, CONFIG)
 }
@@ -168,19 +171,19 @@ fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usi
     }
 }
 
-/// The error of a version that this program does not know.
+/// Returns the error for a version byte that this program does not know.
 pub fn newer(version: u8) -> StateError {
     unknown(format!("version {version}"))
 }
 
-/// The error of a record that has something that this program does not know.
+/// Returns the error for a record with an unknown version, variant or field, which `what` describes.
 pub fn unknown(what: impl Display) -> StateError {
     StateError::Format(format!(
         "a record has {what}: it was written by a newer version of Holdfast, or is damaged"
     ))
 }
 
-/// Refuses a format level at which this program can't be a member. `what` says what has it.
+/// Fails if this program does not support format `level`. `what` says where the level was found.
 pub fn check_level(level: u32, what: impl FnOnce() -> String) -> Result<(), StateError> {
     if (FORMAT_LEVEL_FIRST..=FORMAT_LEVEL_MAX).contains(&level) {
         return Ok(());
@@ -203,19 +206,20 @@ pub fn encode_at(value: &impl Format, level: u32) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a value that looks the same at all levels.
+/// Encodes a value whose encoding is the same at all format levels.
 pub fn encode<T: SameAtAllLevels>(value: &T) -> Vec<u8> {
     encode_at(value, FORMAT_LEVEL_FIRST)
 }
 
-/// Fails if bytes are left over.
+/// Decodes a value. Fails if bytes are left over.
 pub fn decode<T: Format>(bytes: &[u8]) -> Result<T, StateError> {
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("a record is empty"))?;
     whole(T::read(*version, body)?)
 }
 
-/// As [`decode`], for a small message whose sender is not known yet. A length in it is allocated and zeroed before the bytes
-/// are found missing, so the usual limit would let a few bytes occupy a thread and much memory.
+/// Like [`decode`], with a low allocation limit for messages from unauthenticated peers. The decoder
+/// allocates and zeroes a claimed length before reading, so a few bytes could otherwise tie up much memory
+/// and CPU.
 pub fn decode_small<T: OneVersion>(bytes: &[u8]) -> Result<T, StateError> {
     match bytes.split_first() {
         Some((&VERSION, body)) => whole(read_within(body, standard().with_limit::<SMALL_BYTES_MAX>())?),

@@ -83,7 +83,7 @@ use std::collections::BTreeMap;
 /// Defines [`Table`] from the variant, number and name of each table.
 macro_rules! tables {
     ($($table:ident = $number:literal => $name:literal,)+) => {
-        /// A column family.
+        /// A table of the state, stored as a RocksDB column family.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum Table {
@@ -91,10 +91,9 @@ macro_rules! tables {
         }
 
         impl Table {
-            /// All of them, in the order of their numbers.
+            /// All tables, in the order of their numbers.
             pub const ALL: [Table; [$($name),+].len()] = [$(Table::$table),+];
 
-            /// Name of the column family.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Table::$table => $name,)+
@@ -170,20 +169,20 @@ tables! {
     VersionKeys = 62 => "version_keys",
 }
 
-/// The format level in force, by the row `meta/format`.
+/// Decodes the format level from the row `meta/format`. Without that row it is the first level.
 pub fn format_level(row: Option<&[u8]>) -> Result<u32, StateError> {
     let Some(row) = row else { return Ok(FORMAT_LEVEL_FIRST) };
     row.try_into().map(u32::from_be_bytes).map_err(|_| damaged("the format level is no number"))
 }
 
-/// Key and value.
+/// A row's key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
 /// Read access to one consistent version of the state.
 pub trait ReadState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
 
-    /// Up to `limit` rows with `start <= key`, and `key < end` if an end is given, in the order of keys.
+    /// Returns up to `limit` rows with `start <= key < end`, in key order. An `end` of `None` is unbounded.
     fn scan(
         &self,
         table: Table,
@@ -208,7 +207,7 @@ impl<T: ReadState + ?Sized> ReadState for &T {
     }
 }
 
-/// How many rows [`each_row`] reads at a time. An action can take a megabyte.
+/// The batch size of [`each_row`]. It is small because a row of `actions` can take a megabyte.
 const ROWS_PER_READ: usize = 256;
 
 /// Passes the rows in `start..end` to `look` in order, until it returns `false`. Reads in bounded batches.
@@ -235,7 +234,7 @@ pub fn each_row(
     }
 }
 
-/// The name in an entry `{time_ms}{name}` of a time index.
+/// Extracts the name from an entry `{time_ms}{name}` of a time index.
 pub fn name_of(table: Table, entry: &[u8]) -> Result<String, StateError> {
     row_keys::split_timed(entry)
         .and_then(|(_, name)| std::str::from_utf8(name).ok())
@@ -262,7 +261,6 @@ impl MemState {
         }
     }
 
-    /// All rows, in order.
     pub fn rows(&self) -> impl Iterator<Item = (&(Table, Vec<u8>), &Vec<u8>)> {
         self.rows.iter()
     }

@@ -1,5 +1,3 @@
-//! The ids of the cluster's members.
-
 use crate::codec::OneVersion;
 use crate::kv::{ReadState, Table};
 use crate::row_keys;
@@ -9,28 +7,27 @@ use bincode::{Decode, Encode};
 
 impl OneVersion for MemberIdsRecord {}
 
-/// `meta/member_ids`: the members, and every member id that was ever used, those of removed members included. An id belongs
-/// to one disk forever, so none is given out twice.
+/// `meta/member_ids`: the current members, and every id that was ever used. An id belongs to one disk
+/// forever, so it is never reused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MemberIdsRecord {
-    /// Ranges, both ends included, in ascending order with a gap between them.
+    /// The ids ever used, as inclusive ranges that are sorted and not adjacent.
     ranges: Vec<(u64, u64)>,
     /// The members as of the last membership entry, learners included, in ascending order.
     members: Vec<u64>,
 }
 
 impl MemberIdsRecord {
-    /// Whether the id was ever used.
+    /// Returns whether `id` was ever used.
     pub fn contains(&self, id: u64) -> bool {
         self.ranges.iter().any(|(first, last)| (*first..=*last).contains(&id))
     }
 
-    /// The members as of the last membership entry.
     pub fn members(&self) -> &[u64] {
         &self.members
     }
 
-    /// Sets the members. Their ids can never be given out again.
+    /// Sets the current members, and marks their ids as used.
     pub fn set_members(&mut self, ids: impl IntoIterator<Item = u64>) {
         self.members = ids.into_iter().collect();
         self.members.sort_unstable();
@@ -39,7 +36,7 @@ impl MemberIdsRecord {
         }
     }
 
-    /// Adds an id.
+    /// Marks `id` as used.
     pub fn insert(&mut self, id: u64) {
         if self.contains(id) {
             return;
@@ -55,12 +52,12 @@ impl MemberIdsRecord {
         });
     }
 
-    /// The largest id that was ever used; 0 if none was.
+    /// Returns the largest id that was ever used, or 0.
     pub fn largest(&self) -> u64 {
         self.ranges.last().map_or(0, |(_, last)| *last)
     }
 
-    /// How many ranges there are; at most [`crate::MEMBER_ID_RANGES_MAX`], which the leader keeps.
+    /// Returns the ranges of used ids. The leader limits them to [`crate::MEMBER_ID_RANGES_MAX`].
     pub fn ranges(&self) -> &[(u64, u64)] {
         &self.ranges
     }

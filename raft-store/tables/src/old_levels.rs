@@ -5,7 +5,7 @@
 
 /// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
 pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
-/// From this level on, a key may have a timeline of its own, up to the cluster's ceiling.
+/// From this level on, a key may have its own ttl, up to the cluster's ceiling.
 pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 /// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
 /// revocation of connection tokens never expires.
@@ -14,7 +14,7 @@ pub const FORMAT_LEVEL_TENANTS: u32 = 2;
 pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
 /// From this level on, proposals have the layout in which commands can gain fields.
 pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
-/// From this level on, placement knows of failed starts, of memory and of drones' own checks.
+/// From this level on, placement considers failed starts, memory and the drones' self-checks.
 pub const FORMAT_LEVEL_PLACEMENT: u32 = 3;
 /// From this level on, templates keep their last versions, and a new one can be tried on one key.
 pub const FORMAT_LEVEL_VERSIONS: u32 = 3;
@@ -30,15 +30,15 @@ pub const FORMAT_LEVEL_SITES: u32 = 3;
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// From this level on, a drone's keys of one ttl can be renewed as a round.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
-/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a
-/// take-over.
+/// From this level on, a key waits, or records a possible loss, if its home drone has not uploaded its files
+/// after a store's take-over.
 pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
-/// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the
-/// run that ended it are lost.
+/// From this level on, an alarm survives the run that set it, and is reinstated if the files of the run that
+/// cleared it are lost.
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
-/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes
+/// From this level on, a trial waits for its key's final save, and restores it if the version never gets
 /// ready.
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
 /// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
@@ -51,7 +51,7 @@ pub const FORMAT_LEVEL_COPIES: u32 = 4;
 pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
 /// From this level on, keys can have variables and host names of their own, and can be deleted.
 pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
-/// From this level on, key URLs outlast the machine whose access token has issued them.
+/// From this level on, key URLs stay valid after the machine whose access token issued them is removed.
 pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
 /// From this level on, the longest ttl of a running cluster can be raised.
 pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
@@ -81,12 +81,14 @@ pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// From this level on, a cluster records its outages, and stops when a restore has superseded it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
-/// From this level on, a key with files has a version of its own, and every first start with another one can be undone.
+/// From this level on, each key with files tracks its template version, and a change of version can be
+/// undone.
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
-/// From this level on, the DNS of host names is watched, and orders are retried and limited by what has failed.
+/// From this level on, host names' DNS is monitored, and certificate orders are retried and limited by
+/// failures.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 
-/// The level at which a backup of this level can be restored with a ceiling above its expiry.
+/// Returns the format level needed to restore a backup of `level` with a ceiling above its default ttl.
 pub fn with_ceiling(level: u32) -> u32 {
     level.max(FORMAT_LEVEL_OWN_LEASES)
 }

@@ -1,7 +1,7 @@
-//! The keys of the rows in each table, made and taken apart.
+//! Builds and parses the row keys of each table.
 
 pub const FORMAT: &[u8] = b"format";
-/// Index of the entry that raised the format level last, as a `u64`.
+/// The row with the index of the entry that last raised the format level, as a `u64`.
 pub const FORMAT_SINCE: &[u8] = b"format_since";
 pub const CLUSTER: &[u8] = b"cluster";
 pub const PROGRESS: &[u8] = b"progress";
@@ -18,10 +18,12 @@ pub const WALL_CLOCK: &[u8] = b"wall_clock";
 pub const SUCCESSORS: &[u8] = b"successors";
 /// The number of access tokens, as a `u64`. Absent until `access_token_names` is filled.
 pub const ACCESS_TOKEN_COUNT: &[u8] = b"access_token_count";
-/// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
+/// The cursor of the backfill of `namespace_backends` with backends of format level 1. Absent once it is
+/// done.
 pub const BACKFILL: &[u8] = b"backfill";
 
-/// A backend's host name as browsers compare it for cookies: in lower case and without a port. No backend id has a dot.
+/// Returns a backend's host name as browsers compare it for cookies: lower case, without a port. It cannot
+/// collide with a backend id, which has no dot.
 pub fn host(subdomain: &str, cluster: &str) -> Vec<u8> {
     let with_port = cluster.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     let name = with_port.map_or(cluster, |(name, _)| name);
@@ -42,28 +44,28 @@ pub fn split_pair(key: &[u8]) -> Option<(&str, &str)> {
     text.split_once('\0')
 }
 
-/// A row of `template_versions` or `alarm_cursors`.
+/// Builds a row key of `template_versions` or `alarm_cursors`.
 pub fn template_version(template: &str, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
 
-/// An entry of `files_collections`. `key` is a [`pair`].
+/// Builds a row key of `files_collections`. `key` is a [`pair`].
 pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
 }
 
-/// An entry of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
+/// Builds a row key of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
 pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
 }
 
-/// The template, and the key's namespace and name.
+/// Parses a [`due_start`] key into the template and the key's namespace and name.
 pub fn split_due_start(entry: &[u8]) -> Option<(&str, (&str, &str))> {
     let (template, rest) = entry.split_at(entry.iter().position(|byte| *byte == 0)?);
     Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
 }
 
-/// The row of `key_revocations` for one user of a key or for all, and for one issuer or for all.
+/// Builds a row key of `key_revocations`. A `user` or `issuer` of `None` stands for all.
 pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
     let mut key = pair(namespace, name);
     if let Some(issuer) = issuer {
@@ -77,7 +79,7 @@ pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: O
     key
 }
 
-/// `{time_ms}{rest}`: an entry of a time index.
+/// Builds `{time_ms}{rest}`, a row key of a time index.
 pub fn timed(time_ms: u64, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(8 + rest.len());
     key.extend_from_slice(&time_ms.to_be_bytes());
@@ -85,18 +87,18 @@ pub fn timed(time_ms: u64, rest: &[u8]) -> Vec<u8> {
     key
 }
 
-/// The first key of a time index after all entries of `time_ms`.
+/// Returns the first key of a time index after all entries at `time_ms`.
 pub fn after_time(time_ms: u64) -> Vec<u8> {
     timed(time_ms.saturating_add(1), &[])
 }
 
-/// The first key after `key`.
+/// Returns the smallest key that sorts after `key`.
 pub fn after(mut key: Vec<u8>) -> Vec<u8> {
     key.push(0);
     key
 }
 
-/// The value of an index row that holds a fencing token.
+/// Parses the fencing token in the value of an index row.
 pub fn split_token(value: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(value.try_into().ok()?))
 }
@@ -106,7 +108,7 @@ pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*time), rest))
 }
 
-/// Ids are positive, so the order is that of the numbers.
+/// Builds a drone's row key. Ids are positive, so keys sort in numeric order.
 pub fn drone(drone_id: i32) -> Vec<u8> {
     drone_id.cast_unsigned().to_be_bytes().to_vec()
 }
@@ -115,9 +117,9 @@ pub fn split_drone(key: &[u8]) -> Option<i32> {
     Some(u32::from_be_bytes(key.try_into().ok()?).cast_signed())
 }
 
-/// The row of an event, if `kept` of them are kept.
+/// Returns the row key of event `number` in a ring buffer of `kept` slots.
 pub fn key_event(number: u64, kept: u32) -> Vec<u8> {
-    // The remainder is below a `u32`.
+    // The remainder always fits in a `u32`.
     u32::try_from(number % u64::from(kept.max(1))).unwrap_or(0).to_be_bytes().to_vec()
 }
 
@@ -133,25 +135,24 @@ pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
     [&drone_id.to_be_bytes(), backend_id.as_bytes()].concat()
 }
 
-/// The backend's id.
+/// Extracts the backend id from a row key of `drone_backends`.
 pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
     let (_, id) = key.split_first_chunk::<4>()?;
     std::str::from_utf8(id).ok()
 }
 
-/// The first key after all that begin with a drone's id.
+/// Returns the first key after all keys that begin with `drone_id`.
 pub fn after_drone(drone_id: i32) -> Vec<u8> {
     drone_id.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
 }
 
-/// Length of a key of `actions`.
 pub const ACTION_BYTES: usize = 16;
 
 pub fn action(drone_id: i32, index: u64, sub: u32) -> Vec<u8> {
     [&drone_id.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
 }
 
-/// The id of an action on the wire.
+/// Formats the id by which messages to a drone identify an action.
 pub fn action_id(index: u64, sub: u32) -> String {
     format!("ak-{index}-{sub}")
 }
@@ -161,7 +162,7 @@ pub fn split_action_id(id: &str) -> Option<(u64, u32)> {
     Some((index.parse().ok()?, sub.parse().ok()?))
 }
 
-/// Log index and sub-number. No entry before that index writes the row.
+/// Extracts the log index and sub-number from a row key of `actions`. No earlier entry writes that row.
 pub fn split_action(key: &[u8]) -> Option<(u64, u32)> {
     let (_, rest) = key.split_first_chunk::<4>()?;
     let (index, sub) = rest.split_first_chunk::<8>()?;

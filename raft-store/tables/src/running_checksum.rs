@@ -6,10 +6,9 @@ use crate::meta::ProgressRecord;
 use crate::txn::{Head, Position, Txn};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Enough for the writes of an acquisition.
+/// The initial capacity of the hash input, which fits the writes of an acquisition.
 const HASHED_BYTES: usize = 2048;
 
-/// The bytes that are hashed.
 struct Hashed(Vec<u8>);
 
 impl Hashed {
@@ -17,16 +16,16 @@ impl Hashed {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
-    /// The length stands in front, so that two neighbours cannot exchange bytes unnoticed.
+    /// Appends `bytes` with a length prefix, so that the boundaries between fields affect the hash.
     fn sized(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
     }
 }
 
-/// `checksum' = xxh3(checksum, index, writes, progress)`. The writes are in the order of table and key; published checksums
-/// are left out, since they follow from the others. XXH3 is the same on every platform and in every version of the library,
-/// which the standard library's hashers do not promise.
+/// Computes `xxh3(checksum, index, progress, writes)`, with the writes sorted by table and key. Published
+/// checksums are derived data, so they are left out. Unlike the standard library's hashers, XXH3 is stable
+/// across platforms and versions.
 fn advance(index: u64, writes: &Writes, progress: &ProgressRecord) -> u64 {
     let ProgressRecord {
         cluster_time_ms,
@@ -58,7 +57,7 @@ fn advance(index: u64, writes: &Writes, progress: &ProgressRecord) -> u64 {
     xxh3_64(&hashed.0)
 }
 
-/// Whether the checksum at `index` is kept once `newest` is published ([`CHECKSUM_LEVELS`]).
+/// Returns whether the checksum at `index` is kept once `newest` is published ([`CHECKSUM_LEVELS`]).
 fn is_kept(index: u64, newest: u64) -> bool {
     let age = newest.saturating_sub(index);
     (0..CHECKSUM_LEVELS).any(|level| {
@@ -67,7 +66,7 @@ fn is_kept(index: u64, newest: u64) -> bool {
     })
 }
 
-/// Ends an entry: adds it to the checksum, and publishes that at every [`CHECKSUM_EVERY`]th index.
+/// Ends an entry: updates the running checksum, and publishes it at every [`CHECKSUM_EVERY`]th index.
 pub fn seal(txn: &mut Txn, at: Position, mut head: Head) {
     let progress = &mut head.progress;
     progress.checksum = advance(at.index, txn.entry_writes(), progress);

@@ -1,5 +1,3 @@
-//! The error of reading or decoding the state.
-
 /// The state could not be read, or contradicts itself. The replica must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
@@ -12,17 +10,17 @@ pub enum StateError {
     Format(String),
 }
 
-/// For what no entry can cause: a record that does not decode, or two that contradict each other.
+/// Returns a corruption error, for a record that does not decode or contradicts another.
 pub fn damaged(what: impl Into<String>) -> StateError {
     StateError::Damaged(what.into())
 }
 
-/// Stops the replica if an invariant is broken.
+/// Returns a corruption error, which stops the replica, unless the invariant `holds`.
 pub fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), StateError> {
     if holds { Ok(()) } else { Err(damaged(otherwise())) }
 }
 
-/// Takes one from a count of records.
+/// Decrements a count of records. Underflow is a corruption error.
 pub fn count_down(count: &mut u64, what: &str) -> Result<(), StateError> {
     *count = count.checked_sub(1).ok_or_else(|| damaged(format!("there are fewer than no {what}")))?;
     Ok(())

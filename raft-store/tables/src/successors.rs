@@ -1,69 +1,71 @@
-//! Decides which of a cluster and its restore goes on. The other is *superseded*, and neither grants nor renews keys.
+//! Decides whether a cluster or its restored copy keeps serving. The loser is *superseded*, and neither
+//! grants nor renews keys.
 //!
-//! A *successor* is a cluster that a restore has made from this one. Only the old cluster judges, once and in its log, so
-//! exactly one goes on whatever the clocks say. The successor goes on if the old cluster had no leader with a quorum when
-//! the restore was made. Otherwise the old cluster tells the successor to yield.
+//! A *successor* is a cluster restored from this one. Only the old cluster decides, once and in its log, so
+//! exactly one keeps serving whatever the clocks say. The successor wins if the old cluster had no leader
+//! with a quorum when the restore was made. Otherwise the old cluster tells the successor to yield.
 //!
-//! Each wall clock is checked against a monotonic one where there is one, and in doubt the old cluster goes on.
+//! Wall clocks are checked against a monotonic clock where possible, and in doubt the old cluster wins.
 //! `tests/model/src/successors.rs` has a counterexample for each rule.
 
 use crate::codec::OneVersion;
 use crate::limits::{OUTAGES_KEPT, SUCCESSORS_KEPT};
 use bincode::{Decode, Encode};
 
-/// A shorter time without a leader is an election, in milliseconds.
+/// The shortest leaderless period that counts as an outage rather than an election.
 pub const OUTAGE_MS_MIN: u64 = 10_000;
-/// So is one of fewer election timeouts. Noticing that the leader is gone takes up to four.
+/// An outage must also last this many election timeouts. Detecting a lost leader takes up to four.
 const OUTAGE_TIMEOUTS_MIN: u64 = 5;
-/// How long a leader can have served after the time of its last entry, in milliseconds. An idle one ticks
-/// about every second, and the recorded offset of its wall clock can be off by another.
+/// How long a leader may have served after its last entry. An idle leader ticks about every second, and its
+/// recorded wall clock offset can be off by another second.
 const QUIET_MS_MAX: u64 = 3_000;
 
 impl OneVersion for SuccessorsRecord {}
 impl OneVersion for RestoreOrigin {}
 
-/// What a restored cluster says of itself to the controllers of another cluster.
+/// Describes a restored cluster to the controllers of another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RestoreOrigin {
     pub cluster_id: String,
-    /// The cluster of the backup.
+    /// The id of the cluster that the backup was made of.
     pub from_cluster_id: String,
-    /// Where its log begins, which is normally the wall clock of the restore in microseconds.
+    /// The index at which its log begins: normally the wall clock of the restore, in microseconds.
     pub index: u64,
-    /// The age of the restore by its own clocks, in milliseconds.
+    /// The time since the restore, by the restored cluster's clocks.
     pub ran_ms: u64,
 }
 
 impl RestoreOrigin {
-    /// Counts the time in which the restored cluster was down, or not started yet, by its wall clock. A clock that
-    /// differs from the old cluster's does no harm, since only its rate matters here.
+    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. Only this clock's
+    /// rate matters, so an offset from the old cluster's clock does no harm.
     pub fn aged_by(self, wall_ms: u64) -> Self {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
 
-    /// Whether this is a successor of `cluster_id`, whose own origin is `own`. A later restore of the same
-    /// ancestor is one too, since a cluster can be lost before its first backup.
+    /// Returns whether this is a successor of `cluster_id`, whose origin is `own`. A later restore of the
+    /// same ancestor counts too, since a cluster can be lost before its first backup.
     pub fn succeeds(&self, cluster_id: &str, own: Option<&Self>) -> bool {
         self.from_cluster_id == cluster_id
             || own.is_some_and(|own| own.from_cluster_id == self.from_cluster_id && own.index < self.index)
     }
 }
 
-/// What a leader knows of the beginning of its term.
+/// The clock readings at the start of a leader's term, from which it detects an outage.
 #[derive(Debug, Clone, Copy)]
 pub struct TermStart {
-    /// The cluster time.
+    /// The cluster time at which the term began.
     pub at_ms: u64,
-    /// This leader's wall clock.
+    /// The new leader's wall clock at that moment.
     pub wall_ms: u64,
-    /// The previous leader's wall clock at that cluster time, which stands still without a leader.
+    /// The previous leader's wall clock at `at_ms`. Cluster time stands still without a leader.
     pub previous_wall_ms: u64,
-    /// For how long this controller had heard of no leader, apart from delayed messages. `None` if it had heard of none since its start.
+    /// How long this controller had heard from no leader, ignoring delayed messages. `None` if it has heard
+    /// from none since it started.
     pub leaderless_ms: Option<u64>,
 }
 
 impl TermStart {
-    /// The outage that this term has ended, unless there was only an election.
+    /// Returns the outage that ended with this term, or `None` if the gap was only an election.
     pub fn outage(&self, election_timeout_ms: u64) -> Option<Outage> {
         let by_wall_ms = self.wall_ms.saturating_sub(self.previous_wall_ms);
         let length_ms = self.leaderless_ms.map_or(by_wall_ms, |ms| ms.min(by_wall_ms));
@@ -71,20 +73,20 @@ impl TermStart {
     }
 }
 
-/// The time between two checks at which the same leader had a quorum. It checks at least once in each
-/// election timeout, unless it is paused.
+/// The time between two successful quorum checks by one leader. A leader checks at least once per election
+/// timeout, unless its process is paused.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumGap {
     /// The cluster time of the later check.
     pub at_ms: u64,
-    /// The leader's wall clock then.
+    /// The leader's wall clock at the later check.
     pub wall_ms: u64,
-    /// Measured by its monotonic clock.
+    /// The gap's length, by the leader's monotonic clock.
     pub length_ms: u64,
 }
 
 impl QuorumGap {
-    /// The outage in this gap. There may have been a quorum for an election timeout at each end.
+    /// Returns the outage in this gap, if any. Excludes an election timeout at each end, to be certain.
     pub fn outage(&self, election_timeout_ms: u64) -> Option<Outage> {
         Outage::ending(
             self.at_ms.saturating_sub(election_timeout_ms),
@@ -95,7 +97,7 @@ impl QuorumGap {
     }
 }
 
-/// A time in which the cluster certainly had no leader with a quorum.
+/// A period in which the cluster certainly had no leader with a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Outage {
     pub from_wall_ms: u64,
@@ -104,7 +106,7 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// `None` if it is as short as an election.
+    /// Builds an outage that ends at the given time, or returns `None` if it is as short as an election.
     fn ending(at_ms: u64, wall_ms: u64, length_ms: u64, election_timeout_ms: u64) -> Option<Self> {
         let length_ms_min = election_timeout_ms.saturating_mul(OUTAGE_TIMEOUTS_MIN).max(OUTAGE_MS_MIN);
         (length_ms >= length_ms_min).then_some(Self {
@@ -114,9 +116,9 @@ impl Outage {
         })
     }
 
-    /// Whether the restore was made in this outage. `now_ms` and `wall_ms` are the leader's two clocks.
+    /// Returns whether `restore` was made during this outage. `now_ms` and `wall_ms` are the leader's clocks.
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
-        // Unlike the index, this does not depend on the wall clock of the machine that has restored.
+        // Unlike the index, this estimate does not depend on the restoring machine's wall clock.
         let made_by_ms = wall_ms.saturating_sub(restore.ran_ms);
         // The leader's wall clock may have been set back since the outage.
         let ended_by_ms = wall_ms.saturating_sub(now_ms.saturating_sub(self.ended_at_ms));
@@ -125,32 +127,32 @@ impl Outage {
     }
 }
 
-/// `meta/successors`. A restored cluster begins without it.
+/// `meta/successors`: the cluster's outages and its verdicts on restores. A restore clears it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SuccessorsRecord {
     /// Oldest first; at most [`OUTAGES_KEPT`].
     pub outages: Vec<Outage>,
     /// Ids of the successors that were judged, oldest first; at most [`SUCCESSORS_KEPT`].
     pub judged: Vec<String>,
-    /// The id of the cluster that goes on in place of this one. While it is set, no key is acquired or renewed.
+    /// The id of the cluster that has replaced this one. While it is set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
 }
 
 impl SuccessorsRecord {
-    /// Whether neither this outage nor a later one is recorded.
+    /// Returns true if neither `outage` nor a later one is recorded.
     pub fn lacks(&self, outage: &Outage) -> bool {
         self.outages.last().is_none_or(|last| last.ended_at_ms < outage.ended_at_ms)
     }
 
-    /// Records an outage, unless it or a later one is recorded.
     pub fn note(&mut self, outage: Outage) {
         if self.lacks(&outage) {
             push_bounded(&mut self.outages, outage, OUTAGES_KEPT);
         }
     }
 
-    /// Judges a successor only once, so that neither a later outage nor an operator's resumption is followed
-    /// by a stop for the same restore.
+    /// Marks this cluster as superseded if `successor` was restored during an outage. Each successor is
+    /// judged once, so that it cannot stop the cluster after a later outage or after an operator has resumed
+    /// it.
     pub fn judge(&mut self, successor: &RestoreOrigin, now_ms: u64, wall_ms: u64) {
         if self.judged.contains(&successor.cluster_id) {
             return;
@@ -161,12 +163,12 @@ impl SuccessorsRecord {
         }
     }
 
-    /// The successors that must yield. A superseded cluster stops none, or no cluster might be left.
+    /// Returns the successors that must yield. Empty if this cluster is superseded, so that one survives.
     pub fn outlasted(&self) -> &[String] {
         if self.superseded_by.is_none() { &self.judged } else { &[] }
     }
 
-    /// Stops this restored cluster, unless it is stopped already.
+    /// Marks this restored cluster as superseded by `cluster_id`, unless it already is superseded.
     pub fn yield_to(&mut self, cluster_id: &str) {
         self.superseded_by.get_or_insert_with(|| cluster_id.to_owned());
     }

@@ -10,7 +10,6 @@ use crate::successors::SuccessorsRecord;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// Where an entry stands in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     pub term: u64,
@@ -24,32 +23,30 @@ pub struct Head {
     pub cluster: Option<ClusterRecord>,
     pub progress: ProgressRecord,
     pub checksums: ChecksumsRecord,
-    /// See [`SuccessorsRecord::superseded_by`].
+    /// The cluster that has replaced this one ([`SuccessorsRecord::superseded_by`]).
     pub superseded_by: Option<String>,
 }
 
 impl Head {
-    /// The format level in force.
     pub fn format_level(&self) -> u32 {
         self.format_level
     }
 }
 
-/// Reads a state as if the writes of the transaction were already in it. The caller commits them.
+/// Buffers writes over a base state. Reads see the buffered writes, and the caller commits them.
 pub struct Txn<'a> {
     base: &'a dyn ReadState,
     writes: Writes,
     /// Writes since [`Txn::begin_entry`], for the checksum.
     entry_writes: Writes,
-    /// Replaces `meta/progress` once an entry was applied. The other two are also written when they change.
+    /// The cached head. Its `progress` is written on commit; its other records are written when they change.
     head: Option<Head>,
     tells_renewals: bool,
-    /// The row that is being looked for, so that no read allocates a key.
+    /// A reusable lookup key, so that reads do not allocate one.
     wanted: RefCell<(Table, Vec<u8>)>,
 }
 
 impl<'a> Txn<'a> {
-    /// An empty transaction on `base`.
     pub fn new(base: &'a dyn ReadState) -> Self {
         let writes = Writes::new();
         let entry_writes = Writes::new();
@@ -57,7 +54,7 @@ impl<'a> Txn<'a> {
         Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
     }
 
-    /// Begins the next entry, for [`Self::entry_writes`].
+    /// Begins the next entry, which resets [`Self::entry_writes`].
     pub fn begin_entry(&mut self) {
         let done = std::mem::take(&mut self.entry_writes);
         if self.writes.is_empty() {
@@ -67,7 +64,6 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// What the current entry has written so far.
     pub fn entry_writes(&self) -> &Writes {
         &self.entry_writes
     }
@@ -80,13 +76,13 @@ impl<'a> Txn<'a> {
         self.entry_writes.insert((table, key), None);
     }
 
-    /// Continues after a transaction whose writes are in `base` now; `head` is that of its end.
+    /// Begins a transaction with the `head` of the previous one, whose writes `base` must already contain.
     pub fn after(base: &'a dyn ReadState, head: Option<Head>) -> Self {
         Self { head, ..Self::new(base) }
     }
 
-    /// Lets every renewal of a key or a round give a `Wakeup::Renewed`. There are so many that they are told only while
-    /// someone wants to know. What is written does not depend on it.
+    /// Makes every renewal emit a `Wakeup::Renewed`. Renewals are frequent, so this is enabled only while
+    /// someone watches them. It does not affect the writes.
     pub fn tell_renewals(&mut self) {
         self.tells_renewals = true;
     }
@@ -95,12 +91,12 @@ impl<'a> Txn<'a> {
         self.tells_renewals
     }
 
-    /// See [`crate::row_keys::after`].
+    /// Returns a copy of the cached head, for [`Self::after`].
     pub fn head(&self) -> Option<Head> {
         self.head.clone()
     }
 
-    /// Takes the head for one entry, which returns it by [`Self::put_head`] unless it fails.
+    /// Takes the head for one entry, reading it if needed. The entry gives it back with [`Self::put_head`].
     pub fn take_head(&mut self) -> Result<Head, StateError> {
         if let Some(head) = self.head.take() {
             return Ok(head);
@@ -122,7 +118,7 @@ impl<'a> Txn<'a> {
         self.head = Some(head);
     }
 
-    /// What this transaction has made of a row: a value, deleted, or nothing.
+    /// Returns the buffered write of a row: `Some(None)` for a deletion, `None` if it was not written.
     fn written(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
         let at = &mut *self.wanted.borrow_mut();
         at.0 = table;
@@ -134,7 +130,6 @@ impl<'a> Txn<'a> {
         self.head.as_ref().map(|head| encode_at(&head.progress, head.format_level))
     }
 
-    /// All writes, for the commit.
     pub fn into_writes(mut self) -> Writes {
         self.begin_entry();
         if let Some(progress) = self.progress_row() {
@@ -176,14 +171,14 @@ impl ReadState for Txn<'_> {
         {
             overlay.insert(row_keys::PROGRESS, progress.as_ref());
         }
-        // Every deletion on top can hide one row below, so ask for that many more.
+        // Each buffered deletion can hide one row of the base, so read that many more.
         let hidden = overlay.values().filter(|v| v.is_none()).count();
         let base = self.base.scan(table, start, end, limit.saturating_add(hidden))?;
         let base_full = base.len() == limit.saturating_add(hidden);
         let base_last = base.last().map(|(key, _)| key.clone());
         let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
         for (key, value) in overlay {
-            // The base is unknown past the last row read, but what lies there is beyond the limit anyway.
+            // Skip buffered rows past the last row read from the base: they are beyond the limit.
             if base_full && base_last.as_deref().is_some_and(|last| key > last) {
                 continue;
             }

@@ -1,5 +1,3 @@
-//! Typed reads of a state. Each feature adds its own with an extension trait.
-
 use crate::codec::{Format, decode};
 use crate::kv::{ReadState, Table, format_level};
 use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord};
@@ -7,40 +5,38 @@ use crate::row_keys;
 use crate::state_error::{StateError, damaged};
 use crate::successors::SuccessorsRecord;
 
-/// Typed reads of a state.
+/// Typed reads of a state. Each feature adds its own reads with an extension trait.
 pub struct View<R: ReadState>(pub R);
 
 impl<R: ReadState> View<R> {
-    /// The record in a row.
     pub fn read<T: Format>(&self, table: Table, key: &[u8]) -> Result<Option<T>, StateError> {
         self.0.get(table, key)?.map(|bytes| decode(&bytes)).transpose()
     }
 
-    /// The first rows of a table whose keys are text.
+    /// Returns the first `limit` records of a table whose row keys are text.
     pub fn named_rows<T: Format>(&self, table: Table, limit: usize) -> Result<Vec<(String, T)>, StateError> {
         let rows = self.0.scan(table, &[], None, limit)?;
         rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
     }
 
-    /// A row that holds one number. `what` names it if it is damaged.
+    /// Reads a row that holds one big-endian `u64`. `what` is the error message if the row is malformed.
     pub fn number(&self, table: Table, key: &[u8], what: &str) -> Result<Option<u64>, StateError> {
         let Some(row) = self.0.get(table, key)? else { return Ok(None) };
         row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged(what))
     }
 
-    /// The format level in force ([`crate::codec`]).
     pub fn format_level(&self) -> Result<u32, StateError> {
         format_level(self.0.get(Table::Meta, row_keys::FORMAT)?.as_deref())
     }
 
-    /// Index of the entry that raised the format level last; 0 if it was never raised.
+    /// Returns the index of the entry that last raised the format level, or 0 if none has.
     pub fn format_since(&self) -> Result<u64, StateError> {
         let index =
             self.number(Table::Meta, row_keys::FORMAT_SINCE, "the index of a format level is no number")?;
         Ok(index.unwrap_or(0))
     }
 
-    /// `None` until the cluster is formed.
+    /// Returns the cluster's record, or `None` until the cluster is formed.
     pub fn cluster(&self) -> Result<Option<ClusterRecord>, StateError> {
         self.read(Table::Meta, row_keys::CLUSTER)
     }
@@ -49,12 +45,12 @@ impl<R: ReadState> View<R> {
         Ok(self.read(Table::Meta, row_keys::PROGRESS)?.unwrap_or_default())
     }
 
-    /// `None` unless the cluster was made from a backup.
+    /// Returns the record of the restore, or `None` if the cluster was not restored from a backup.
     pub fn restored(&self) -> Result<Option<RestoredRecord>, StateError> {
         self.read(Table::Meta, row_keys::RESTORED)
     }
 
-    /// How much longer a restored cluster refuses to grant keys; `None` if keys can be acquired.
+    /// Returns how much longer a restored cluster refuses acquisitions, or `None` if it does not.
     pub fn quarantine_left_ms(&self, now_ms: u64) -> Result<Option<u64>, StateError> {
         let from_ms = self.restored()?.and_then(|restored| restored.acquisitions_from_ms).unwrap_or(0);
         Ok(from_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0))
@@ -68,13 +64,12 @@ impl<R: ReadState> View<R> {
         Ok(self.read(Table::Meta, row_keys::SUCCESSORS)?.unwrap_or_default())
     }
 
-    /// Whether a time index has an entry at or before `until_ms`.
+    /// Returns whether the time index `table` has an entry at or before `until_ms`.
     pub fn is_due(&self, table: Table, until_ms: u64) -> Result<bool, StateError> {
         Ok(!self.0.scan(table, &[], Some(&row_keys::after_time(until_ms)), 1)?.is_empty())
     }
 }
 
-/// A name that is stored as UTF-8.
 pub fn text(bytes: Vec<u8>) -> Result<String, StateError> {
     String::from_utf8(bytes).map_err(|_| damaged("a name is not UTF-8"))
 }

@@ -1,6 +1,6 @@
-//! How far cluster time is behind the time of day. It falls behind by the length of every outage ([`crate::clock`]), so showing
-//! an old timestamp takes the offset of its own time.
-//! `apply` schedules the orders of certificates by the last offset, and decides nothing about keys by it.
+//! The offset of cluster time from the wall clock. Cluster time falls behind during every outage
+//! ([`crate::clock`]), so converting an old timestamp needs the offset of that time. `apply` uses the latest
+//! offset to schedule certificate orders, but never to decide about keys.
 
 use crate::codec::{OneVersion, decode};
 use crate::kv::{ReadState, Table};
@@ -11,15 +11,14 @@ use crate::view::View;
 use bincode::{Decode, Encode};
 use holdfast_types::time::{ClusterTime, WallTime};
 
-/// Most offsets that are kept.
 const OFFSETS_MAX: usize = 64;
-/// A smaller change of the offset is not recorded.
+/// Changes of the offset up to this size are not recorded.
 const TOLERANCE_MS: u64 = 1_000;
 
-/// `meta/wall_clock`.
+/// `meta/wall_clock`: the history of the offset between cluster time and the leader's wall clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WallClockRecord {
-    /// Oldest first: a cluster time, and how many milliseconds the leader's wall clock was ahead from then.
+    /// Oldest first: a cluster time, and the wall clock's lead over it in milliseconds from then on.
     pub offsets: Vec<(ClusterTime, i64)>,
 }
 
@@ -33,35 +32,36 @@ impl WallClockRecord {
         if offsets.last().is_some_and(|(_, last_ms)| last_ms.abs_diff(offset_ms) <= TOLERANCE_MS) {
             return false;
         }
-        // The smallest step is forgotten, so that elections and drift do not displace a long outage.
+        // Evict the smallest change, so that elections and drift do not displace a long outage.
         if offsets.len() >= OFFSETS_MAX
             && let Some(at) = (1..offsets.len()).min_by_key(|at| offsets[*at].1.abs_diff(offsets[at - 1].1))
         {
             offsets.remove(at);
         }
-        // The last entry before an outage may have this very time.
+        // Start the offset 1 ms later, since the last entry before an outage may have the same time.
         offsets.push((ClusterTime::from_ms(now.cluster_ms().saturating_add(1)), offset_ms));
         true
     }
 
-    /// The leader's wall clock at the present cluster time, to within a second. `None` without an offset.
+    /// Converts the current cluster time to the leader's wall clock, within a second, if an offset is known.
     pub fn leaders_time(&self, now: ClusterTime) -> Option<WallTime> {
         self.offsets.last().map(|(_, offset_ms)| now.to_wall(*offset_ms))
     }
 
-    /// The wall clock of whoever led at that cluster time. `None` if no offset is that old.
+    /// Converts a past cluster time to the wall clock of its leader. Returns `None` if no offset is that old.
     pub fn time_at(&self, at: ClusterTime) -> Option<WallTime> {
         self.offsets.iter().rfind(|(from, _)| *from <= at).map(|(_, offset_ms)| at.to_wall(*offset_ms))
     }
 }
 
 impl<R: ReadState> View<R> {
-    /// The clock offsets. Empty below format level 3, and until the first is recorded at that level.
+    /// Returns the clock offsets. Empty below format level 3, and after raising it until one is recorded.
     pub fn wall_clock(&self) -> Result<WallClockRecord, StateError> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // Cluster time begins at the wall clock, and no outage of a cluster that was formed at this level goes unrecorded.
+        // A cluster formed at this level began at offset 0 and records every change, so the offset is still
+        // 0.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
