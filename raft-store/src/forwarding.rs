@@ -1,4 +1,4 @@
-//! Proposals and reads go to the leader: from here over the peer transport, or from a peer to here.
+//! Routes proposals and reads to the leader, which is either this replica or a peer.
 //!
 //! [`ProposeRefusal::NotLeader`] is definite: nothing was done, and the caller can try another leader.
 
@@ -26,13 +26,12 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// How long a waiter's claim may take to be applied. The deadline of the release may be almost over.
+/// The timeout for applying a waiter's claim. The release's own deadline may have almost passed.
 const NEXT_CLAIM_DEADLINE: Duration = Duration::from_secs(5);
-/// Waits for another leader before the known one is asked again. While a leader is replaced, requests are refused for a few
-/// milliseconds.
+/// The backoff between attempts to reach a leader. A leader change refuses requests for a few milliseconds.
 const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
 
-/// Looks for the leader until a deadline.
+/// The state of a retry loop that waits for a leader until a deadline.
 pub struct LeaderSearch {
     leader: watch::Receiver<Option<LeaderInfo>>,
     until: Instant,
@@ -40,35 +39,33 @@ pub struct LeaderSearch {
 }
 
 impl LeaderSearch {
-    /// Begins with the leader that this replica knows.
     pub fn new(replica: &Replica, deadline: Duration) -> Self {
         Self { leader: replica.leader.subscribe(), until: Instant::now() + deadline, poll: LEADER_POLL }
     }
 
-    /// Time until the deadline.
     pub fn left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// Id of the leader as this replica knows it now.
+    /// Returns the id of the leader that this replica currently knows.
     pub fn known(&mut self) -> Option<u64> {
         self.leader.borrow_and_update().as_ref().map(|leader| leader.id)
     }
 
-    /// Waits until another leader is known, or for a short time.
+    /// Waits until the leader changes or the backoff elapses.
     pub async fn changed(&mut self) {
         let _ = tokio::time::timeout(self.left().min(self.poll.next_pause()), self.leader.changed()).await;
     }
 }
 
-/// The answer to an acquisition while the replicas' checksums differ and the state has no record of it yet. (A command of a
-/// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
+/// Refuses an acquisition early if checksums differ, even before the state records the split. Format levels
+/// are not checked here, because a lagging replica does not know the current one.
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
 }
 
-/// The answer to a proposal that this replica has refused without sending it.
+/// Builds the response for a proposal that this replica refuses without sending it.
 pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
     let applied = *replica.applied.borrow();
     Answer {
@@ -79,8 +76,8 @@ pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
     }
 }
 
-/// Why there is no use in waiting for a leader with a proposal: this replica leads, must not, and no one has taken over in
-/// all the time that this takes; or `left`, the time to wait, is over and its own disk is the likely reason.
+/// Returns an error if this replica's disk is unfit and waiting for a leader is futile: either it still leads
+/// after a lease without anyone taking over, or no time is `left`.
 pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
     let leads = replica.election.leader() == Some(replica.id());
@@ -88,7 +85,7 @@ pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
     (left.is_zero() || (leads && replica.disk.unfit_for() > timeout)).then(|| why.to_string())
 }
 
-/// Proposes through that leader, be it this replica or another. `proposal` is the encoding of `command`.
+/// Proposes through `leader`, which may be this replica. `proposal` is the encoding of `command`.
 pub async fn propose_at(
     replica: &Replica,
     leader: u64,
@@ -108,7 +105,7 @@ pub async fn propose_at(
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
     let election = replica.election.clone();
-    // Boxed, or every proposal at the leader would be as large.
+    // Box the future, or it would enlarge every proposal's future on the leader too.
     let request = Box::pin(async move {
         tokio::select! {
             biased;
@@ -124,8 +121,8 @@ pub async fn propose_at(
     }
 }
 
-/// Resolves when another member than `leader` leads, and no response of `leader` is expected any more. One that has handed over
-/// is still heard, and has time to respond.
+/// Resolves when another member leads and `leader` has gone silent or timed out. After a hand-over the old
+/// leader is still reachable, so it gets time to respond.
 async fn until_given_up(election: &Election, leader: u64) {
     let mut outlook = election.outlook();
     // The sender lives as long as `election`.
@@ -134,7 +131,6 @@ async fn until_given_up(election: &Election, leader: u64) {
     let _ = tokio::time::timeout(election.timing.response(), silent).await;
 }
 
-/// Proposes here, if this replica leads.
 async fn propose_here(
     replica: &Replica,
     command: &Command,
@@ -142,7 +138,7 @@ async fn propose_here(
     slot: Slot,
     deadline: Duration,
 ) -> Result<Answer, ProposeRefusal> {
-    // The first command of a cluster forms it, and anchors its time; nothing may come before.
+    // Refuse until the cluster is formed: the forming command anchors cluster time, and must be first.
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()
         || replica.checksums.is_stopped()
@@ -175,11 +171,11 @@ fn claim_behind(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // The slot of the release bounds the claim too.
+    // The claim needs no slot, because the release's slot bounds it too.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 
-/// Has the known leader confirm a group of reads. `None` if there is none, or if it does not respond or is replaced.
+/// Asks the leader to confirm a group of reads. Returns `None` if it is unknown, silent or replaced.
 pub async fn confirm_reads(replica: &Replica) -> Option<ReadIndexReply> {
     let leader = replica.leader.borrow().as_ref()?.id;
     let timeout = replica.election.timing.lease();
@@ -191,7 +187,7 @@ pub async fn confirm_reads(replica: &Replica) -> Option<ReadIndexReply> {
     }
 }
 
-/// Has that leader confirm a read, be it this replica or another.
+/// Gets a read index from `leader`, which may be this replica.
 pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) -> Option<ReadIndexReply> {
     if leader == replica.id() {
         return read_index_here(replica).await;
@@ -203,7 +199,7 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
 }
 
 pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
-    // A read makes openraft send heartbeats, which a leader that gives way must not.
+    // A read makes openraft send heartbeats, which a leader that is stepping down must not do.
     let leads = replica.election.leader() == Some(replica.id());
     if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;
@@ -224,7 +220,7 @@ pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     Some(ReadIndexReply { index: log_id.index, term, now_ms })
 }
 
-/// Whether a quorum has accepted this leader after `since`. Mostly it has by the time that openraft says so.
+/// Waits for a quorum to acknowledge this leader after `since`, and returns whether one did.
 async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
     let (term, membership) = {
         let metrics = replica.raft.metrics();

@@ -1,7 +1,8 @@
 //! Admits a replica's own and forwarded proposals to their [lanes](crate::raft::lanes).
 //!
-//! A proposal first takes memory, or is refused at once. Then it waits for a slot in its lane's window. Votes, heartbeats,
-//! replication and the leader's own proposals, of which there is one of a kind at a time, take neither.
+//! A proposal first reserves memory, or is refused at once. Then it waits for a slot in its lane's window.
+//! Votes, heartbeats, replication and the leader's internal proposals (one of each kind at a time) bypass
+//! both.
 
 use crate::api::LeaderInfo;
 use crate::pace::Pace;
@@ -12,36 +13,34 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Size of the unanswered proposals of each lane, in KiB. A proposal is copied up to three times on its way, so memory may
-/// hold four times as much.
+/// Each lane's budget for pending proposals. Each is copied up to three times, so real use may be fourfold.
 const MEMORY_KIB: [u32; 5] = [32 << 10, 8 << 10, 32 << 10, 8 << 10, 48 << 10];
 
 type Leader = watch::Receiver<Option<LeaderInfo>>;
 
-/// The proposals that a replica has not answered yet.
+/// Tracks and bounds a replica's pending proposals.
 pub struct InFlight {
     memory: Budget,
-    /// Has one more owner for each proposal.
+    /// Counts pending proposals: each holds one clone of this `Arc`.
     count: Arc<()>,
-    /// The windows of this replica's log, while it leads.
+    /// The lanes' windows for proposals that this replica appends as the leader.
     appended: Budget,
-    /// The same windows for what it forwards. Several lanes share a connection, which a flood must not fill.
+    /// The lanes' windows for forwarded proposals, so that one lane cannot flood a shared connection.
     forwarded: Budget,
     own_requests: Pace,
-    /// Drones prefer the leader, so what its followers forward causes work in its runtime too.
+    /// Paces proposals from followers. Drones prefer the leader, so these cause work in its runtime too.
     requests_of_peers: Pace,
 }
 
-/// What is in flight.
+/// The number and size of a replica's pending proposals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InFlightNow {
-    /// Proposals that wait for their answer.
     pub proposals: usize,
-    /// Their size together, each rounded up to a KiB.
+    /// The proposals' total size, with each rounded up to a KiB.
     pub bytes: usize,
 }
 
-/// The memory of one proposal, until it is dropped.
+/// A proposal's memory reservation, which is released on drop.
 pub struct Admitted<'a> {
     in_flight: &'a InFlight,
     pace: &'a Pace,
@@ -59,13 +58,13 @@ impl Default for InFlight {
 }
 
 impl InFlight {
-    /// Admits a proposal of this size, if its lane has memory left.
+    /// Reserves memory for a proposal of `bytes`. Returns `None` if its lane's budget is used up.
     pub fn enter(&self, lane: Lane, bytes: usize) -> Option<Admitted<'_>> {
         let _memory = (self.memory.try_take(lane, bytes)?, self.count.clone());
         Some(Admitted { in_flight: self, pace: &self.own_requests, lane, bytes, _memory })
     }
 
-    /// The same for a proposal that a peer has forwarded.
+    /// Like [`Self::enter`], for a proposal that a peer has forwarded.
     pub fn enter_from_peer(&self, lane: Lane, bytes: usize) -> Option<Admitted<'_>> {
         Some(Admitted { pace: &self.requests_of_peers, ..self.enter(lane, bytes)? })
     }
@@ -76,11 +75,11 @@ impl InFlight {
 }
 
 impl Admitted<'_> {
-    /// Waits for a slot on the way from member `from` to the leader `to`. Returns it with what is left of `deadline`. An error
-    /// means that nothing was done.
+    /// Waits for a slot to send the proposal from member `from` to the leader `to`. Returns the slot and the
+    /// rest of `deadline`. An error means that nothing was proposed.
     ///
-    /// It waits for half of the deadline at most. Otherwise every proposal of a long queue would enter the log just before it
-    /// times out, and be proposed again.
+    /// Waits at most half of `deadline`. Without that limit, every proposal of a long queue would enter the
+    /// log just before it times out, and be retried.
     pub async fn slot(
         &self,
         (from, to): (u64, u64),
@@ -111,8 +110,9 @@ pub async fn replaced(mut leader: Leader, id: u64) {
     let _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != id)).await;
 }
 
-/// Runs a forwarded request to its end, and holds its slot even if the caller hangs up: the leader still has the proposal.
-/// Requests to a leader that fell silent must not hold up those to the next one, so `replaced` frees the slot.
+/// Runs a forwarded request to completion, holding its slot even if the caller is cancelled, since the leader
+/// still has the proposal. `replaced` frees the slot early, so that a silent leader does not block its
+/// successor.
 pub async fn forward<T: Send + 'static>(
     slot: Slot,
     replaced: impl Future<Output = ()> + Send + 'static,

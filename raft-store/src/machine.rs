@@ -1,7 +1,7 @@
-//! openraft's view of the state: applies entries in batches, builds and installs snapshots.
+//! The state machine for openraft: applies entries in batches, and builds and installs snapshots.
 //!
-//! Entries are applied on a thread of their own: the database may stall or read the disk, and the thread that runs
-//! Raft must never wait for that. That thread also sends the answers to the proposers.
+//! A dedicated thread applies entries and responds to proposers, because the database may stall or read the
+//! disk, and the Raft thread must never wait for that.
 
 use crate::cluster_view::membership::AppliedMembers;
 use crate::raft::stamper::Stamper;
@@ -29,22 +29,21 @@ use tokio::sync::{oneshot, watch};
 /// Most entries applied in one write batch.
 const APPLY_BATCH_MAX: usize = 512;
 
-/// openraft's handle of a replica.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// How far entries are applied.
+/// The index and cluster time of the last applied entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AppliedTo {
     pub index: u64,
     pub cluster_time_ms: u64,
-    /// The sum of all steps of cluster time of at least [`PAUSE_MS_MIN`] between entries that this process has applied.
+    /// The total of all gaps of at least [`PAUSE_MS_MIN`] between entries that this process has applied.
     pub gaps_ms: u64,
 }
 
-/// An idle leader writes each second, so this long without a write is a pause, in milliseconds.
+/// The shortest gap between entries that counts as a pause. An idle leader writes every second.
 pub const PAUSE_MS_MIN: u64 = 3_000;
 
-/// Entries for the state thread, and where to say that they are applied.
+/// A batch of entries for the state thread, with a channel that signals completion.
 struct Job {
     batch: Vec<EntryResponder<TypeConfig>>,
     done: oneshot::Sender<io::Result<()>>,
@@ -55,7 +54,7 @@ pub struct StateMachine {
     jobs: mpsc::Sender<Job>,
 }
 
-/// What applies entries, on the state thread.
+/// Applies entries on the state thread.
 struct Applier {
     state: StateHandle,
     snapshots: Arc<Snapshots>,
@@ -63,12 +62,12 @@ struct Applier {
     applied: watch::Sender<AppliedTo>,
     members: watch::Sender<AppliedMembers>,
     wakeups: Arc<Wakeups>,
-    /// Kept from one batch for the next.
+    /// The decoded cluster-wide records, cached between batches.
     head: Mutex<Option<Head>>,
 }
 
 impl StateMachine {
-    /// A state machine on an opened state. Starts its thread, which ends when this is dropped.
+    /// Creates the state machine and starts its thread, which ends when the state machine is dropped.
     pub fn new(
         state: StateHandle,
         snapshots: Arc<Snapshots>,
@@ -84,7 +83,7 @@ impl StateMachine {
         let works = applier.clone();
         std::thread::Builder::new().name("state".into()).spawn(move || {
             while let Ok(job) = queue.recv() {
-                // When the replica stops, no one waits for the answer.
+                // The receiver is gone if the replica is stopping.
                 let _ = job.done.send(works.apply_batch(job.batch));
             }
         })?;
@@ -106,8 +105,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Call it only while nothing else is applied, so that all records are of one instant. With the used ids of a
-    /// later membership, a new member would look removed.
+    /// Publishes the applied membership. Must not run concurrently with apply: combined with the used ids of
+    /// a later membership, a new member would appear removed.
     fn publish_members(&self, membership: &StoredMembership) -> io::Result<()> {
         let view = holdfast_tables::View(&self.state);
         let used = view.member_ids().map_err(io_error)?;
@@ -173,7 +172,7 @@ impl Applier {
     }
 }
 
-/// The state thread ended in the middle of something: an assertion failed there.
+/// Returns the error for a state thread that has panicked.
 fn thread_ended() -> io::Error {
     io::Error::other("the state thread has ended")
 }
@@ -230,7 +229,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !installed? {
             return Ok(());
         }
-        // The effects of the skipped entries are unknown, so every waiter looks again.
+        // The effects of the skipped entries are unknown, so wake every waiter to recheck.
         self.applier.wakeups.tell(&[Wakeup::Everything]);
         Ok(())
     }

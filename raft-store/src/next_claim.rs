@@ -11,17 +11,17 @@ use tokio::time::Instant;
 
 /// The claim of a waiter. It is not proposed if the waiter has closed the receiver of `proposed`.
 pub struct NextClaim {
-    /// Must be valid at the oldest format level that a cluster serves at.
+    /// Must be valid at the lowest format level at which a cluster serves.
     pub proposal: Proposal,
     pub proposed: oneshot::Sender<ProposedClaim>,
 }
 
-/// A claim that is on its way to the log.
+/// A waiter's claim that has been queued for the log.
 pub struct ProposedClaim {
-    /// No later than the moment whose cluster time the entry gets.
+    /// When the claim was queued, which is no later than the moment its entry is stamped.
     pub at: Instant,
     pub answer: BoxFuture<'static, Result<Answer, ProposeError>>,
 }
 
-/// See [`crate::store::Store::hand_over_locks`].
+/// The callback that [`crate::store::Store::hand_over_locks`] sets.
 pub type NextClaimSource = Box<dyn Fn(&Command) -> Option<NextClaim> + Send + Sync>;

@@ -60,17 +60,16 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// What an opened data directory is.
+/// The result of opening a data directory.
 pub enum Opened {
-    /// A member, running.
     Member(Store),
-    /// A process that waits to be named.
+    /// A process that is not a member yet, and waits to be assigned a member id.
     Waiting(Waiting),
 }
 
 impl Waiting {
-    /// Waits until this process is named, and then runs it as that member. Like [`Self::close`], it waits for all clones to be
-    /// dropped.
+    /// Waits until this process is assigned a member id, then starts its replica. Like [`Self::close`], it
+    /// also waits for all clones to be dropped.
     pub async fn into_member(self) -> Result<Store, OpenError> {
         self.named().await;
         let config = self.shared.config.clone();
@@ -80,7 +79,7 @@ impl Waiting {
 }
 
 impl Store {
-    /// Opens the data directory: as the member that its disk is, or as a process that waits to be named.
+    /// Opens the data directory, as a running member if the disk has a member id, or else as [`Waiting`].
     pub async fn open(config: StoreConfig) -> Result<Opened, OpenError> {
         match Waiting::open(&config).await? {
             Some(waiting) => Ok(Opened::Waiting(waiting)),
@@ -88,7 +87,7 @@ impl Store {
         }
     }
 
-    /// Opens the replica of a named disk and starts its tasks. A new cluster's coordinator initialises it.
+    /// Opens a member's replica and starts its tasks. On the coordinator of a new cluster, initialises Raft.
     // Boxed, so that openraft's code is compiled once, here, and not again in every program that calls this.
     pub fn open_member(config: StoreConfig) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(Self::open_and_start(config))
@@ -105,14 +104,14 @@ impl Store {
         let opening = start(config, in_flight.clone(), wakeups.clone());
         let replica = thread.handle().spawn(opening).await.map_err(|e| starting(&e))??;
         thread.forbid_disk_waits().await;
-        // They read the state, which the raft thread must not.
+        // These tasks read the state, so they must not run on the raft thread.
         replica.life.tasks.spawn(leader_duties::run(replica.clone()));
         replica.life.tasks.spawn(compare::run(replica.clone()));
         replica.life.tasks.spawn(successors::run(replica.clone(), in_flight.clone()));
-        // Beside the readers, so that a group costs one wakeup from another thread, not one for each read.
+        // Run on the readers' runtime, so that a group costs one cross-thread wakeup, not one per read.
         let (reads, read_groups) = read_queue();
         replica.life.tasks.spawn(confirm_read_groups(replica.clone(), read_groups));
-        // Not on the raft thread either, which is one of those that it watches.
+        // The disk watch gets its own thread, because it monitors the raft thread too.
         let watch = disk_watch::start(&replica).map_err(|e| starting(&e))?;
         let scrub = scrub::start(&replica).map_err(|e| starting(&e))?;
         Ok(Self {
@@ -127,13 +126,13 @@ impl Store {
     }
 }
 
-/// Opens the replica and starts what runs on the raft thread, which is the one that this is called on.
+/// Opens the replica and spawns the raft thread's tasks. Must be called on the raft thread.
 async fn start(
     config: StoreConfig,
     in_flight: Arc<InFlight>,
     wakeups: Arc<Wakeups>,
 ) -> Result<Arc<Replica>, OpenError> {
-    // A lone voter would elect itself at once, before `leader_duties` has decided whether it may.
+    // Disable elections at first, or a lone voter would elect itself before `leader_duties` allows it.
     let raft_config = Arc::new(Config { enable_elect: false, ..raft_config(&config)? });
     let dir = config.data_dir.clone();
     let lock = lock_whole_dir(&dir)?;
@@ -263,7 +262,7 @@ fn open_databases(config: &StoreConfig, stamper: &Arc<Stamper>) -> Result<Databa
     Ok((log, state, Arc::new(snapshots)))
 }
 
-/// Refuses databases that do not belong together. Gives whether the entry that forms the cluster is applied.
+/// Fails if log, state and snapshots are inconsistent. Returns whether the cluster is formed and can serve.
 fn check_databases(
     dir: &Path,
     cluster_id: &str,
@@ -293,15 +292,14 @@ fn check_databases(
     Ok(formed.is_some() && old_level.is_none())
 }
 
-/// openraft's settings.
 pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
     let timing = Timing::from_ms(config.election_timeout_ms);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = Config {
         cluster_name: "holdfast".into(),
-        // `crate::election` sends the heartbeats and begins the elections. To openraft these three are also the wait for a
-        // heartbeat's response, the wait for a vote, and the leader lease. Its own election, after the sum of the last two, is a
-        // backstop.
+        // `crate::election` sends heartbeats and starts elections. openraft also uses the three durations
+        // below as its heartbeat timeout, vote timeout and leader lease. Its own election, after the sum of
+        // the last two, is only a backstop.
         enable_heartbeat: false,
         heartbeat_interval: ms(timing.response()),
         election_timeout_min: ms(timing.response()) + 1,
@@ -313,12 +311,12 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         purge_batch_size: 256,
         install_snapshot_timeout: 600_000,
         enable_pre_vote: Some(true),
-        // A restarted leader must not continue in its old term: its clock has lost its base.
+        // A restarted leader must not resume its old term, because its cluster clock has lost its base.
         enable_leader_restore: Some(false),
-        // No member may lack what it acknowledged: a lost disk has lost its id too (see `identity::naming`).
+        // A member never loses acknowledged entries: a new disk gets a new id (see `identity::naming`).
         allow_log_reversion: Some(false),
-        // Pulses end the back-off when a member returns. A new member knows no peer and cannot announce itself
-        // while it opens its databases, so the pauses grow by small steps.
+        // Pulses reset the backoff when a member returns. A new member cannot announce itself while it opens
+        // its databases, so the backoff grows in small steps.
         backoff: Some("5ms 10ms 15ms ...1s".into()),
         ..Config::default()
     };
@@ -326,7 +324,7 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         .map_err(|e| OpenError::Config { field: "election-timeout", problem: format!("is not usable: {e}") })
 }
 
-/// The first membership of a new cluster, if this is the process that writes it.
+/// Returns the first membership of a new cluster, or `None` unless this process coordinates the init.
 fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
     let members = founders(&founding.members).zip(&founding.identities);
     let member = |((id, addr), identity): ((u64, &str), &DiskIdentity)| {
@@ -340,7 +338,6 @@ async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
     let election = &replica.election;
     let write = |proposed, responder: Responder| async move {
         if election.is_handing_over() {
-            // The proposer may have timed out.
             let _ = responder.result.send(Err(ForwardToLeader::empty().into()));
             return true;
         }
@@ -392,10 +389,10 @@ async fn keep_bulk_connections(replica: &Replica) {
     }
 }
 
-/// Publishes the leader as this replica knows it, and notices when openraft has failed.
+/// Publishes the current leader to subscribers, and fails the replica if openraft has failed.
 async fn watch_leader(replica: Arc<Replica>) {
     let metrics = replica.raft.metrics();
-    // The metrics show a change of the role before this task runs, which shares its thread with their sender.
+    // The metrics are already current when a role change wakes this task, since both share one thread.
     let mut role = RoleChanges::of(&replica.raft);
     let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();
@@ -412,9 +409,9 @@ async fn watch_leader(replica: Arc<Replica>) {
                 return;
             }
             let followed = outlook.borrow_and_update().leader;
-            // A leader with a stuck disk can do nothing, so callers look for another instead of waiting.
+            // Hide this replica as leader if its disk is stuck, so that callers wait for another.
             let leader = followed.filter(|id| *id != replica.id() || !replica.disk.is_stuck());
-            // A removed member is no longer contacted by leaders, so what it knew is out of date.
+            // Leaders do not contact a removed member, so its last known leader is stale.
             let leader = if replica.removed().is_none() { leader } else { None };
             let info = leader.map(|id| LeaderInfo { id, url: replica.endpoint.directory.url_of(id) });
             if leads_with_quorum(&now, &replica.election) {

@@ -1,4 +1,4 @@
-//! Orders of an operator go to the leader, once a majority has confirmed it.
+//! Routes operators' commands to the leader, after a majority has confirmed its leadership.
 
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::checksums::accept::accept_here;
@@ -11,12 +11,11 @@ use crate::transport::client::RpcError;
 use crate::transport::wire::{Reply, Request};
 use std::time::Duration;
 
-/// Timeout for confirming the leadership before an operator's order, which takes up to two round trips.
+/// The timeout for confirming leadership before an operator's command, which takes up to two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Store {
-    /// Adds, moves or removes a member through the leader, which verifies the change. Retries while the answer is
-    /// "not the leader", until `deadline` from now: the same change has no effect the second time.
+    /// Adds, moves or removes a member through the leader. Idempotent, and retried until `deadline`.
     pub async fn change_members(
         &self,
         change: MemberChange,
@@ -30,7 +29,7 @@ impl Store {
             other => unexpected(&other),
         });
         match asked.await {
-            // This member was removed before it heard the answer.
+            // This member's own removal took effect before the response arrived.
             Err(MemberError::Stopped(_) | MemberError::OutcomeUnknown(_))
                 if change == (MemberChange::Remove { id }) && self.removed().is_some() =>
             {
@@ -40,9 +39,8 @@ impl Store {
         }
     }
 
-    /// Has the leader carry out an operator's decision: of the checksums at `index`, `value` is right. Voters that
-    /// have another one are removed, and keys can be acquired again. Retries while the answer is "not the leader",
-    /// until `deadline` from now. Returns whether anything changed: the same decision has no effect the second time.
+    /// Declares `value` the correct checksum at `index`, which removes the voters that differ and resumes
+    /// acquisitions. Returns whether anything changed. Idempotent, and retried until `deadline`.
     pub async fn accept_checksum(
         &self,
         index: u64,
@@ -58,8 +56,8 @@ impl Store {
         .await
     }
 
-    /// Has the leader raise the format level ([`holdfast_tables::codec`]), if every member knows the new one. Retries while
-    /// the answer is "not the leader", until `deadline` from now. Returns whether it was lower before.
+    /// Raises the format level ([`holdfast_tables::codec`]) if every member supports `level`. Returns whether
+    /// it changed. Idempotent, and retried until `deadline`.
     pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
         let request = Request::RaiseFormatLevel { level };
         let here = || raise_here(&self.replica, level);
@@ -75,11 +73,11 @@ fn unexpected<T>(reply: &Reply) -> Result<T, MemberError> {
     Err(MemberError::OutcomeUnknown(format!("the leader answered {reply:?}")))
 }
 
-/// Has the leader do something: by `request`, or `here` if this replica leads. Retries while the answer is "not the
-/// leader", until `deadline` from now, so the request must have no effect the second time.
+/// Sends `request` to the leader, or calls `here` if this replica leads. Retries until `deadline`, so the
+/// request must be idempotent.
 ///
-/// Only a leader that a majority has just confirmed is asked. One that has lost its majority without knowing it yet would
-/// append an entry that takes effect whenever the majority returns.
+/// The leader is first confirmed by a majority. A leader that has unknowingly lost its majority would append
+/// an entry that takes effect whenever the majority returns.
 async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
     replica: &Replica,
     deadline: Duration,
@@ -111,7 +109,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // The earlier attempt may be the change in progress, or what a lagging member objects to.
+            // Retry: the earlier attempt may itself be the pending change, or the cause of the objection.
             Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
             definite => return definite,
         }
@@ -119,7 +117,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
     }
 }
 
-/// The known leader, if a majority confirms it now.
+/// Returns the known leader if a majority confirms it.
 async fn confirmed_leader(replica: &Replica, search: &mut LeaderSearch) -> Option<u64> {
     let leader = search.known()?;
     let timeout = search.left().min(CONFIRM_TIMEOUT);

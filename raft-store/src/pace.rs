@@ -1,8 +1,9 @@
-//! Lets work begin no faster than a runtime gets through its run queue.
+//! Backpressure that starts requests no faster than the runtime drains its run queue.
 //!
-//! A renewal passes through that queue five times. Where the CPU is the limit, the work for hundreds of clients makes each pass
-//! take 100 ms and more, and no lane of the log helps. So only [`AHEAD_MAX`] requests begin during one pass, and the others wait
-//! outside of the queue. A request that has begun holds nothing, so slow commits and long waits do not lower the rate.
+//! A renewal passes through that queue five times. When the CPU is saturated, hundreds of clients make each
+//! pass take 100 ms or more, which the log's lanes cannot fix. So only [`AHEAD_MAX`] requests start per pass,
+//! and the others wait outside the queue. A started request holds no permit, so slow commits and long waits
+//! do not lower the rate.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -10,15 +11,15 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Requests that begin during one pass.
+/// Most requests that start during one pass through the run queue.
 const AHEAD_MAX: usize = 32;
-/// Permits return in halves, so that requests continue while one half is on its way.
+/// Permits are returned in halves, so that requests keep starting while one half is pending.
 const HALF: usize = AHEAD_MAX / 2;
-/// Longest wait for a pass. A leader whose runtime is stuck still takes what the others forward.
+/// The timeout for a pass, so that a leader whose runtime is stuck still accepts forwarded proposals.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
-/// Admits requests in the order of their arrival. Requests from outside the runtime need a pace of their own, since the permits of
-/// those inside it do not return while it is stuck.
+/// Admits requests in FIFO order. Requests from outside the runtime need a separate `Pace`, because permits
+/// taken inside the runtime are not returned while it is stuck.
 #[derive(Debug)]
 pub struct Pace {
     runtime: Handle,
@@ -33,15 +34,14 @@ impl Pace {
         Self { runtime: Handle::current(), permits, begun: AtomicUsize::new(0) }
     }
 
-    /// Completes when a request may begin. A cancelled wait takes nothing.
+    /// Waits until a request may start. Cancel-safe.
     pub async fn begin(&self) {
         self.begin_many(1).await;
     }
 
-    /// As [`Self::begin`], for work that counts as so many requests, and at most as half a pass.
+    /// Like [`Self::begin`], for work that counts as `requests` requests, capped at half a pass.
     pub async fn begin_many(&self, requests: usize) {
         let requests = requests.clamp(1, HALF);
-        // The semaphore is never closed.
         let Ok(permit) = self.permits.acquire_many(requests as u32).await else { return };
         permit.forget();
         if self.begun.fetch_add(requests, Ordering::Relaxed) % HALF + requests >= HALF {
@@ -53,15 +53,15 @@ impl Pace {
         let permits = self.permits.clone();
         let is_inside = Handle::try_current().is_ok_and(|current| current.id() == self.runtime.id());
         if is_inside && self.runtime.metrics().global_queue_depth() < AHEAD_MAX {
-            // Few tasks wait in the global queue, so a pass through this worker's own is enough. That needs no other thread.
+            // The global queue is short, so a pass through this worker's local queue is enough.
             self.runtime.spawn(async move {
                 tokio::task::yield_now().await;
                 permits.add_permits(HALF);
             });
             return;
         }
-        // From another thread a task joins the end of the global queue, as do those that wait for a commit. A worker would put
-        // it into its own queue, which it prefers.
+        // Spawn the marker task from another thread, so that it joins the end of the global queue like tasks
+        // woken by a commit. A worker would put it in its local queue, which has priority.
         let runtime = self.runtime.clone();
         self.runtime.spawn_blocking(move || {
             let (passed, wait) = mpsc::channel::<()>();

@@ -1,4 +1,4 @@
-//! Serving the peers.
+//! The server for connections from other members.
 
 use crate::checksums::accept::accept_here;
 use crate::election::run::Elector;
@@ -38,22 +38,19 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// Requests in flight on one rpc connection.
+/// Most requests in flight on one RPC connection.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4096;
 
-/// Serves the peers of one replica.
 pub struct PeerServer {
     pub replica: Arc<Replica>,
-    /// Bounds what peers forward together with what clients propose here.
+    /// The admission limits, which forwarded proposals share with local ones.
     pub in_flight: Arc<InFlight>,
     pub hurries: Arc<Hurries>,
-    /// Where snapshots arrive.
     pub receiver: SnapshotReceiver,
     pub openings: Openings,
 }
 
 impl PeerServer {
-    /// Accepts connections until cancelled.
     pub async fn run(self: Arc<Self>, listener: TcpListener, cancel: CancellationToken) {
         let permits = Arc::new(Semaphore::new(
             usize::try_from(open_files::peers(open_files::limit())).unwrap_or(usize::MAX),
@@ -67,7 +64,7 @@ impl PeerServer {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "a peer's connection can't be accepted");
-                    // The process may have no free descriptors: wait until some are closed.
+                    // Back off, since the process may be out of file descriptors.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }
@@ -98,13 +95,12 @@ impl PeerServer {
         let Greeting { versions, content: opening, .. } = &greeting;
         let hello = match opening {
             Opening::Hello(hello) => hello,
-            // A process is named once. The answer to a second attempt says which name it has.
+            // This process already has a member id, so respond with that instead of accepting another.
             Opening::Identify | Opening::Bind(_) => {
                 let mut naming = self.replica.naming.clone();
                 let members = self.replica.metrics().membership_config;
                 if members.membership().nodes().next().is_some() {
-                    // The cluster is formed, so the asking process must not take the init for one that can be
-                    // repeated.
+                    // The cluster is formed, so hide the init, which the caller might otherwise repeat.
                     naming.founding = None;
                 }
                 let identity = endpoint.me.disk.identity;
@@ -134,7 +130,7 @@ impl PeerServer {
                 Mode::Rpc => self.serve_rpc(frames, hello.from).await,
                 Mode::Append => self.serve_append(frames).await,
                 Mode::Snapshot => self.serve_snapshot(frames, hello.from).await,
-                // The other side sends nothing before it has read the welcome, so no bytes are buffered.
+                // The peer sends nothing before it has read the welcome, so no buffered bytes are lost.
                 Mode::Channel => match self.replica.channel_handler.get() {
                     Some(handler) => handler(frames.into_inner()).map(Ok).await,
                     None => Err(io::Error::other("no controller serves here yet")),
@@ -142,7 +138,8 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // The first one also takes in what the greeting tells, which some connections are opened for alone.
+            // Poll `until_refuted` first: it records the greeting, which is all that some connections are
+            // for.
             biased;
             refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
@@ -171,7 +168,7 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // An invented id must not make the directory grow.
+                    // Check the membership, so that a bogus sender id cannot grow the map.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
@@ -223,7 +220,7 @@ impl PeerServer {
                 Ok(response) => Reply::Vote(response.into()),
                 Err(error) => Reply::Failed(error.to_string()),
             },
-            // openraft would stand for election at once, even if this replica must not lead.
+            // Refuse here, because openraft would start an election even if this replica must not lead.
             Request::Transfer { .. } if !replica.may_lead() => {
                 Reply::Transferred(Err("this replica must not lead".to_owned()))
             }
@@ -236,7 +233,7 @@ impl PeerServer {
                 })
             }
             Request::Propose { proposal, deadline_ms } => {
-                // A proposal that replicas can't decode must not enter the log: it would stop all of them.
+                // Keep undecodable proposals out of the log, where they would stop every replica.
                 let command = match decode::<Proposal>(&proposal) {
                     Ok(decoded) => decoded.command,
                     Err(error) => return Reply::Failed(error.to_string()),
@@ -279,7 +276,7 @@ impl PeerServer {
     }
 
     fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
-        // What a deposed leader sends does not matter.
+        // Ignore contradictions from a deposed leader.
         if !contradicts || vote < self.replica.raft.metrics().borrow_watched().vote {
             return Ok(());
         }
@@ -319,8 +316,8 @@ impl PeerServer {
             }
             Ok::<(), io::Error>(())
         };
-        // After the peer's last request, the answers to requests in flight are still sent. When there are no more
-        // answers, because the leader has changed, the remaining requests are not needed.
+        // After the peer's last request, keep sending the pending responses. If the responses end first, the
+        // leader has changed, so drop the remaining requests.
         let mut reader = std::pin::pin!(reader);
         let mut writer = std::pin::pin!(writer);
         tokio::select! {
@@ -337,7 +334,7 @@ impl PeerServer {
                 tracing::warn!(from, %error, "a snapshot did not arrive whole");
                 let why = error.to_string();
                 if is_write_refused(&why) {
-                    // Otherwise the leader would send it again at once, for as long as the disk refuses it.
+                    // Fail the replica, or the leader would keep resending a snapshot that cannot be stored.
                     self.replica.life.fail(format!("a snapshot cannot be stored: {why}"));
                 }
                 SnapshotReply::Failed(why)
@@ -351,7 +348,7 @@ impl PeerServer {
         let vote: Vote = header.vote.into();
         let known = self.replica.raft.metrics().borrow_watched().vote;
         if known > vote {
-            // The sender is deposed, and learns that from this answer.
+            // The sender is a deposed leader. Respond with the newer vote, so that it steps down.
             return Ok(SnapshotReply::Installed(known.into()));
         }
         let committed = self.replica.storage.log.committed();

@@ -1,7 +1,7 @@
 //! Linearizable reads share their confirmations, as [proposals](crate::raft::proposal_queue) share their commits.
 //!
-//! A confirmation proves that its index covers every entry that was committed before it began. So it serves all reads that arrived
-//! before that, and none that arrives later. A read that finds no confirmation in flight does not wait for others.
+//! A confirmation proves that its index covers every entry committed before it began. It therefore serves all
+//! reads that arrived earlier, but no later read. If none is in flight, a read starts one without waiting.
 
 use crate::raft::proposal_queue::GROUP_WAIT_MAX;
 use crate::transport::wire::ReadIndexReply;
@@ -14,11 +14,11 @@ use tokio::sync::{mpsc, oneshot};
 
 type Reader = oneshot::Sender<Option<ReadIndexReply>>;
 
-/// The readers' end of the queue. It has one place for each open request, and is emptied within `GROUP_WAIT_MAX`.
+/// The readers' end of the queue. It holds one item per open request, and drains within `GROUP_WAIT_MAX`.
 #[derive(Clone)]
 pub struct ReadQueue(mpsc::UnboundedSender<Reader>);
 
-/// The end that has the reads confirmed.
+/// The receiving end of the queue, which batches reads and confirms each batch.
 pub struct ReadGroups(mpsc::UnboundedReceiver<Reader>);
 
 pub fn read_queue() -> (ReadQueue, ReadGroups) {
@@ -27,7 +27,7 @@ pub fn read_queue() -> (ReadQueue, ReadGroups) {
 }
 
 impl ReadQueue {
-    /// Returns the result of a confirmation that began after this call. `None` if it has failed, or if the replica has stopped.
+    /// Waits for a confirmation that begins after this call. Returns `None` on failure or shutdown.
     pub async fn confirmed(&self) -> Option<ReadIndexReply> {
         let (reader, result) = oneshot::channel();
         self.0.send(reader).ok()?;
@@ -36,7 +36,7 @@ impl ReadQueue {
 }
 
 impl ReadGroups {
-    /// Calls `confirm` for each group, until all queues are dropped. `confirm` must bound its own time. `C` provides the timer.
+    /// Calls `confirm` once per group, until all senders are dropped. `confirm` must have its own timeout.
     pub async fn run<C: RaftTypeConfig, F: Future<Output = Option<ReadIndexReply>> + Send>(
         mut self,
         confirm: impl Fn() -> F,
@@ -50,10 +50,10 @@ impl ReadGroups {
             };
             let Some(first) = first else { return };
             if !in_flight.is_empty() {
-                // Confirmations overlap where the leader is far away or silent.
+                // Wait only briefly for the previous confirmation, since the leader may be distant or silent.
                 let _ = C::timeout(GROUP_WAIT_MAX, in_flight.next()).await;
             }
-            // Requests that have arrived by now join this group, and readers of the last one respond first.
+            // Yield, so that pending requests join this group and the last group's readers respond first.
             tokio::task::yield_now().await;
             if planted(Bug::ReadJoinsBegunConfirmation) {
                 let at = confirm().await;
@@ -66,7 +66,7 @@ impl ReadGroups {
         }
     }
 
-    /// Closes the group that `first` has begun.
+    /// Drains the queued readers into a group that begins with `first`.
     fn group_of(&mut self, first: Reader) -> Vec<Reader> {
         let waiting = self.0.len();
         let mut group = Vec::with_capacity(1 + waiting);
@@ -78,7 +78,6 @@ impl ReadGroups {
 
 fn respond(group: Vec<Reader>, at: Option<ReadIndexReply>) {
     for reader in group {
-        // The reader may have timed out.
         let _ = reader.send(at);
     }
 }

@@ -43,53 +43,49 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member that has acknowledged nothing for so many times as long as it should is out of touch.
+/// A member is out of touch after this multiple of its normal time without an acknowledgement.
 const IN_TOUCH_FACTOR: u32 = 4;
 
-/// What openraft says of itself.
 pub type Metrics = RaftMetrics<TypeConfig>;
 
-/// See [`crate::store::Store::serve_relayed`].
+/// The callback that [`crate::store::Store::serve_relayed`] sets.
 pub type RelayHandler = Box<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
-/// An authenticated connection to another member, for the controller around this replica.
+/// An authenticated connection to another member, for use by the controller that embeds this replica.
 pub type Channel = holdfast_tls::Stream<tokio::net::TcpStream>;
-/// See [`crate::store::Store::serve_channels`].
+/// The callback that [`crate::store::Store::serve_channels`] sets.
 pub type ChannelHandler = Box<dyn Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync>;
-/// See [`crate::store::Store::guard_voters`].
+/// The callback that [`crate::store::Store::guard_voters`] sets.
 pub type VoterGuard = Arc<dyn Fn(u64, &[u64]) -> Option<String> + Send + Sync>;
 
-/// What a replica has on disk.
 pub struct Storage {
-    /// The Raft log, and with it the vote and the name of the disk.
+    /// The Raft log, which also stores the vote and the disk's identity.
     pub log: LogStore,
-    /// The state that applied entries have made.
     pub state: StateHandle,
-    /// Copies of the state.
     pub snapshots: Arc<Snapshots>,
-    /// Held while the replica uses its data directory.
+    /// The lock on the data directory, held while the replica runs.
     pub _lock: File,
 }
 
 pub struct Replica {
-    /// Which member of which cluster this is.
+    /// This replica's member id and cluster id.
     pub naming: Naming,
     pub config: StoreConfig,
     pub raft: Raft,
     pub proposals: ProposalQueue,
     pub storage: Storage,
-    /// What it tells its peers and learns from them.
+    /// This member's identity in handshakes, and the information that it has received from peers.
     pub endpoint: Arc<Endpoint>,
     pub checksums: Arc<Checksums>,
-    /// The newest leader that sent anything, and whether it is still connected.
+    /// The newest leader that has sent a message, and whether it is still connected.
     pub leader_link: Arc<LeaderLink>,
-    /// For requests to its peers.
+    /// Connections for ordinary requests to peers.
     pub clients: RpcClients,
-    /// For [bulky](Lane::is_bulky) proposals, which must not hold up renewals and reads.
+    /// Connections for [bulky](Lane::is_bulky) proposals, which must not delay renewals and reads.
     pub bulk_clients: RpcClients,
-    /// For pulses, votes and heartbeats, which must not wait behind proposals.
+    /// Connections for pulses, votes and heartbeats, which must not wait behind proposals.
     pub election_clients: Arc<RpcClients>,
-    /// For relayed messages, thousands of which may wait for seconds.
+    /// Connections for relayed messages, thousands of which may wait for seconds.
     pub relay_clients: RpcClients,
     pub relay_handler: OnceLock<RelayHandler>,
     pub next_claims: OnceLock<NextClaimSource>,
@@ -97,23 +93,20 @@ pub struct Replica {
     pub voter_guard: OnceLock<VoterGuard>,
     pub election: Arc<Election>,
     pub probes: Probes,
-    /// Gives entries their time.
     pub stamper: Arc<Stamper>,
-    /// Whether the disk is good enough to lead.
+    /// Tracks whether the disk is healthy enough for this replica to lead.
     pub disk: Arc<DiskFitness>,
-    /// How far entries are applied.
     pub applied: watch::Receiver<AppliedTo>,
     pub leader: watch::Sender<Option<LeaderInfo>>,
-    /// Whether the entry that forms the cluster is applied, and any [raise](crate::migration) that it needs.
+    /// True once the cluster is formed and has had any [format level raise](crate::migration) that it needs.
     pub formed: AtomicBool,
-    /// Held while the membership is changed.
+    /// Serializes membership changes.
     pub changing: tokio::sync::Mutex<()>,
-    /// Until when it runs.
+    /// The replica's tasks, cancellation token and fatal error.
     pub life: Lifetime,
 }
 
-/// Whether that member has answered a heartbeat of the leader with these metrics, sent no longer ago than that. Shared with
-/// the simulation, as the next three.
+/// Returns true if member `id` has acknowledged a heartbeat of this term that was sent within `recent`.
 pub fn has_answered<C: RaftTypeConfig<NodeId = u64, Term = u64>>(
     metrics: &RaftMetrics<C>,
     endpoint: &Endpoint,
@@ -125,7 +118,8 @@ pub fn has_answered<C: RaftTypeConfig<NodeId = u64, Term = u64>>(
         && endpoint.confirmations.has_accepted(id, metrics.current_term)
 }
 
-/// Whether this member leads now. Its outlook alone may be that from before a long pause of the process.
+/// Returns whether this member leads with a quorum. Also checks the last acknowledgement's age, because the
+/// election's view may be stale after a long pause of the process.
 pub fn leads_with_quorum<C: RaftTypeConfig<NodeId = u64>>(
     metrics: &RaftMetrics<C>,
     election: &Election,
@@ -136,8 +130,8 @@ pub fn leads_with_quorum<C: RaftTypeConfig<NodeId = u64>>(
     [metrics.current_leader, election.leader()] == [Some(election.me); 2] && (is_recent || is_alone)
 }
 
-/// Waits until a quorum has acknowledged the leader that has just been elected here. openraft refuses proposals until then, and
-/// a follower's second attempt would cost another round trip.
+/// Waits until a quorum has acknowledged this newly elected leader. openraft refuses proposals until then,
+/// and a follower's retry would cost another round trip.
 pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
     let is_settled = |now: &RaftMetrics<E::Config>| {
         now.last_quorum_acked.is_some()
@@ -146,7 +140,7 @@ pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
     };
     let mut metrics = elector.raft().metrics();
     if !is_settled(&metrics.borrow_watched()) {
-        // Either way openraft decides about the proposal.
+        // Ignore a timeout: openraft then refuses the proposal itself.
         let _ = E::Config::timeout(
             within.min(elector.election().timing.response()),
             metrics.wait_until(is_settled),
@@ -155,7 +149,7 @@ pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
     }
 }
 
-/// What openraft's answer to a proposal means for its proposer.
+/// Converts openraft's result of a write into the proposer's result.
 pub fn answer_to<C: RaftTypeConfig<R = Response>>(
     written: Result<ClientWriteResponse<C>, RaftError<C, ClientWriteError<C>>>,
 ) -> Result<Answer, ProposeRefusal> {
@@ -178,7 +172,7 @@ pub fn answer_to<C: RaftTypeConfig<R = Response>>(
     }
 }
 
-/// Waits for the result of a queued proposal, which is `None` if the replica stops first.
+/// Waits up to `deadline` for a queued proposal. `written` yields `None` if the replica stops first.
 pub async fn until_applied(
     written: impl Future<Output = Option<ClientWriteResult<TypeConfig>>>,
     deadline: Duration,
@@ -194,12 +188,12 @@ pub async fn until_applied(
 }
 
 impl Replica {
-    /// Says why this replica must not serve, if its cluster has an old format level.
+    /// Returns an error message if the cluster's format level is too low for this replica to serve.
     pub fn awaits_raise(&self) -> Option<String> {
         if self.formed.load(Ordering::Acquire) {
             return None;
         }
-        // A state that cannot be read fails the replica in `tasks::leader_duties`.
+        // Ignore a read error here: `tasks::leader_duties` fails the replica for it.
         old_level(&View(&self.storage.state)).ok()?.map(why_not_serving)
     }
 
@@ -207,7 +201,6 @@ impl Replica {
         self.naming.member_id
     }
 
-    /// What openraft says of itself now.
     pub fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow_watched().clone()
     }
@@ -216,27 +209,27 @@ impl Replica {
         metrics.current_leader == Some(self.id()) && metrics.state.is_leader()
     }
 
-    /// Whether this replica leads, a quorum follows it, and it is not handing over.
+    /// Returns whether this replica leads with a quorum and is not handing over.
     pub fn takes_proposals(&self) -> bool {
         self.election.leader() == Some(self.id()) && !self.election.is_handing_over()
     }
 
-    /// Whether that member has answered a heartbeat lately. Only a leader knows.
+    /// Returns whether member `id` has acknowledged a recent heartbeat. Meaningful only on the leader.
     pub fn answers(&self, metrics: &Metrics, id: u64) -> bool {
         self.answers_within(metrics, id, self.election.recent(id))
     }
 
-    /// Whether that member has answered a heartbeat that was sent no longer ago than that.
+    /// Returns whether member `id` is this replica, or has acknowledged a heartbeat sent within `recent`.
     pub fn answers_within(&self, metrics: &Metrics, id: u64, recent: Duration) -> bool {
         id == self.id() || has_answered(metrics, &self.endpoint, id, recent)
     }
 
-    /// Whether that member is in touch with this leader, although it may have stalled for a moment.
+    /// Like [`Self::answers`], but tolerates a short stall of member `id`.
     pub fn is_in_touch(&self, metrics: &Metrics, id: u64) -> bool {
         self.answers_within(metrics, id, self.election.recent(id) * IN_TOUCH_FACTOR)
     }
 
-    /// Why this member serves no one any more, if it was removed.
+    /// Returns an error message if this member was removed from the cluster.
     pub fn removed(&self) -> Option<String> {
         self.endpoint
             .membership
@@ -244,7 +237,7 @@ impl Replica {
             .then(|| format!("member {} was removed from the cluster", self.id()))
     }
 
-    /// Why this replica serves no one any more, if so.
+    /// Returns the reason if this replica has failed, was removed, has diverged or is stopping.
     pub fn stopped(&self) -> Option<String> {
         if let Some(why) = self.life.failure().or_else(|| self.removed()) {
             return Some(why);
@@ -259,29 +252,28 @@ impl Replica {
         self.raft.metrics().borrow_watched().membership_config.membership().get_node(&member).cloned()
     }
 
-    /// For requests to a member of the membership in force.
+    /// Returns the RPC client for `target`, or `None` if it is not in the current membership.
     pub fn client(&self, target: u64) -> Option<Arc<RpcClient>> {
         Some(self.clients.get(target, self.node(target)?))
     }
 
-    /// As [`Self::client`], for a proposal of that lane and size.
+    /// Like [`Self::client`], but picks the connection for a proposal's lane and size.
     pub fn client_for(&self, lane: Lane, bytes: usize, target: u64) -> Option<Arc<RpcClient>> {
         let clients = if lane.is_bulky(bytes) { &self.bulk_clients } else { &self.clients };
         Some(clients.get(target, self.node(target)?))
     }
 
-    /// As [`Self::client`], for relayed messages.
     pub fn relay_client(&self, target: u64) -> Option<Arc<RpcClient>> {
         Some(self.relay_clients.get(target, self.node(target)?))
     }
 
-    /// Encodes a proposal at this replica's applied format level, which is never above the one in force.
+    /// Encodes a proposal at this replica's applied format level, which is never above the cluster's.
     pub fn encode(&self, proposal: &Proposal) -> Bytes {
         encode_at(proposal, self.endpoint.membership.format_level()).into()
     }
 
-    /// Proposes here, whether or not that is of use, and waits until the entry is applied. `anchor_ms` is where cluster time
-    /// begins, for the entry that forms the cluster.
+    /// Proposes locally, bypassing admission checks, and waits until the entry is applied. `anchor_ms` is the
+    /// initial cluster time, for the entry that forms the cluster.
     pub async fn write_entry(
         &self,
         proposal: Bytes,
@@ -292,7 +284,7 @@ impl Replica {
         until_applied(self.proposals.propose(proposed, None, None), deadline).await
     }
 
-    /// Stops everything and closes the databases.
+    /// Stops all tasks and Raft, then flushes the state.
     pub async fn stop(&self) {
         self.life.cancel.cancel();
         self.life.tasks.close();

@@ -19,24 +19,23 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Metrics of a replica, which can be read at any moment without waiting for the disk or for other members.
+/// A replica's metrics. Reading them never waits for the disk or for other members.
 #[derive(Debug, Clone)]
 pub struct StoreMetrics {
-    /// Whether this replica leads and a quorum answers it.
+    /// Whether this replica leads with a quorum.
     pub is_leader: bool,
     pub leader: Option<u64>,
     pub term: u64,
-    /// Last log index here.
+    /// The index of this replica's last log entry.
     pub last_log: u64,
-    /// Last applied index here.
+    /// The index of the last entry that this replica has applied.
     pub applied: u64,
-    /// Index of the last snapshot here.
+    /// The log index of this replica's last snapshot.
     pub snapshot: u64,
-    /// Up to where the log is purged.
+    /// The index up to which the log is purged.
     pub purged: u64,
-    /// Free bytes of the data directory's file system; none if they can't be asked for.
+    /// Free space on the data directory's file system, or `None` if it cannot be determined.
     pub disk_free_bytes: Option<u64>,
-    /// Bytes to keep free.
     pub disk_reserve_bytes: u64,
     /// Whether less than the reserve is free.
     pub disk_full: bool,
@@ -44,25 +43,24 @@ pub struct StoreMetrics {
     pub disk_stuck: bool,
     /// Durations of log syncs, in seconds: one for each batch of votes, entries, truncations and purges.
     pub log_syncs: Histogram,
-    /// How long the sync in flight has taken so far, in milliseconds.
+    /// The duration so far of the log sync in progress, if any.
     pub log_sync_under_way_ms: Option<u64>,
-    /// How long commits of applied entries to the state took, in seconds. No answer waits for them.
+    /// Durations of commits to the state database, in seconds. Responses do not wait for them.
     pub state_commits: Histogram,
     /// How long it took to apply the entries of each batch, in seconds.
     pub applies: Histogram,
-    /// Keys that were held until they expired. The sum over all replicas counts none twice.
+    /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Renewals after more than half of the time between `renew` and `soft_terminate`. The sum counts none twice.
+    /// Renewals later than halfway between `renew` and `soft_terminate`. Each is counted on at most one
+    /// replica.
     pub late_renewals: u64,
-    /// Proposals that wait for their answer here.
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.
     pub format_level: u32,
-    /// How the replicas' checksums compare.
     pub checksums: ChecksumStatus,
-    /// Why this replica must not lead, if so.
+    /// The reason, if any, why this replica must not lead.
     pub unfit: Option<&'static str>,
-    /// Why it has failed for good, if so.
+    /// The fatal error, if this replica has failed.
     pub failed: Option<String>,
 }
 
@@ -99,8 +97,8 @@ impl Store {
         }
     }
 
-    /// Why this replica is not ready, as far as it knows without asking other members: it has failed, or its disk is
-    /// full or stuck, or its format level is too old, or it was named and has not been contacted since.
+    /// Returns why this replica is not ready, without asking peers: it has failed, its disk is full or stuck,
+    /// its format level is too old, or no leader has contacted it since it became a member.
     pub fn not_ready(&self) -> Option<String> {
         let failed = self.replica.life.failure();
         failed
@@ -109,7 +107,7 @@ impl Store {
             .or_else(|| self.not_heard_yet())
     }
 
-    /// Describes this replica's disk if it is full or stuck, or has less than ten times its reserve free.
+    /// Returns a warning if the disk is full or stuck, or has less than ten times its reserve free.
     pub fn disk_warning(&self) -> Option<String> {
         let disk = &self.replica.disk;
         let reserve = self.replica.config.disk_reserve_bytes;
@@ -122,8 +120,8 @@ impl Store {
         })
     }
 
-    /// Why this member can reach no majority and what to do, if the answers of its peers explain it. Call it after a
-    /// read that no majority has confirmed: what this member knows of a leader may be out of date then.
+    /// Explains why no majority is reachable and what to do, if the peers' errors show the cause. Call it
+    /// after a read has failed to be confirmed, since the known leader may be stale then.
     pub fn no_majority(&self) -> Option<String> {
         let voters: Vec<u64> = self.replica.metrics().membership_config.membership().voter_ids().collect();
         let problems: Vec<(u64, Problem)> = voters
@@ -133,7 +131,7 @@ impl Store {
         why_no_majority(voters.len(), &problems)
     }
 
-    /// For how long this replica has heard of no leader and led no majority. What it has not applied since may concern it.
+    /// Returns the time since this replica last heard from a leader or led a quorum.
     pub fn leaderless_for(&self) -> Duration {
         let heard_boot_ms = self.replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire);
         Duration::from_millis(boot_ms().saturating_sub(heard_boot_ms))
@@ -147,7 +145,7 @@ impl Store {
         &self.replica.naming.cluster_id
     }
 
-    /// The answer to an operator who asks this member to form a cluster.
+    /// Returns the error for a request to form a cluster, which an existing member always refuses.
     pub fn refuse_init(&self) -> InitError {
         let Naming { cluster_id, member_id, founding } = &self.replica.naming;
         match founding {
@@ -163,14 +161,14 @@ impl Store {
         }
     }
 
-    /// Whether this member was named by an init and has not been contacted by a leader since.
+    /// Returns whether this member has been assigned its id, but no leader has contacted it yet.
     fn waits_for_init(&self) -> bool {
         let metrics = self.replica.raft.metrics();
         !self.replica.formed.load(Ordering::Acquire)
             && metrics.borrow_watched().membership_config.membership().nodes().next().is_none()
     }
 
-    /// What a newly named member waits for, and what to do if that does not happen.
+    /// Returns advice for the operator if this new member still waits for its first contact from a leader.
     fn not_heard_yet(&self) -> Option<String> {
         if !self.waits_for_init() {
             return None;
@@ -187,7 +185,6 @@ impl Store {
         })
     }
 
-    /// This replica and its cluster.
     pub fn status(&self) -> ReplicaStatus {
         let replica = &self.replica;
         let metrics = replica.metrics();
@@ -198,7 +195,7 @@ impl Store {
         let leader = replica.leader.borrow().clone();
         let links = replica.election.links();
         let sets = membership.get_joint_config();
-        // Without a leader, what matters is whose votes can elect one.
+        // Without a leader, show every member whose vote counts in an election.
         let shown = match leader {
             Some(_) => settled_voters(membership, metrics.committed_membership_config.membership()),
             None => voters.iter().copied().collect(),
@@ -244,7 +241,7 @@ impl Store {
                 last_log: if *member == id {
                     metrics.last_log_index
                 } else {
-                    // After a disk was lost, its old position does not describe what answers there now.
+                    // Omit the position of an unreachable member: if its disk was lost, that is stale.
                     let reached = !problems.contains_key(member);
                     let replicated = if reached { metrics.replication.as_ref() } else { None };
                     replicated.and_then(|r| r.get(member).copied().flatten()).map(|at| at.index)
@@ -266,22 +263,23 @@ impl Store {
         }
     }
 
-    /// The controllers of other clusters that this replica has met in the last seconds, because of a restore.
+    /// Returns the controllers of other clusters that this replica has met in the last seconds after a
+    /// restore.
     pub fn other_clusters(&self) -> Vec<OtherCluster> {
         self.replica.endpoint.other_clusters.recent()
     }
 
-    /// Why this member serves no one any more, if it was removed from the cluster.
+    /// Returns an error message if this member was removed from the cluster.
     pub fn removed(&self) -> Option<String> {
         self.replica.removed()
     }
 
-    /// Log index of the membership in force: it changes when a member comes, goes or moves.
+    /// Returns the log index of the current membership, which changes when a member joins, leaves or moves.
     pub fn membership_index(&self) -> u64 {
         self.replica.endpoint.membership.index()
     }
 
-    /// First log index that is still in this replica's log; what comes before is in its snapshot.
+    /// Returns the first index that is still in this replica's log. Earlier entries are in its snapshot.
     pub fn log_begins_at(&self) -> u64 {
         let metrics = self.replica.raft.metrics();
         let purged = metrics.borrow_watched().purged;
@@ -289,7 +287,7 @@ impl Store {
     }
 }
 
-/// Pure. `problems` are those of voters.
+/// Explains why no majority is reachable, or returns `None` if one is. `problems` must be only of voters.
 fn why_no_majority(voters: usize, problems: &[(u64, Problem)]) -> Option<String> {
     if voters - problems.len() > voters / 2 {
         return None;
@@ -301,7 +299,7 @@ fn why_no_majority(voters: usize, problems: &[(u64, Problem)]) -> Option<String>
     Some(format!("no majority of the {voters} voters is reachable ({})", each.join("; ")))
 }
 
-/// What to do if a majority of the disks is lost; `None` if it is not. Pure.
+/// Returns recovery advice if so many voters have lost their disks that no majority remains.
 fn lost_majority<'a>(voters: usize, problems: impl Iterator<Item = &'a Problem>) -> Option<String> {
     let lost = problems.filter(|problem| **problem == Problem::LostDisk).count();
     (lost > 0 && voters - lost <= voters / 2).then(|| {

@@ -1,4 +1,4 @@
-//! The handle of a running replica: proposes and reads. Operators' orders are in `orders`.
+//! The handle through which a running replica proposes and reads. Operators' commands are in `orders`.
 
 use crate::api::{Answer, LeaderInfo, ProposeError, ReadError, ReadPoint};
 use crate::forwarding::{self, LeaderSearch};
@@ -25,28 +25,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// Longest proposal in bytes.
 pub const PROPOSAL_BYTES_MAX: usize = 4 << 20;
 
-/// A running replica. Cloning it is cheap. When the last clone is dropped without [`Store::stop`], the replica ends as
-/// in a crash.
+/// A cheaply cloned handle of a replica. Dropping the last clone without [`Store::stop`] acts like a crash.
 #[derive(Clone)]
 pub struct Store {
     pub(crate) replica: Arc<Replica>,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) reads: ReadQueue,
     pub(crate) wakeups: Arc<Wakeups>,
-    /// Permits for backups.
     pub(crate) backups: Arc<Semaphore>,
-    /// Not in `Replica`, which the thread's own tasks hold.
+    /// The raft thread. It is kept out of `Replica`, which the thread's own tasks hold.
     pub(crate) thread: Arc<Mutex<Option<RaftThread>>>,
-    /// Threads that use the databases from time to time.
+    /// The threads that periodically check the disk and the databases.
     pub(crate) background: Arc<Mutex<Vec<Background>>>,
 }
 
 impl Store {
-    /// Proposes a command through the leader (followers forward it over the peer transport) and waits until it is
-    /// applied there. Retries while the answer is a definite "not done", until `deadline` from now.
+    /// Proposes a command through the leader, and waits until the leader has applied it. Retries until
+    /// `deadline`, but only while the command was certainly not applied.
     pub async fn propose(&self, proposal: Proposal, deadline: Duration) -> Result<Answer, ProposeError> {
         let bytes = self.replica.encode(&proposal);
         if bytes.len() > PROPOSAL_BYTES_MAX {
@@ -55,13 +52,13 @@ impl Store {
         let replica = &*self.replica;
         let level = proposal.command.level();
         if level > replica.endpoint.membership.format_level().max(FORMAT_LEVEL_MIN) {
-            // This replica may not have applied the raise yet.
+            // Catch up before refusing: this replica may not have applied the new format level yet.
             let point = Box::pin(self.linearizable(deadline)).await.map_err(|_| ProposeError::NoLeader)?;
             if !point.view.format_level().is_ok_and(|in_force| level <= in_force) {
                 return Ok(forwarding::refused(replica, Refusal::LevelTooLow));
             }
         }
-        // Held also while it waits for a leader.
+        // Reserve memory now, so that proposals that wait for a leader are bounded too.
         let admitted =
             self.in_flight.enter(Lane::of(&proposal.command), bytes.len()).ok_or(ProposeError::Overloaded)?;
         let mut search = LeaderSearch::new(replica, deadline);
@@ -98,7 +95,7 @@ impl Store {
     /// Runs `work`, and commits the proposals of each of its polls together. The caller must [pace](crate::Pace) `work`,
     /// which must propose to no other store.
     pub async fn in_one_group<T>(&self, work: impl Future<Output = T>) -> T {
-        // Tokio's budget would end a poll after a few dozen proposals.
+        // Disable Tokio's cooperative budget, which would end a poll after a few dozen proposals.
         let mut work = std::pin::pin!(tokio::task::coop::unconstrained(work));
         std::future::poll_fn(|context| self.replica.proposals.gather(|| work.as_mut().poll(context))).await
     }
@@ -133,7 +130,7 @@ impl Store {
         }
     }
 
-    /// The state as this replica has it, possibly stale.
+    /// Returns this replica's state without asking the leader, so it may be stale.
     pub fn local(&self) -> ReadPoint {
         let replica = &self.replica;
         let applied = *replica.applied.borrow();
@@ -146,12 +143,11 @@ impl Store {
         }
     }
 
-    /// How far this replica has applied the log.
     pub fn applied(&self) -> AppliedTo {
         *self.replica.applied.borrow()
     }
 
-    /// Waits until this replica has applied `index` (so that a follower that proposed sees its own write).
+    /// Waits until this replica has applied `index`, so that a follower can read its own write.
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<(), ReadError> {
         if self.replica.applied.borrow().index >= index {
             return Ok(());
@@ -168,8 +164,8 @@ impl Store {
         }
     }
 
-    /// Sets the listener that is notified of the effects of entries after they are applied here, in their order. The
-    /// thread that applies calls it, so it must neither block nor wait.
+    /// Sets the listener for applied entries' effects. It runs in order on the state thread, so it must not
+    /// block.
     ///
     /// # Panics
     ///
@@ -178,8 +174,8 @@ impl Store {
         self.wakeups.listen(listener);
     }
 
-    /// Sends a message to the handler of another member, outside the log, and returns its response. `None` if there is none
-    /// within `deadline`; the handler may have received the message all the same.
+    /// Sends a message to another member's handler, outside the log, and returns the response. Returns `None`
+    /// on failure or timeout, in which case the handler may still have received the message.
     pub async fn relay(&self, member: u64, message: Vec<u8>, deadline: Duration) -> Option<Vec<u8>> {
         let client = self.replica.relay_client(member)?;
         match client.request(&Request::Relay(message), deadline).await {
@@ -188,8 +184,8 @@ impl Store {
         }
     }
 
-    /// Sets the handler for what other members [relay](Self::relay). It must bound its own waits, and must not hold this store,
-    /// which could then never be dropped. Only the first call has an effect.
+    /// Sets the handler for messages that other members [relay](Self::relay). It must have its own timeouts,
+    /// and must not hold this store, which would be a reference cycle. Only the first call has an effect.
     pub fn serve_relayed(
         &self,
         handler: impl Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync + 'static,
@@ -197,8 +193,8 @@ impl Store {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Sets the function that this replica, as the leader, calls with each command that it is about to append. A claim
-    /// that the function returns is committed with the command. It must not block, and must not hold this store.
+    /// Sets a callback that the leader calls before it appends each command. A claim that `next` returns is
+    /// committed with the command. `next` must not block or hold this store.
     pub fn hand_over_locks(&self, next: impl Fn(&Command) -> Option<NextClaim> + Send + Sync + 'static) {
         self.replica.next_claims.get_or_init(|| Box::new(next));
     }
@@ -210,8 +206,8 @@ impl Store {
         Ok(connect(endpoint, member, &node, Mode::Channel).await?.frames.into_inner())
     }
 
-    /// Like [`Self::serve_relayed`]. The handler's future is polled on the Raft thread, so it must hand the
-    /// work to another thread. It is dropped when the other member is removed or replaced.
+    /// Sets the handler for [channels](Self::open_channel), like [`Self::serve_relayed`]. Its future runs on
+    /// the Raft thread, so it must offload its work, and is dropped when the peer is removed or replaced.
     pub fn serve_channels(
         &self,
         handler: impl Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync + 'static,
@@ -219,38 +215,37 @@ impl Store {
         self.replica.channel_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Sets what this replica asks, as the leader, before it promotes or removes a voter. The guard gets that
-    /// member and the voters after the change, in ascending order, and says what the change has to wait for.
-    /// It may block, and must not hold this store.
+    /// Sets a check that the leader runs before it promotes or removes a voter. `guard` gets that member and
+    /// the sorted voters after the change, and returns a reason to wait, if any. It may block, but not hold
+    /// this store.
     pub fn guard_voters(&self, guard: impl Fn(u64, &[u64]) -> Option<String> + Send + Sync + 'static) {
         self.replica.voter_guard.get_or_init(|| Arc::new(guard));
     }
 
-    /// The sets of voters as of the last applied entry: two in a joint membership.
+    /// Returns the voter sets as of the last applied entry. A joint membership has two.
     pub fn applied_voters(&self) -> Result<Vec<Vec<u64>>, StateError> {
         let (_, stored) = self.replica.storage.state.applied()?;
         Ok(stored.membership().get_joint_config().iter().map(|set| set.iter().copied().collect()).collect())
     }
 
-    /// While the result exists, the listener is notified of each renewal of a key too. Otherwise it is not: a million held keys
-    /// are renewed 30,000 times a second.
+    /// Notifies the listener of every key renewal while the returned guard exists. This is off by default,
+    /// because a million held keys are renewed 30,000 times a second.
     pub fn want_renewals(&self) -> RenewalsWanted {
         self.wakeups.want_renewals()
     }
 
-    /// The leader as this replica knows it, and its changes.
+    /// Subscribes to the leader that this replica knows.
     pub fn leader(&self) -> watch::Receiver<Option<LeaderInfo>> {
         self.replica.leader.subscribe()
     }
 
-    /// If this replica leads, hands leadership to member `to`, or else to the most advanced follower, and waits for the change,
-    /// at most `deadline`. Returns whether it no longer leads.
+    /// Hands leadership to member `to`, or to the most advanced follower, and waits up to `deadline`. Returns
+    /// true if this replica does not lead afterwards.
     pub async fn transfer_leadership(&self, to: Option<u64>, deadline: Duration) -> bool {
         hand_over(&self.replica, to, deadline).await
     }
 
-    /// Resolves with the reason when the replica fails for good (disk, damage, other lease durations): the process
-    /// should exit.
+    /// Waits for a fatal error, such as a disk failure or corruption. The process should then exit.
     pub async fn failed(&self) -> String {
         self.replica.life.failed().await
     }

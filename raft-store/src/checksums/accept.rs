@@ -1,4 +1,4 @@
-//! The operator's decision which of several checksums is right.
+//! Resolves a checksum split by the operator's choice of the correct value.
 //!
 //! ```text
 //!   the leader has the accepted checksum? ─no─▶ hand over to a voter that has it, which is asked then
@@ -8,12 +8,11 @@
 //!   the decision is committed: acquisitions begin again
 //! ```
 //!
-//! *Voters that differ are removed before anything stops.* No value has a majority, so the voters that remain are no
-//! quorum of the present membership: once the others had stopped, nothing could be committed any more. Their *logs* are
-//! right, so they can still acknowledge the change that removes them.
+//! *Voters that differ are removed before they stop.* No value has a majority, so the remaining voters are
+//! not a quorum of the current membership, and could commit nothing alone. The diverged voters' *logs* are
+//! correct, so they can still acknowledge the change that removes them.
 //!
-//! Repeating the request is safe at every step: a removed member is not removed again, and the same decision twice
-//! changes nothing.
+//! Every step is idempotent, so the request is safe to retry.
 
 use super::compare::{State, read_state};
 use crate::api::MemberError;
@@ -29,12 +28,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a leader without the accepted checksum may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
-/// How long the decision may take to be committed.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Carries out the decision, if this replica leads. Gives whether anything changed.
+/// Accepts `value` as the checksum at `index`, if this replica leads. Returns whether anything changed.
 pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bool, MemberError> {
     if let Some(why) = replica.stopped() {
         return Err(MemberError::Stopped(why));
@@ -54,7 +51,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
         return Err(MemberError::Busy("the last membership change has not finished yet".into()));
     }
     let unreadable = |error: String| MemberError::Stopped(format!("reading the state failed: {error}"));
-    // A peer's request is handled on the raft thread, which must not read the state.
+    // Read on a blocking thread, because peers' requests are handled on the raft thread.
     let state = replica.storage.state.clone();
     let state = tokio::task::spawn_blocking(move || read_state(&state)).await;
     let state = state.map_err(|error| unreadable(error.to_string()))?;
@@ -75,7 +72,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
             ),
         ));
     }
-    // The recorded values, and those that became known since.
+    // Merge the recorded checksums with any that were learned since.
     let mut values = split.values.clone();
     for (member, seen) in state.values_at(me, &replica.checksums.seen(), index) {
         if let Err(at) = values.binary_search_by_key(&member, |(known, _)| *known) {
@@ -116,7 +113,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
         write(replica, ChangeMembers::RemoveVoters(wrong.clone()), *effective.log_id()).await?;
     }
     if !split.values.iter().any(|(_, seen)| *seen == value) {
-        // The value became known after the record was made, and only recorded values can be accepted.
+        // Record the newly learned value first, because only a recorded value can be accepted.
         decide(replica, Command::ChecksumSplit { index, values: values.clone() }).await?;
     }
     let changed = decide(replica, Command::AcceptChecksum { index, value }).await?;
@@ -146,7 +143,7 @@ fn nothing_to_decide(replica: &Replica, state: &State) -> String {
     }
 }
 
-/// Proposes an operator's decision. Gives whether it changed anything.
+/// Proposes an operator's command on this leader, and returns whether it changed anything.
 pub async fn decide(replica: &Replica, command: Command) -> Result<bool, MemberError> {
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     match replica.write_entry(bytes, None, COMMIT_DEADLINE).await {

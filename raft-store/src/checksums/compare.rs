@@ -1,5 +1,5 @@
-//! Replicas check themselves (invariant 6): each one exchanges published checksums with all others, compares
-//! ([`holdfast_state::cluster::checksums`], which is pure) and acts on what follows.
+//! Detects diverged replicas (invariant 6). Each replica exchanges published checksums with all others,
+//! compares them ([`holdfast_state::cluster::checksums`]) and acts on the verdict.
 //!
 //! ```text
 //!   state ──own values──▶ exchange with every member ──▶ compare ─┬─ Agrees ───▶ snapshots may be sent up to here
@@ -9,13 +9,13 @@
 //!                                                                               the leader records it for all
 //! ```
 //!
-//! *Undecided* lasts [`UNDECIDED_MAX`] at most: a member whose value is missing for longer is not waited for. The refusal
-//! begins at once, in memory; only what lasts is recorded, so that a follower that publishes a moment later than another
-//! leaves nothing behind.
+//! *Undecided* lasts at most [`UNDECIDED_MAX`], after which missing values are given up. Acquisitions are
+//! refused at once, but only a lasting difference is persisted, so a briefly lagging follower leaves no
+//! trace.
 //!
-//! A snapshot makes its receiver agree with its sender, so a wrong state must not spread by one. A replica sends no
-//! snapshot before a majority has confirmed the state that it holds, unless too few answer
-//! ([`crate::cluster_view::checksums`]); none while values differ; and none at all once it is in the minority.
+//! A snapshot would spread a wrong state to its receiver. A replica therefore sends one only after a majority
+//! has confirmed its state, unless too few respond ([`crate::cluster_view::checksums`]). It sends none while
+//! checksums differ, or once it is in the minority.
 
 use crate::api::{ChecksumState, ChecksumStatus};
 use crate::cluster_view::checksum_notes::{self, Note};
@@ -36,22 +36,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a replica looks whether it has published a checksum since it last asked.
+/// How often a replica checks whether it has published a new checksum.
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// How often it asks although it has published none.
+/// How often a replica exchanges checksums with its peers when it has published no new one.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How long one member may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to wait for missing values while the others differ without a majority, before giving them up.
+/// How long to wait for missing checksums before a disagreement without a majority counts as a split.
 const UNDECIDED_MAX: Duration = Duration::from_secs(10);
-/// How long a leader that is about to stop may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a replica that stops for good waits for its mark to be durable. After that it stops without it.
+/// How long a diverged replica waits for its stop marker to become durable before it stops anyway.
 const MARK_DEADLINE: Duration = Duration::from_secs(5);
-/// How long the record of a split may take to be committed; the leader tries again afterwards.
+/// The timeout for committing the record of a split. The leader retries at its next poll.
 const RECORD_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What the state says.
+/// The checksums and the membership, as read from the local state.
 pub(super) struct State {
     own: Published,
     pub(super) record: ChecksumsRecord,
@@ -76,7 +74,7 @@ impl State {
         compare(&ChecksumReports { me, voters: &self.voters, own: &self.own, others: &seen.others })
     }
 
-    /// The voters' values at one index, as far as they are known.
+    /// Returns the voters' known checksums at `index`.
     pub(super) fn values_at(&self, me: u64, seen: &KnownChecksums, index: u64) -> Vec<(u64, u64)> {
         let voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
         let value_of =
@@ -84,7 +82,7 @@ impl State {
         voters.iter().filter_map(|id| Some((*id, *value_of(id)?))).collect()
     }
 
-    /// Why an operator's decision makes this replica stop.
+    /// Returns a reason to stop if an operator has accepted a checksum that differs from this replica's.
     fn rejected(&self) -> Option<String> {
         let accepted = self.record.accepted?;
         let own = *self.own.get(&accepted.index)?;
@@ -99,25 +97,25 @@ impl State {
     }
 }
 
-/// What the task keeps from one look to the next.
+/// The state that the comparison task keeps between polls.
 #[derive(Default)]
 struct Watch {
-    /// When the members were asked last, and the newest own index then.
+    /// The time of the last exchange, and this replica's newest checksum index at that time.
     asked: Option<(Instant, u64)>,
     undecided_since: Option<Instant>,
-    /// The note in memory was not written to disk yet.
+    /// True if the split note has changed in memory and is not on disk yet.
     note_unwritten: bool,
     said: Option<ChecksumState>,
 }
 
-/// This replica must stop for good.
+/// The verdict that this replica must stop permanently.
 struct Stop {
     why: String,
-    /// Voters that have the right state: one of them should lead next.
+    /// Voters with the correct state, to which leadership should be handed.
     successors: Vec<u64>,
 }
 
-/// Compares and acts until the replica stops.
+/// Compares checksums periodically and acts on the verdict, until the replica stops.
 pub async fn run(replica: Arc<Replica>) {
     let mut watch = Watch::default();
     loop {
@@ -144,7 +142,7 @@ async fn poll(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, Stat
         watch.asked = Some((now, newest));
         ask_all(replica, &state).await;
     }
-    // The answers are newer than the state that was read, which does no harm: published values never change.
+    // The responses may be newer than `state`. That is harmless, since published checksums never change.
     let (comparison, note) = {
         let mut seen = checksums.seen();
         seen.others.retain(|member, _| state.members.contains(member));
@@ -237,8 +235,8 @@ async fn ask_all(replica: &Replica, state: &State) {
     }
 }
 
-/// The note of a split in this replica's data directory, as it has to be now. It holds for a replica that learned of the
-/// split and has no leader's record of it, over restarts.
+/// Updates and persists the local note of a split, and returns it. The note keeps this replica refusing
+/// acquisitions across restarts, even if no leader has recorded the split.
 async fn keep_note(
     replica: &Replica,
     note: Option<Note>,
@@ -248,7 +246,7 @@ async fn keep_note(
     unwritten: &mut bool,
 ) -> Option<Note> {
     let settled = |note: &Note| {
-        // While the record stands, only an operator ends the split.
+        // Once a split is recorded in the state, only an operator can end it.
         record.split.is_none()
             && (record.accepted.is_some_and(|accepted| accepted.index >= note.index)
                 || matches!(verdict, Verdict::Agrees { index } if *index >= note.index))
@@ -270,16 +268,16 @@ async fn keep_note(
         match written.map_err(std::io::Error::other).and_then(|written| written) {
             Ok(()) => *unwritten = false,
             Err(error) if wanted != note => tracing::error!(%error, "failed to persist the checksum state"),
-            // The note stays in memory, and each later look tries again without another log line.
+            // Keep the note in memory. Later polls retry the write without logging again.
             Err(_) => {}
         }
     }
     wanted
 }
 
-/// If this replica leads, has the split recorded in the replicated state, with all values that are known.
+/// If this replica leads, proposes a record of the split with all known checksums.
 async fn record(replica: &Replica) -> Result<(), StateError> {
-    // Not while an operator's decision is being carried out, and not based on what was read before it.
+    // Take the lock before reading the state, so as not to race with an operator's decision.
     let Ok(_alone) = replica.changing.try_lock() else { return Ok(()) };
     if !replica.leads(&replica.metrics()) || !replica.formed.load(Ordering::Acquire) {
         return Ok(());
@@ -323,7 +321,7 @@ fn status_of(comparison: &Comparison, split: Option<&ChecksumSplit>) -> Checksum
     ChecksumStatus { state, index, values, differing: comparison.differing.iter().copied().collect() }
 }
 
-/// Logs what has changed since the last look.
+/// Logs the checksum status if it has changed since the last poll.
 fn say(watch: &mut Watch, status: &ChecksumStatus) {
     if watch.said == Some(status.state) {
         return;
@@ -350,7 +348,7 @@ fn say(watch: &mut Watch, status: &ChecksumStatus) {
     watch.said = Some(status.state);
 }
 
-/// This replica's state is wrong: it hands over, and never serves again.
+/// Stops a diverged replica permanently: writes the stop marker, hands over leadership and shuts down.
 async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
     let why = format!(
         "{why}. The state of this replica (member {}) is wrong, so it has stopped permanently. Remove the member (holdfast \
@@ -383,10 +381,10 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
             tracing::warn!("leadership was not handed over in time; the others elect a leader");
         }
     };
-    // A slow disk must not delay the hand-over.
+    // Run both concurrently, so that a slow disk does not delay the hand-over.
     tokio::join!(mark, lead_away);
     replica.life.fail(why);
-    // From here on it neither votes nor stores anything, although the process may run a little longer.
+    // Shut Raft down at once, so that the replica neither votes nor stores while the process exits.
     replica.life.cancel.cancel();
     if let Err(error) = replica.raft.shutdown().await {
         tracing::warn!(%error, "the replica did not stop cleanly");

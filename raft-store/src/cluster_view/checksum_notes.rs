@@ -1,5 +1,4 @@
-//! What a replica stores about checksums in files of their own, because it must be known before any database is
-//! opened and without a leader.
+//! Marker files for checksum mismatches, which must be readable without a database or a leader.
 
 use crate::system::files::{if_there, sync_dir, write_durably};
 use holdfast_tables::ChecksumSplit;
@@ -7,30 +6,30 @@ use holdfast_tables::codec::{decode, encode};
 use std::io;
 use std::path::Path;
 
-/// In the data directory of a replica that was stopped for good. Holds the reason.
+/// The marker file of a permanently stopped replica. It contains the reason.
 const STOPPED: &str = "STOPPED-FOR-GOOD";
-/// In the data directory of a replica that has learned of a split: [`Note`].
+/// The file in which a replica persists the [`Note`] of a split.
 const NOTE: &str = "CHECKSUMS-DIFFER";
 
 /// The split that a replica has learned of.
 pub type Note = ChecksumSplit;
 
-/// Why the replica of this data directory was stopped for good, if it was. An unreadable reason counts too.
+/// Returns the reason if the replica in `dir` was stopped permanently. Any content counts as a marker.
 pub fn stopped(dir: &Path) -> io::Result<Option<String>> {
     let why = if_there(std::fs::read(dir.join(STOPPED)))?;
     Ok(why.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()))
 }
 
-/// Durably stops the replica of this data directory.
+/// Durably writes the marker that keeps the replica in `dir` stopped.
 pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
     let mark = dir.join(STOPPED);
-    // On a full disk an empty file may still fit. It counts too.
+    // On a full disk, fall back to an empty marker file, which may still fit.
     write_durably(&mark, format!("{why}\n").as_bytes()).or_else(|_| {
         std::fs::File::create(&mark).and_then(|file| file.sync_all()).and_then(|()| sync_dir(dir))
     })
 }
 
-/// The note, if there is one. A damaged note is an error.
+/// Reads the note of a split, if there is one. Fails if it is corrupt.
 pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     let path = dir.join(NOTE);
     let Some(bytes) = if_there(std::fs::read(&path))? else { return Ok(None) };
@@ -41,7 +40,6 @@ pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     Ok(Some(note))
 }
 
-/// Durably writes the note, or removes it.
 pub fn write_note(dir: &Path, note: Option<&Note>) -> io::Result<()> {
     let path = dir.join(NOTE);
     match note {

@@ -1,4 +1,4 @@
-//! What a replica knows of the checksums. Shared with the peer transport, which must not read the state.
+//! A replica's cache of checksums, shared with the peer transport, which must not read the state.
 
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
 use crate::cluster_view::checksum_notes::{self, Note};
@@ -16,15 +16,14 @@ use tokio::sync::watch;
 /// How long a snapshot waits for a majority to confirm the state that it holds.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
-/// What this replica knows of the checksums.
 #[derive(Debug, Default)]
 pub struct Checksums {
     known: Mutex<KnownChecksums>,
-    /// The newest index at which a majority has this replica's value.
+    /// The newest index at which a majority agrees with this replica's checksum.
     pub agreed: watch::Sender<u64>,
-    /// This replica is in the minority.
+    /// True once this replica has diverged and stopped permanently.
     pub stopped: AtomicBool,
-    /// A snapshot that ends there waits to be confirmed; 0 if none does.
+    /// The last index of a snapshot that is waiting for confirmation, or 0.
     awaited: AtomicU64,
 }
 
@@ -33,15 +32,15 @@ pub struct KnownChecksums {
     pub own: Published,
     pub others: BTreeMap<u64, Published>,
     pub status: ChecksumStatus,
-    /// Values differ without a majority, as far as is known here: at this index.
+    /// The index, if any, at which checksums are known to differ without a majority.
     pub split: Option<u64>,
-    /// The state has the record of a split, so that applying an acquisition refuses it.
+    /// True if the split is recorded in the state, so that `apply` itself refuses acquisitions.
     pub recorded: bool,
     pub note: Option<Note>,
 }
 
 impl Checksums {
-    /// Reads what an earlier run left in the data directory. Fails if its replica was stopped permanently.
+    /// Loads the marker files in `dir`. Fails if the replica was stopped permanently.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let reading = || storage("reading what is known of checksums", dir);
         if let Some(why) = checksum_notes::stopped(dir).map_err(reading())? {
@@ -65,18 +64,17 @@ impl Checksums {
         Ok(this)
     }
 
-    /// Everything, locked.
     pub fn seen(&self) -> MutexGuard<'_, KnownChecksums> {
         self.known.lock()
     }
 
-    /// A member says which checksums it has published; the answer is what this one has.
+    /// Records the checksums that member `from` has published, and returns this replica's.
     pub fn exchange(&self, from: u64, published: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
         self.answered(from, published);
         self.seen().own.iter().map(|(index, value)| (*index, *value)).collect()
     }
 
-    /// A member has told which checksums it has published.
+    /// Records the checksums that `member` has published.
     pub fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
         let mut seen = self.seen();
         if seen.others.len() < PEERS_KNOWN_MAX || seen.others.contains_key(&member) {
@@ -84,24 +82,22 @@ impl Checksums {
         }
     }
 
-    /// How the replicas' checksums compare, as far as is known here.
     pub fn status(&self) -> ChecksumStatus {
         self.seen().status.clone()
     }
 
-    /// This replica is in the minority and serves no more.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Why this replica acquires nothing, where no record in the state says so yet.
+    /// Returns the refusal for acquisitions during a split that the state has not recorded yet.
     pub fn refusal(&self) -> Option<Refusal> {
         let seen = self.seen();
         if seen.recorded { None } else { seen.split.map(|index| Refusal::ChecksumsDiffer { index }) }
     }
 
-    /// An error while this replica must not send a snapshot that ends at `end`. What a majority has confirmed is right,
-    /// whatever came after; and its receiver then replays the log by itself, so that it has a checksum of its own to add.
+    /// Fails if this replica must not send a snapshot that ends at index `end`. A confirmed snapshot is
+    /// allowed even during a split: its receiver replays the log itself, and so adds an independent checksum.
     pub fn check_sending(&self, end: u64) -> Result<(), String> {
         if self.is_stopped() {
             return Err(
@@ -116,18 +112,19 @@ impl Checksums {
         }
     }
 
-    /// Whether values differ, as far as is known here, and none is that of a majority.
+    /// Returns whether checksums are known to differ without a majority.
     pub fn is_contested(&self) -> bool {
         self.seen().split.is_some()
     }
 
-    /// Whether the leader should write entries up to the next checksum although nothing else is written: a snapshot waits for
-    /// one that covers it, and the newest one is that of `published`.
+    /// Returns whether a snapshot waits for a checksum after index `published`. If so, an idle leader should
+    /// write entries up to the next checksum.
     pub fn is_awaited_beyond(&self, published: u64) -> bool {
         self.awaited.load(Ordering::Acquire) > published
     }
 
-    /// Waits until a majority confirms the state of a snapshot that ends at `index`, or too few respond.
+    /// Waits, with a timeout, for a majority to confirm the snapshot at `index`. Fails if it must not be
+    /// sent.
     pub async fn confirm(&self, index: u64) -> Result<(), String> {
         self.confirm_within(index, CONFIRM_WAIT).await
     }

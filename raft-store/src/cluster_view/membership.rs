@@ -1,5 +1,3 @@
-//! Who belongs to the cluster and where, as the peer transport needs it.
-
 use crate::identity::address::MemberAddrs;
 use crate::identity::naming::DiskIdentity;
 use crate::raft::types::{Member, StoredMembership};
@@ -10,52 +8,48 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long connections of a removed member stay, so that what it has in flight is answered.
+/// How long a removed member's connections stay open, so that its requests in flight get responses.
 const GONE_GRACE: Duration = Duration::from_millis(500);
 
 /// The applied membership, every id that was ever in one, and the format level, all as of the same entry.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct AppliedMembers {
-    /// Ids that were ever used.
     pub used: MemberIdsRecord,
-    /// Disk of each member.
     pub members: BTreeMap<u64, DiskIdentity>,
-    /// The format level in force.
     pub format_level: u32,
 }
 
 impl AppliedMembers {
-    /// Whether that member was removed.
+    /// Returns whether member `id` was removed.
     pub fn is_gone(&self, id: u64) -> bool {
         self.used.contains(id) && !self.members.contains_key(&id)
     }
 }
 
-/// Who belongs to the cluster and where, as the peer transport needs it.
+/// A cache of the cluster's members and their addresses, for the peer transport.
 #[derive(Debug, Default)]
 pub struct MembershipView {
-    /// By the membership in force, be it committed or not.
+    /// The members of the effective membership, which may be uncommitted.
     members: Mutex<BTreeMap<u64, Member>>,
-    /// Those of them that do not vote.
+    /// The ids in `members` that do not vote.
     learners: Mutex<BTreeSet<u64>>,
-    /// Published by the thread that applies entries.
+    /// The applied membership, which the state thread publishes.
     applied: watch::Sender<AppliedMembers>,
     dismissed: watch::Sender<bool>,
-    /// The learner that this leader does not make a voter yet, and why.
+    /// The learner whose promotion this leader is deferring, and the reason.
     awaits: Mutex<Option<(u64, String)>>,
-    /// Log index of the membership in force.
+    /// The log index of the effective membership.
     index: AtomicU64,
     /// Whether this member led at its last check.
     leads: AtomicBool,
 }
 
 impl MembershipView {
-    /// What is known at the start. The thread that applies entries publishes to `applied`.
     pub fn new(applied: watch::Sender<AppliedMembers>) -> Self {
         Self { applied, ..Self::default() }
     }
 
-    /// Sets the membership in force.
+    /// Caches the effective membership, which may be uncommitted.
     pub fn set_in_force(&self, stored: &StoredMembership) {
         let members = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
         *self.members.lock() = members;
@@ -64,48 +58,44 @@ impl MembershipView {
         self.index.store(stored.log_id().map_or(0, |at| at.index), Ordering::Relaxed);
     }
 
-    /// Sets the learner that this leader does not make a voter yet, and why.
     pub fn set_awaits(&self, awaits: Option<(u64, String)>) {
         *self.awaits.lock() = awaits;
     }
 
-    /// Why this leader does not make that learner a voter yet.
+    /// Returns the reason if this leader is deferring the promotion of learner `id`.
     pub fn awaits(&self, id: u64) -> Option<String> {
         let awaits = self.awaits.lock();
         awaits.as_ref().filter(|(learner, _)| *learner == id).map(|(_, why)| why.clone())
     }
 
-    /// Sets whether this member leads.
     pub fn set_leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
     }
 
-    /// Whether this member led a moment ago.
     pub fn leads(&self) -> bool {
         self.leads.load(Ordering::Relaxed)
     }
 
-    /// Log index of the membership in force.
     pub fn index(&self) -> u64 {
         self.index.load(Ordering::Relaxed)
     }
 
-    /// The format level in force, as far as this node has applied the log. It never falls.
+    /// Returns the format level that this replica has applied. It never decreases.
     pub fn format_level(&self) -> u32 {
         self.applied.borrow().format_level
     }
 
-    /// Changes when the applied membership or the format level does.
+    /// Subscribes to changes of the applied membership and the format level.
     pub fn applied_changes(&self) -> watch::Receiver<AppliedMembers> {
         self.applied.subscribe()
     }
 
-    /// Address and disk of a member, by the membership in force.
+    /// Returns the address and disk identity of member `id` in the effective membership.
     pub fn member(&self, id: u64) -> Option<Member> {
         self.members.lock().get(&id).cloned()
     }
 
-    /// Peer addresses of the members that are committed.
+    /// Returns the peer addresses of the members whose addition is committed.
     pub fn committed_addrs(&self) -> MemberAddrs {
         let members = self.members.lock().clone();
         let committed = |(id, member): (u64, Member)| {
@@ -114,37 +104,37 @@ impl MembershipView {
         MemberAddrs { index: self.index(), addrs: members.into_iter().filter_map(committed).collect() }
     }
 
-    /// Whether a member votes, by the membership in force.
+    /// Returns true unless `id` is a learner in the effective membership.
     pub fn is_voter(&self, id: u64) -> bool {
         !self.learners.lock().contains(&id)
     }
 
-    /// The disk of a member, by the membership that is applied here, and so committed.
+    /// Returns the disk identity of member `id` in the applied, and therefore committed, membership.
     pub fn committed_identity(&self, id: u64) -> Option<DiskIdentity> {
         self.applied.borrow().members.get(&id).copied()
     }
 
-    /// Whether this node has applied the entry that adds that member.
+    /// Returns whether this replica has applied the entry that adds member `id`.
     pub fn has_joined(&self, id: u64) -> bool {
         self.applied.borrow().used.contains(id)
     }
 
-    /// Whether that member was removed, as far as this node has applied the log.
+    /// Returns whether this replica has applied the removal of member `id`.
     pub fn is_gone(&self, id: u64) -> bool {
         self.applied.borrow().is_gone(id)
     }
 
-    /// Resolves a little after that member was removed.
+    /// Resolves a grace period after member `id` is removed.
     pub async fn until_gone(&self, id: u64) {
         let mut applied = self.applied.subscribe();
         if applied.wait_for(|applied| applied.is_gone(id)).await.is_err() {
-            // The sender lives as long as this.
+            // Unreachable, because `self` owns the sender.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(GONE_GRACE).await;
     }
 
-    /// A peer of the same cluster says that this member was removed.
+    /// Marks this member as removed from the cluster.
     pub fn dismiss(&self) {
         if self.dismissed.send_if_modified(|dismissed| !std::mem::replace(dismissed, true)) {
             tracing::error!(
@@ -153,7 +143,6 @@ impl MembershipView {
         }
     }
 
-    /// Whether this member was removed.
     pub fn dismissed(&self) -> bool {
         *self.dismissed.borrow()
     }

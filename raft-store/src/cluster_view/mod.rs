@@ -1,4 +1,4 @@
-//! What a member knows of its cluster without asking: who belongs to it, and whether their checksums agree.
+//! A member's local view of its cluster: the membership, and whether the members' checksums agree.
 
 pub mod checksum_notes;
 pub mod checksums;

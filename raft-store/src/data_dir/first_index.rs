@@ -1,20 +1,22 @@
-//! Where a restored cluster's log begins: above every token that an earlier cluster issued (invariant 2).
+//! Picks a restored cluster's first log index, above every token that an earlier cluster issued (invariant
+//! 2).
 //!
 //! No cluster writes a million entries a second. So a log that begins at the wall clock in microseconds stays behind the clock,
 //! and the next restore begins above it, whichever backup it takes. That number stays below 2^53 until the year 2255.
 
 use holdfast_keys::TOKEN_MAX;
 
-/// How far the log jumps if the clock is wrong: more entries than can have been written since the backup.
+/// How far the log skips ahead if the clock is wrong: more entries than can have been written since the
+/// backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
-/// `known` is the largest token that the backup or the operator knows of. The times are wall-clock times.
+/// Returns the first log index. `known` is the largest known token, and both times are wall-clock times.
 pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     let (clock, jumped) = (now_ms.saturating_mul(1000), known.saturating_add(INDEX_JUMP));
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Also if the jump leads further: it would be ahead of the clock, and above the next restore.
+        // Use the clock even if `jumped` is larger, which could exceed the first index of the next restore.
         _ => clock,
     }
 }

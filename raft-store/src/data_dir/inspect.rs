@@ -1,5 +1,4 @@
-//! Opens the databases of a replica without running it, with the same checks as at a start. For tests that rebuild
-//! disks and for finding out what a disk holds.
+//! Opens a replica's databases with the startup checks but without running it, for tests and diagnosis.
 
 use crate::api::{OpenError, storage};
 use crate::data_dir::lock::lock_dir;
@@ -19,7 +18,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a data directory holds.
+/// The opened databases of a stopped replica.
 pub struct Inspected {
     log: LogStore,
     state: StateHandle,
@@ -27,20 +26,16 @@ pub struct Inspected {
     _lock: File,
 }
 
-/// How far everything goes.
+/// The last positions of a replica's vote, log and state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ends {
-    /// Term that was voted in last.
     pub vote_term: u64,
-    /// Term and index of the last entry.
     pub last: Option<(u64, u64)>,
-    /// Index up to which the log is purged.
     pub purged: u64,
-    /// Index of the last applied entry.
     pub applied: u64,
 }
 
-/// Opens the databases of a member. Returns the error with which a start would fail.
+/// Opens the databases of a member. Fails with the same error as a start would.
 pub fn open(dir: &Path) -> Result<Inspected, OpenError> {
     let lock = lock_dir(dir)?;
     let (state_dir, snapshot_dir, log_dir) = (dir.join("state"), dir.join("snapshots"), dir.join("log"));
@@ -54,8 +49,8 @@ pub fn open(dir: &Path) -> Result<Inspected, OpenError> {
     Ok(Inspected { log, state, snapshots, _lock: lock })
 }
 
-/// Checks that log and state belong together. Each is synced separately, so a faulty disk can lose what the other
-/// needs. After an ordinary crash they always match.
+/// Checks that log and state are consistent. They are synced separately, so a faulty disk can lose data of
+/// one that the other needs. An ordinary crash never does.
 pub fn check_ends(log: &LogStore, state: &StateHandle, snapshots: &Snapshots) -> io::Result<()> {
     let (vote, _, purged) = log.ends();
     let (applied, _) = state.applied().map_err(io::Error::other)?;
@@ -81,7 +76,6 @@ pub fn check_ends(log: &LogStore, state: &StateHandle, snapshots: &Snapshots) ->
 }
 
 impl Inspected {
-    /// See [`Ends`].
     pub fn ends(&self) -> io::Result<Ends> {
         let (vote, last, purged) = self.log.ends();
         let (applied, _) = self.state.applied().map_err(io::Error::other)?;
@@ -93,7 +87,7 @@ impl Inspected {
         })
     }
 
-    /// The acquisition in the log at `index`: its term and its key.
+    /// Returns the term and key of the log entry at `index`, if it is an acquisition.
     pub fn acquisition(&self, index: u64) -> io::Result<Option<(u64, KeyConfig)>> {
         let Some(entry) = self.log.entry(index)? else { return Ok(None) };
         let EntryPayload::Normal(proposed) = &entry.payload else { return Ok(None) };
@@ -102,7 +96,7 @@ impl Inspected {
         Ok(Some((entry.log_id.leader_id.term, acquire.key)))
     }
 
-    /// Reads everything that log and state have on disk, so that every checksum is checked.
+    /// Reads the log, the state and the snapshot in full, to verify every checksum on disk.
     pub fn scrub(&self) -> io::Result<()> {
         self.state.scrub(|| true)?;
         self.log.scrub(|| true)?;
@@ -112,7 +106,7 @@ impl Inspected {
         }
     }
 
-    /// Overwrites a row of the applied state, as a fault of memory, disk or program could.
+    /// Overwrites a row of the applied state, to simulate corruption.
     pub fn overwrite(&self, table: Table, key: &[u8], value: Vec<u8>) -> io::Result<()> {
         let (applied, _) = self.state.applied().map_err(io::Error::other)?;
         let applied = applied.ok_or_else(|| io::Error::other("nothing was applied yet"))?;
@@ -120,7 +114,6 @@ impl Inspected {
         self.state.make_durable()
     }
 
-    /// The applied state.
     pub fn view(&self) -> View<StateHandle> {
         View(self.state.clone())
     }

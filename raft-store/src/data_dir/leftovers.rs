@@ -1,13 +1,11 @@
-//! Deletes what a replica that has ended left half done.
-
 use crate::data_dir::lock::lock_dir;
 use crate::snapshot::store::{PartialDownload, tidy as tidy_snapshots};
 use crate::state::directory::tidy as tidy_state;
 use std::io;
 use std::path::Path;
 
-/// Deletes what a replica that has ended left half done: snapshots that did not arrive whole, and states and
-/// snapshots that were never made current or are so no longer. An error if the replica still uses its directory.
+/// Deletes partial snapshot downloads, and states and snapshots that are not current. Fails if a replica is
+/// using `data_dir`.
 pub fn remove_leftovers(data_dir: &Path) -> io::Result<()> {
     let _lock = lock_dir(data_dir).map_err(io::Error::other)?;
     let (snapshots, state) = (data_dir.join("snapshots"), data_dir.join("state"));

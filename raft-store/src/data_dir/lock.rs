@@ -11,12 +11,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-/// In a data directory while a restore is writing it.
+/// The marker file that exists while a restore is writing the data directory.
 pub const RESTORING: &str = "RESTORING";
 
 /// The permissions of the group and of others.
 const NOT_THE_OWNER: u32 = 0o077;
-/// Marks a directory that all users share, such as `/tmp`.
+/// The mode bit of a directory that all users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
 /// Returns true if a process has started on this data directory before, or a restore has written it.
@@ -24,15 +24,15 @@ pub fn has_log(dir: &Path) -> bool {
     dir.join("log").exists()
 }
 
-/// Makes the data directory if it is missing, and locks it until the file is dropped. Only an empty one is made private here: a
-/// restore must not change the mode of a directory that it then refuses.
+/// Creates the data directory if needed, and locks it until the returned file is dropped. Makes it private
+/// only if it is empty, because a restore must not change the mode of a directory that it then refuses.
 pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     fs::create_dir_all(dir)
         .and_then(|()| sync_parent(dir))
         .map_err(storage("creating the data directory", dir))?;
     let is_nothing = |entry: fs::DirEntry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found"));
     if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().all(is_nothing)) {
-        // `lock_whole_dir` tries again, and warns.
+        // Ignore a failure: `lock_whole_dir` retries, and logs a warning.
         let _ = make_private(dir);
     }
     let path = dir.join("LOCK");
@@ -44,8 +44,8 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     Ok(file)
 }
 
-/// As [`lock_dir`], for a replica that is to run: refuses a directory of a newer version of Holdfast or of format 0, and one
-/// that a restore has not finished.
+/// Like [`lock_dir`], but refuses a directory that a replica cannot run on: one of a newer version, of format
+/// 0, or of an unfinished restore.
 pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
     old_directory::refuse(dir).map_err(storage("opening the data directory", dir))?;
     let lock = lock_dir(dir)?;
@@ -63,7 +63,7 @@ pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
     Ok(lock)
 }
 
-/// Keeps other users out, such as a local drone's backends. Fails if the directory is another user's.
+/// Denies other users, such as a local drone's backends, access to `dir`. Fails if another user owns it.
 fn make_private(dir: &Path) -> io::Result<()> {
     match fs::metadata(dir)?.permissions().mode() & 0o7777 {
         mode if mode & NOT_THE_OWNER == 0 => Ok(()),

@@ -1,4 +1,4 @@
-//! Data directories of replicas that do not run.
+//! Operations on the data directory of a stopped replica.
 
 pub mod first_index;
 pub mod inspect;

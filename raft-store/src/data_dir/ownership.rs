@@ -1,12 +1,10 @@
-//! Whose a restored data directory is. A restore is often run by root, for a controller that runs as another user: what it has
-//! made belongs to the owner of the directory.
+//! Gives restored files to the owner of the data directory, since root often restores for another user.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
-/// User and group of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     uid: u32,
@@ -14,7 +12,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// That of `dir` or, if it is missing, of the nearest directory above it.
+    /// Returns the owner of `dir` or, if it is missing, of its nearest existing ancestor.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let dir = std::path::absolute(dir)?;
         for ancestor in dir.ancestors() {
@@ -27,8 +25,7 @@ impl Owner {
         Err(ErrorKind::NotFound.into())
     }
 
-    /// Gives `path` and all that is in it to this owner. Does nothing without root's rights: then all of it has the owner that
-    /// this process can give.
+    /// Changes the owner of `path` recursively. Does nothing unless this process runs as root.
     pub fn take(self, path: &Path) -> io::Result<()> {
         // SAFETY: it only reads the user id of this process.
         if self.uid == 0 || unsafe { libc::geteuid() } != 0 {

@@ -1,7 +1,7 @@
-//! Applies the entries that a stopped replica has in its log and not in its state.
+//! Applies a stopped replica's unapplied log entries in memory.
 //!
-//! A lone replica cannot tell which of its last entries were committed, so all of them count. Their writes
-//! stay in memory, because the old cluster may start again and truncate them.
+//! A lone replica cannot tell which of its last entries were committed, so all of them are applied. Their
+//! writes stay in memory, because the old cluster may start again and truncate them.
 
 use crate::log::tables::{CF_LOG, KEY_PURGED, index_key, last_on_disk, read_meta, table};
 use crate::raft::encoding::{WireLogId, decode_entry};
@@ -21,9 +21,9 @@ pub struct Replayed<'a> {
     pub txn: Txn<'a>,
     /// The last entry that `txn` reflects.
     pub last: Option<LogId>,
-    /// Those of the replayed entries, in their order.
+    /// The memberships among the replayed entries, in log order.
     pub memberships: Vec<Membership>,
-    /// Which entries could not be used and why, for people.
+    /// A message that says which entries were skipped and why.
     pub left_out: Option<String>,
 }
 
@@ -31,7 +31,7 @@ fn index_after(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-/// Stops before the first entry that cannot be read or applied. `applied` is the last entry in `state`.
+/// Replays the log after `applied` onto `state`, up to the first entry that cannot be read or applied.
 pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Path) -> Replayed<'a> {
     let mut end = u64::MAX;
     let mut left_out = None;
@@ -46,13 +46,13 @@ pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Pa
             }
             Ok(())
         };
-        // An entry that crashes every controller may be the reason for the restore.
+        // Catch panics, since an entry that crashes every controller may be the reason for the restore.
         let error = match catch_unwind(AssertUnwindSafe(|| each_entry(log_dir, applied, end, apply))) {
             Ok(Ok(())) => return replayed,
             Ok(Err(error)) => error.to_string(),
             Err(_) => "applying that entry panicked".to_owned(),
         };
-        // The failed entry may have written in part, so the next pass starts afresh and ends before it.
+        // The failed entry may have made partial writes, so start over and stop before it.
         end = index_after(replayed.last);
         left_out = Some(format!("the log's entries from index {end} on are left out: {error}"));
     }
@@ -70,7 +70,7 @@ fn each_entry(
     if first >= end {
         return Ok(());
     }
-    // A read-only database ends silently at the first damage in its WAL. The entries before that are good.
+    // Check the WAL separately: a read-only database silently stops at the first corrupt record.
     let checked = check_db(log_dir, Wal::Synced);
     let db = match open_read_only(log_dir) {
         Ok(db) => db,
@@ -86,7 +86,7 @@ fn each_entry(
     if begins_at > first {
         return Err(io_error(format!("the log begins only at index {begins_at}")));
     }
-    // A crash during the installation of a snapshot leaves the log that the snapshot was to replace.
+    // Detect an obsolete log, which a crash during a snapshot's installation leaves behind.
     if let Some(applied) = applied
         && applied.index >= begins_at
         && entry_at(applied.index)?.is_some_and(|entry| entry.log_id != applied)

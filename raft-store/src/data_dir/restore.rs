@@ -1,21 +1,21 @@
-//! Makes the data directory of the first member of a *new* cluster from a backup. The others are added to it.
+//! Restores a backup as the data directory of a *new* cluster's first member. Other members are added later.
 //!
 //! ```text
 //!   backup ──check all of it──▶ mark ──rows──▶ carried over ──▶ state/   ──▶ log/ (name, vote, purge point) ──▶ unmark
 //! ```
 //!
-//! A backup does not have the tokens that were handed out after it was made. So:
+//! A backup lacks the tokens that were issued after it was made. A restore therefore follows these rules:
 //!
 //! 1. *Tokens grow* (invariant 2): the log continues at [`first_index`].
-//! 2. *Exclusion* (invariant 1): all keys are freed and all backends are lost, so nothing of the old cluster is renewed;
-//!    no key is acquired for the old cluster's longest ttl, in which each of its guards has ended its backend, nor before a
-//!    wait that the backup was made in is over. The drones that come over end theirs at once, because the cluster's id is another one.
-//! 3. The new cluster has a new id, and its only member a new disk identity: no member of the old cluster, and no other
-//!    restore of the same backup, is taken for one of it.
-//! 4. A directory is never half-restored: it is marked until everything in it is durable, and a marked directory is
-//!    not opened.
-//! 5. An access token that was revoked after the backup was made would be valid again. So no administrator of the old cluster
-//!    is one of the new cluster, unless the operator says so, and the names of the tokens that are carried over are given.
+//! 2. *Exclusion* (invariant 1): all keys are freed and all backends marked lost, so no old lease is renewed.
+//!    Acquisitions are refused for the old cluster's longest ttl, by when its guards have stopped every
+//!    backend, and for the rest of any quarantine in the backup. Drones that join stop their backends at
+//!    once, because the cluster id differs.
+//! 3. The cluster id and the member's disk identity are new, so neither an old member nor another restore of
+//!    the same backup can pass for a member.
+//! 4. A half-restored directory is never opened: it has a marker file until everything in it is durable.
+//! 5. An access token that was revoked after the backup would be valid again. Administrators' tokens are
+//!    therefore dropped unless the operator keeps them, and the tokens that are carried over are reported.
 //!
 //! [`Carry`] lists which rows are carried over.
 
@@ -55,51 +55,44 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How far beyond the backup's last drone id the new ones begin: ids are not reused, and more drones than these will not
-/// have been registered since.
+/// How many drone ids a restore skips, so that it reuses none that was assigned after the backup.
 const DRONE_ID_JUMP: i32 = 1 << 16;
-/// What is in an empty data directory.
+/// The files that a data directory may contain and still count as empty.
 const NOTHING: [&str; 3] = ["LOCK", "lost+found", RESTORING];
 
-/// How to restore.
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
     /// The backup, or a data directory of format 0.
     pub file: PathBuf,
-    /// Data directory to make; missing or empty.
+    /// The data directory to create. It must be missing or empty.
     pub data_dir: PathBuf,
-    /// Peer address of the member, `HOST:PORT`, at which those that are added will reach it.
+    /// The `HOST:PORT` at which later members will reach this one.
     pub peer_addr: String,
     pub member_id: u64,
-    /// New tokens also exceed this, in case a wall clock was wrong at this restore or an earlier one.
+    /// A lower bound for new tokens, in case a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
-    /// For how long no key is acquired at least, in milliseconds: for when another restore has raised the ceiling since the
-    /// backup was made.
+    /// The minimum quarantine, for when another restore has raised the ceiling since the backup was made.
     pub quarantine_ms: u64,
-    /// The new cluster's timeline, if it is not that of the backup.
+    /// Overrides the backup's lease durations.
     pub lease: Option<LeaseConfig>,
-    /// The new cluster's ceiling in milliseconds, if it is not that of the backup.
+    /// Overrides the backup's ceiling on ttls.
     pub max_ttl_ms: Option<u64>,
     /// Hexadecimal SHA-256 of the secret of the new cluster's first access token, an administrator's.
     pub admin_digest: Option<String>,
-    /// Whether administrators keep their access tokens.
     pub keeps_admins: bool,
 }
 
-/// What a restore did.
+/// The result of a successful restore.
 #[derive(Debug, Clone)]
 pub struct Restored {
-    /// What the backup held.
     pub backup: Summary,
-    /// Where the new log begins: every new token is larger.
+    /// The index at which the new log begins. Every new token is larger.
     pub index: u64,
-    /// The index is not the wall clock's, so a later restore may begin below it.
+    /// True if `index` is ahead of the wall clock, so that a later restore may begin below it.
     pub is_ahead_of_clock: bool,
-    /// The new cluster's id.
     pub cluster_id: String,
-    /// Id of its only member.
     pub member_id: u64,
-    /// For how long no key is acquired after the new cluster's start, in milliseconds.
+    /// How long acquisitions are refused after the new cluster starts.
     pub quarantine_ms: u64,
     /// Names of the access tokens that were carried over.
     pub access_tokens: Vec<String>,
@@ -109,24 +102,21 @@ pub struct Restored {
     pub files_stores: Vec<String>,
 }
 
-/// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// An argument is wrong.
     #[error("{0}")]
     Arguments(String),
-    /// The backup can't be used.
     #[error("{file}: {error}")]
     Backup { file: PathBuf, error: BackupError },
-    /// The directory is in use, or there is something in it.
+    /// The data directory is in use or not empty.
     #[error("{0}")]
     DataDir(String),
-    /// Writing the directory failed. It stays marked: run the restore again.
+    /// Writing the directory failed. It keeps its marker file, so the restore can be run again.
     #[error("{dir}: {error}")]
     Write { dir: PathBuf, error: io::Error },
 }
 
-/// Restores. Blocks on the disk and needs a runtime; nothing else may run in it.
+/// Restores a backup into a new data directory. Blocks on the disk, so it needs a runtime of its own.
 pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let plan = Plan::new(options)?;
     let dir = &options.data_dir;
@@ -140,7 +130,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     for part in ["state", "log", "snapshots"] {
         remove_dir_if_there(&dir.join(part)).map_err(wrote)?;
     }
-    // A newer version may have begun this restore.
+    // Remove the format file, which an unfinished restore by a newer version may have left.
     format_file::remove(dir).map_err(wrote)?;
     format_file::note(dir, plan.format_level).map_err(wrote)?;
     let identity = plan.write_log(dir).await.map_err(wrote)?;
@@ -172,8 +162,8 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
     }
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        // The command line sets the content of a mount point aside inside it, and a check of the file system that
-        // was killed leaves its scratch directory. A restore that was killed may leave its unfinished mark.
+        // Ignore old content that the command line has set aside inside a mount point, and temporary files of
+        // an interrupted file system check or restore.
         let is_ignored = ["left-", ".holdfast-check-", ".RESTORING."]
             .iter()
             .any(|it| name.to_string_lossy().starts_with(it));
@@ -188,12 +178,12 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// What is derived from the backup and the arguments, and the new cluster's id.
+/// The parameters of the new cluster, derived from the backup and the options.
 struct Plan {
-    /// The backup, if it was made from a directory.
+    /// The backup's bytes, if the source is a data directory rather than a file.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// The backup's level, so that members of its version can join, unless a ceiling needs a later one.
+    /// The backup's format level, so that members of its version can join. A ceiling may raise it.
     format_level: u32,
     lease: LeaseConfig,
     max_ttl_ms: Option<u64>,
@@ -225,7 +215,7 @@ impl Plan {
             options.max_ttl_ms.or(Some(backup.max_ttl_ms).filter(|ms| *ms > backup.lease.expiry_ms));
         let max_ttl_ms = chosen_ms.filter(|ms| *ms > lease.expiry_ms);
         let ceiling_ms = if planted(Bug::QuarantineIgnoresCeiling) { 0 } else { backup.max_ttl_ms };
-        // Forming the cluster waits for its own expiry in any case.
+        // Include the default ttl, which a restored cluster always waits for.
         let quarantine_ms =
             ceiling_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
@@ -245,7 +235,8 @@ impl Plan {
         })
     }
 
-    /// Returns the names of the access tokens that were carried over, the number of kept keys to start, and the stores for files.
+    /// Writes the state. Returns the carried-over access tokens' names, the kept key count and the stores'
+    /// URLs.
     fn write_state(
         &self,
         options: &RestoreOptions,
@@ -283,11 +274,11 @@ impl Plan {
         Ok(carried)
     }
 
-    /// An empty log whose last entry was the restored state's, on a disk that has its name.
+    /// Creates an empty log that is purged up to the restored index, and assigns the disk its member id.
     async fn write_log(&self, dir: &Path) -> io::Result<DiskIdentity> {
         let mut log = LogStore::open(&dir.join("log"), Arc::new(Stamper::default()), Box::new(|| Ok(())))?;
         log.name(&Naming { cluster_id: self.cluster_id.clone(), member_id: self.member_id, founding: None })?;
-        // The vote of a term in which no one leads: elections continue with the next.
+        // Save an uncommitted vote, so that no one leads this term and elections begin with the next.
         let leader_id = LeaderId { term: self.at.leader_id.term, voted_for: self.member_id };
         log.save_vote(&Vote { leader_id, committed: false }).await?;
         log.purge(self.at).await?;
@@ -322,21 +313,21 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
     RestoreError::Backup { file: file.to_owned(), error }
 }
 
-/// Which rows a new cluster gets, and what becomes of them.
+/// Decides which rows of the backup the new cluster gets, and rewrites them.
 ///
 /// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
 ///   tokens but those of administrators, templates, kept and suspended keys, alarms, the records of files and
 ///   their stores, and the age and result of backups.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
-/// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
-///   id, token secret, revocations of keys' tokens, and what the controllers' copies of files are to have.
+/// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency
+///   records, cluster id, token secret, revocations of keys' tokens, and the built-in store's required saves.
 ///
-/// Idempotency records go because what they tell of has ended: a replay would answer with a backend that is gone. The
-/// secret goes because revocations made after the backup are lost: with it all connection tokens and key URLs of the old
-/// cluster are void, and what they connected to has ended.
+/// Idempotency records are dropped because a replay would return a backend that is gone. The token secret is
+/// dropped because revocations after the backup are lost; this invalidates all old connection tokens and key
+/// URLs.
 struct Carry<'a> {
     options: &'a RestoreOptions,
-    /// Names of those that are carried over.
+    /// The names of the access tokens that are carried over.
     access_tokens: Vec<String>,
     files_stores: Vec<String>,
     now_ms: u64,
@@ -374,7 +365,8 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Without it, the next backup would begin afresh on a disk that is not mounted yet.
+            // Keep the backup status, or the next backup could start afresh on a disk that is not mounted
+            // yet.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -445,11 +437,11 @@ impl<'a> Carry<'a> {
                         kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
-                    // It may have held its key until now, and not be indexed yet.
+                    // Index the backend, which may have still held its key and so not be in `terminated` yet.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
-                // Its actions are gone, and it has ended before any limit.
+                // Clear the references to actions and time limits, whose rows are dropped.
                 backend.terminate_action = None;
                 backend.end_indexed_at_ms = None;
                 kept.push((table, key, self.encode(&backend)));
@@ -460,20 +452,21 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // A take-over of its store must wait for it, since it may have unsaved files.
+                // Keep the drone's store: a take-over must wait for the drone, which may have unsaved files.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {
                     let files = FilesCondition { store, ..FilesCondition::default() };
                     drone.change_scheduling(|scheduling| scheduling.condition.files = Some(Box::new(files)));
                 }
-                // No backend is left on it.
+                // The drone has no backends left, so its drain is complete.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;
-                // A drone that joins the new cluster must not be taken for a stranger that uses its name.
+                // Backdate the registration, so that the drone is not refused as an impostor when it rejoins.
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
-                // It counts as silent from now on, so that it is swept if it never joins the new cluster.
+                // Index the drone as last heard at the backup's time, so that it is swept if it never
+                // rejoins.
                 drone.heard_indexed_at_ms = Some(self.now_ms);
                 kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));
@@ -524,7 +517,7 @@ impl<'a> Carry<'a> {
             && !admin_digest.as_ref().is_some_and(is_replaced)
     }
 
-    /// The first access token, and the rows of the meta table, once all others were seen.
+    /// Returns the first access token and the rows of `meta`. Call it after all other rows.
     fn meta(self, plan: &Plan) -> Result<Vec<TableRow>, StateError> {
         let (Some(cluster), Some(mut progress)) = (self.cluster, self.progress) else {
             return Err(StateError::Damaged("there is no cluster record".to_owned()));

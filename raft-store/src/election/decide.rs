@@ -1,4 +1,4 @@
-//! A member's role, and when it stands or hands over. Pure; times count from the machine's boot.
+//! Decides a member's role, and when it stands for election or hands over. No IO; times count from boot.
 
 use super::failure_detector::{Link, Links};
 use super::pulse::{Pulse, Role};
@@ -8,20 +8,20 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A member that needs less than this to reach a quorum is never called slow …
+/// A member that reaches a quorum within this time never counts as slow.
 const SLOW: Duration = Duration::from_millis(50);
-/// … nor is one that needs less than so many times as long as another.
+/// A member counts as slow if it needs this many times as long as another to reach a quorum.
 const SLOW_FACTOR: u32 = 4;
-/// The leader's own links count up to this round trip, so that leadership does not flap at about [`NEAR`].
+/// A looser [`NEAR`] for the leader's own links. The hysteresis keeps leadership from flapping.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
-/// For how long a member that was slow only while it led is not chosen for its speed.
+/// How long a member that was slow only while it led is not chosen as a leader for its speed.
 const WAS_SLOW_FOR: Duration = Duration::from_secs(3_600);
-/// The timeout of an election grows with each inconclusive one, up to this factor: disks may be slow.
+/// The limit on the factor by which inconclusive elections lengthen the timeout, to allow for slow disks.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
 const HAND_OVER_AGAIN: u32 = 10;
 
-/// The sets of voters of which each must have a majority: two while the membership is joint.
+/// The voter sets, each of which must have a majority in a quorum. A joint membership has two.
 #[derive(Debug, Clone, Default)]
 pub struct Voters(pub Vec<BTreeSet<u64>>);
 
@@ -35,7 +35,7 @@ impl Voters {
         !self.0.is_empty() && self.0.iter().all(is_majority)
     }
 
-    /// The round trip within which member `me` reaches a quorum.
+    /// Returns the round-trip time within which member `me` reaches a quorum, if it does.
     pub fn round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
         self.round_trip_over(me, links, |_| true)
     }
@@ -48,13 +48,12 @@ impl Voters {
         links.values().map(|link| link.round_trip).chain([Duration::ZERO]).filter(suffices).min()
     }
 
-    /// The same without narrow links.
+    /// Like [`Self::round_trip`], but ignores narrow links.
     fn wide_round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
         self.round_trip_over(me, links, |link| !link.is_narrow)
     }
 
-    /// The links that count. Narrow ones count only if no voter is known to reach a quorum without them: they are better than no
-    /// leader at all.
+    /// Drops narrow links, unless no voter is known to reach a quorum without them.
     pub fn usable(&self, me: u64, mut links: Links) -> Links {
         let others = links.iter().map(|(id, link)| (*id, link.pulse.quorum));
         let mut quorums = others.chain([(me, self.wide_round_trip(me, &links))]);
@@ -65,31 +64,31 @@ impl Voters {
     }
 }
 
-/// What a member knows of itself.
+/// A member's own Raft state, as input to a decision.
 #[derive(Debug, Clone, Default)]
 pub struct Own {
     pub id: u64,
     pub term: u64,
-    /// Whether Raft has elected it in this term.
+    /// Whether Raft has elected this member in this term.
     pub is_elected: bool,
-    /// If so, the age of the newest append that a quorum has acknowledged; none before the first.
+    /// On a leader, the age of the newest append that a quorum has acknowledged, if any.
     pub acknowledged: Option<Duration>,
-    /// If so, the index up to which each member has its log.
+    /// On a leader, the index up to which each member's log matches.
     pub matched: BTreeMap<u64, u64>,
     pub last_log: Option<WireLogId>,
     pub committed: u64,
-    /// Up to where its log is purged. A member whose log ends before that needs a snapshot.
+    /// The index up to which the log is purged. A member whose log ends earlier needs a snapshot.
     pub purged: u64,
     pub voters: Voters,
-    /// Whether it votes in the membership in force or in the committed one.
+    /// Whether this member is a voter in the effective or the committed membership.
     pub is_voter: bool,
-    /// Whether its disk and its state are fit for a leader.
+    /// Whether this member's disk and state are healthy enough to lead.
     pub is_fit: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send a heartbeat each interval. A yielding leader sends none.
+    /// Send a heartbeat each interval. A leader that is stepping down sends none.
     Heartbeat,
     Stand,
     HandOver {
@@ -100,48 +99,49 @@ pub enum Action {
 
 #[derive(Debug)]
 pub struct Decision {
-    /// Without `number`, `stable_index` and `hears`, which are not decided here.
+    /// The pulse to send. The caller fills in `number`, `stable_index` and `hears`.
     pub pulse: Pulse,
     pub leader: Option<u64>,
     pub action: Option<Action>,
 }
 
-/// What a member remembers between two decisions.
+/// The election state that a member keeps between decisions.
 pub struct Decider {
     timing: Timing,
     /// The term, and when it was first seen.
     term: Option<(u64, Duration)>,
-    /// Terms that have begun since there was a leader.
+    /// How many terms have begun since there was a leader.
     elections: u32,
     electing_until: Duration,
-    /// Until then this member lets others stand: its election failed, or it stalled and may have an old view.
+    /// This member does not stand before this time, after a failed election or a stall.
     cooldown_until: Duration,
-    /// How far the commit index and the members behind it have come, and since when an entry waits there.
+    /// A measure of commit progress, and the time since which it has not advanced while an entry waits.
     progress: Option<(u64, Duration)>,
-    /// Since when it could win an election.
+    /// The time since which this member could win an election.
     electable: Option<Duration>,
-    /// Since when another voter would be the better leader, and the end of the log then.
+    /// The time since which another voter would be a better leader, and the last log index at that time.
     outranked: Option<(Duration, u64)>,
-    /// The term of its last hand-over, and when that began.
+    /// The term and the start time of this member's last hand-over.
     handed_over: Option<(u64, Duration)>,
-    /// When it handed over for being slow, and how slow it was, unless it stayed as slow afterwards.
+    /// The time and quorum latency of a hand-over for slowness. Cleared if this member stayed slow
+    /// afterwards.
     was_slow: Option<(Duration, Duration)>,
 }
 
-/// Whether a member that reaches a quorum in `one` is a far better leader than one that needs `other`.
+/// Returns whether the quorum latency `one` makes a far better leader than `other`.
 fn is_far_faster(one: Option<Duration>, other: Option<Duration>) -> bool {
     let (Some(one), Some(other)) = (one, other) else { return one.is_some() };
     other >= SLOW && (other >= one.saturating_mul(SLOW_FACTOR) || (one <= NEAR && other > NEAR_FOR_LEADER))
 }
 
-/// See [`Pulse::reach`]. `quorum` is this member's, and round trips up to `near` count.
+/// Computes [`Pulse::reach`] from this member's `quorum` latency and its links within `near`.
 fn reach(own: &Own, quorum: Option<Duration>, links: &Links, near: Duration) -> usize {
     let serves = |link: &Link| link.round_trip <= near && link.pulse.quorum.is_some_and(|its| its <= NEAR);
     let others = links.iter().filter(|(id, link)| own.voters.contains(**id) && serves(link)).count();
     others + usize::from(quorum.is_some_and(|quorum| quorum <= near))
 }
 
-/// The linked voters that could lead.
+/// Returns the linked voters that could lead.
 fn candidates<'a>(own: &'a Own, links: &'a Links) -> impl Iterator<Item = (u64, &'a Link)> {
     let could_lead = |link: &Link| link.pulse.may_lead && link.pulse.quorum.is_some();
     links
@@ -166,12 +166,12 @@ impl Decider {
         }
     }
 
-    /// This member has not run for a while. The pulses that have waited for it may be out of date.
+    /// Starts a cooldown after this member has stalled, because the queued pulses may be stale.
     pub fn stalled(&mut self, now: Duration) {
         self.cooldown_until = self.cooldown_until.max(now + self.timing.interval() * 2);
     }
 
-    /// `links` are the [usable](Voters::usable) ones.
+    /// Decides this member's role and next action. `links` must be the [usable](Voters::usable) ones.
     pub fn decide(&mut self, now: Duration, own: &Own, links: &Links) -> Decision {
         let term_began = self.note_term(now, own, links);
         let round_trip = own.voters.round_trip(own.id, links);
@@ -182,7 +182,7 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // Entries that queue on a slow link lengthen its round trips. That must not buy time if another voter is far faster.
+        // Queued entries inflate a slow link's round trip, so use a far faster voter's for the timeout.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -221,7 +221,7 @@ impl Decider {
         Decision { pulse, leader, action }
     }
 
-    /// Returns when the term began. A new one, and a start, give a leader time to make itself known.
+    /// Returns when the term began. A new term or a restart starts a wait for a leader to announce itself.
     fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         match self.term {
             Some((term, began)) if term == own.term => return began,
@@ -236,8 +236,9 @@ impl Decider {
         now
     }
 
-    /// For how long an entry of this leader has waited without any progress towards its commit. Heartbeats can pass where entries
-    /// do not, as on a link that drops large packets. If a quorum needs a snapshot, another leader would only begin it again.
+    /// Returns how long this leader's commits have stalled. Heartbeats can pass where entries do not, as on a
+    /// link that drops large packets. Zero while a quorum needs a snapshot, which a new leader would only
+    /// restart.
     fn commit_wait(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         let end = |log: Option<WireLogId>| log.map_or(0, |id| id.index);
         let can_append =
@@ -252,13 +253,14 @@ impl Decider {
         now - self.progress.get_or_insert((reached, now)).1
     }
 
-    /// How long an election may take.
+    /// Returns how long to wait for the result of an election.
     fn result_timeout(&self, own: &Own, links: &Links) -> Duration {
         let trips = links.iter().filter(|(id, _)| own.voters.contains(**id)).map(|(_, link)| link.latest);
         (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, TIMEOUT_FACTOR_MAX)
     }
 
-    /// Whether a quorum would vote for this member, and those with a better claim have had their turn.
+    /// Returns whether to stand now: a quorum would vote for this member, and better candidates had their
+    /// turn.
     fn stands(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> bool {
         let would_vote = |link: &Link| link.pulse.role == Role::Free && link.pulse.log() <= mine.log();
         let would_win = own.voters.is_quorum(|id| id == own.id || links.get(&id).is_some_and(would_vote));
@@ -273,7 +275,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // It may be about to lose the leader too, and its log may have grown since its last pulse.
+                // That member may be about to lose its leader too, and may have a longer log by now.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -282,7 +284,8 @@ impl Decider {
         now >= *self.electable.get_or_insert(now) + wait
     }
 
-    /// A successor reaches more voters, or as many far sooner, so a lasting fault cannot rotate leadership.
+    /// Picks a better leader, if any. It must reach more voters, or as many far faster, so that a lasting
+    /// fault cannot rotate leadership.
     fn hand_over(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> Option<Action> {
         let own_reach = reach(own, mine.quorum, links, NEAR_FOR_LEADER);
         let is_better = |its: &Pulse| {
@@ -315,7 +318,8 @@ impl Decider {
         Some(Action::HandOver { to, is_faster })
     }
 
-    /// See [`Pulse::was_slow`]. Load follows the leader, so without this an overload would pass the leadership around forever.
+    /// Computes [`Pulse::was_slow`]. Load follows the leader, so an overload would otherwise rotate
+    /// leadership.
     fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {

@@ -1,4 +1,4 @@
-//! Tells the operator why a member has no leader. Pure.
+//! Builds the messages that explain to an operator why a member has no leader.
 
 use super::decide::Voters;
 use super::failure_detector::Links;
@@ -7,7 +7,7 @@ use super::timing::NEAR;
 use crate::api::NoLeader;
 use std::collections::BTreeSet;
 
-/// What is wrong with a [narrow](super::probe) link from member `me`, and what to do.
+/// Returns the diagnosis and advice for a [narrow](super::probe) link from member `me`.
 pub fn narrow_link(me: u64) -> String {
     format!(
         "it responds to member {me}, but large messages do not get through between them: check the MTU, the bandwidth and the \
@@ -15,7 +15,7 @@ pub fn narrow_link(me: u64) -> String {
     )
 }
 
-/// For member `me`, which has these links and no leader.
+/// Explains why member `me` has no leader, from its `links`.
 pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
     let [no_majority, slow_majority, electing] = NoLeader::CAUSES;
     let usable = voters.usable(me, links.clone());

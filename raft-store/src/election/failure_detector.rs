@@ -1,4 +1,4 @@
-//! The failure detector: which members are heard, and how fast they respond. Pure; times count from boot.
+//! The failure detector, which tracks which members respond and how fast. No IO; times count from boot.
 
 use super::pulse::{NARROW, Pulse};
 use super::timing::Timing;
@@ -6,18 +6,18 @@ use crate::identity::naming::PEERS_KNOWN_MAX;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// Round trips that are kept for each member: those of eight election timeouts.
+/// How many round-trip times are kept per member. They span eight election timeouts.
 const TRIPS_KEPT: usize = 32;
 
-/// A member that hears this one, and is heard by it.
+/// A link to another member over which pulses pass in both directions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The larger of the two ends' medians, because a member that is starved of CPU measures too little.
+    /// The larger of both ends' median round trips, because a member starved of CPU underestimates it.
     pub round_trip: Duration,
-    /// The same, or the last round trip if that was longer: the median lags behind a change.
+    /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,
-    /// Whether either of the two has found it [narrow](super::probe).
+    /// Whether either end has found the link [narrow](super::probe).
     pub is_narrow: bool,
 }
 
@@ -27,7 +27,7 @@ pub type Links = BTreeMap<u64, Link>;
 struct Peer {
     pulse: Pulse,
     heard: Duration,
-    /// Since when pulses to the peer have failed. It may still send its own, if only one side can connect.
+    /// The time since which pulses to the peer have failed. Its own pulses may still arrive.
     failing: Option<Duration>,
     trips: VecDeque<Duration>,
     median: Option<Duration>,
@@ -53,7 +53,7 @@ impl Peer {
 pub struct Peers {
     timing: Timing,
     peers: BTreeMap<u64, Peer>,
-    /// The members that this one's probes do not reach in time. Silence does not clear that.
+    /// The members that this member's probes do not reach in time. An entry survives the member's silence.
     narrow: BTreeSet<u64>,
 }
 
@@ -62,7 +62,7 @@ impl Peers {
         Self { timing, peers: BTreeMap::new(), narrow: BTreeSet::new() }
     }
 
-    /// Records a pulse, and the round trip if it is a response. Returns whether it is news.
+    /// Records a pulse, with its round trip if it is a response. Returns whether to decide again at once.
     pub fn hear(&mut self, id: u64, pulse: Pulse, trip: Option<Duration>, now: Duration) -> bool {
         let is_new = !self.peers.contains_key(&id);
         if is_new && self.peers.len() >= PEERS_KNOWN_MAX {
@@ -82,14 +82,14 @@ impl Peers {
         is_news
     }
 
-    /// Records that a pulse to that member got no response.
+    /// Records that a pulse to member `id` got no response.
     pub fn fail(&mut self, id: u64, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.failing.get_or_insert(now);
         }
     }
 
-    /// Records what the probes to that member have shown. Returns whether it is news.
+    /// Records whether the link to member `id` is narrow. Returns whether that is a change.
     pub fn set_narrow(&mut self, id: u64, is_narrow: bool) -> bool {
         if is_narrow { self.narrow.insert(id) } else { self.narrow.remove(&id) }
     }
@@ -99,7 +99,7 @@ impl Peers {
         self.peers.remove(&id);
     }
 
-    /// Drops silent members. The time for which this member itself was `stalled` does not count against them.
+    /// Drops silent members. The time for which this member itself was `stalled` does not count as silence.
     pub fn expire(&mut self, now: Duration, stalled: Duration) {
         let timing = self.timing;
         self.peers.retain(|_, peer| {
@@ -108,7 +108,7 @@ impl Peers {
         });
     }
 
-    /// The last pulse of each member that is not silent.
+    /// Returns the last pulse of each member that is not silent.
     pub fn pulses(&self) -> impl Iterator<Item = (u64, &Pulse)> {
         self.peers.iter().map(|(id, peer)| (*id, &peer.pulse))
     }
@@ -119,13 +119,12 @@ impl Peers {
         self.peers.iter().filter(move |(_, peer)| responds(peer)).map(|(id, peer)| (*id, peer))
     }
 
-    /// See [`Pulse::hears`].
+    /// Computes [`Pulse::hears`].
     pub fn hears(&self, now: Duration) -> Vec<(u64, Option<Duration>)> {
         let trip = |id: u64, peer: &Peer| if self.narrow.contains(&id) { Some(NARROW) } else { peer.median };
         self.heard(now).map(|(id, peer)| (id, trip(id, peer))).collect()
     }
 
-    /// The members that are linked to member `me`.
     pub fn links(&self, me: u64, now: Duration) -> Links {
         let link = |id: u64, peer: &Peer| {
             let (_, theirs) = peer.pulse.hears.iter().find(|(id, _)| *id == me)?;

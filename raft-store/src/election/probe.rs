@@ -1,45 +1,44 @@
-//! Whether a link carries real traffic. Pure; times count from the machine's boot.
+//! Detects whether a link can carry real traffic. No IO; times count from boot.
 //!
-//! Pulses are small, so they also pass a link that drops large packets or has hardly any bandwidth. Such a link is *narrow*. To
-//! find it, each member sends every other one *probes* on a connection of their own:
+//! Pulses are small, so they also pass a link that drops large packets or has hardly any bandwidth. Such a
+//! link is *narrow*. To detect it, each member sends *probes* to every other on a separate connection:
 //!
 //! - A small probe fills at least one packet. The link is narrow if a much later pulse overtakes it.
 //! - A large probe follows a small one that was slow. The link is narrow if it does not arrive in time.
 //!
-//! Only a large probe that arrives in time clears the verdict. Probes do not depend on who leads, so a member that has lost the
-//! lead over its links does not look healthy merely because it has less to send.
+//! Only a timely large probe clears the verdict. Probes run whoever leads, so a leader that stepped down
+//! because of its links does not appear healthy merely because it has less to send.
 
 use std::time::Duration;
 
-/// Size of a small probe. The transport adds to it where packets are larger.
+/// The size of a small probe. The transport pads it on links with larger packets.
 pub const SMALL_BYTES: usize = 4 << 10;
-/// Size of a large probe. With the default election timeout it needs 1 Mbit/s.
+/// The size of a large probe. With the default election timeout, it needs 1 Mbit/s to arrive in time.
 pub const LARGE_BYTES: usize = 128 << 10;
-/// Round trips that a small probe may take on top, to open its connection.
+/// The extra round trips that a small probe is allowed, to open its connection.
 pub const SMALL_TRIPS: u32 = 2;
-/// Round trips that a large probe may take on top, for TCP's slow start.
+/// The extra round trips that a large probe is allowed, for TCP's slow start.
 pub const LARGE_TRIPS: u32 = 5;
 
-/// A small probe is slow if it takes this much longer than one and a half times the usual. At 1 Mbit/s its bytes take 33 ms.
+/// A small probe is slow if it exceeds 1.5 usual round trips by this much. At 1 Mbit/s it takes 33 ms.
 const SLOW_BY: Duration = Duration::from_millis(25);
-/// Least time between two large probes, which bounds their cost on a link with jitter.
+/// The cooldown between large probes, which bounds their cost on a link with jitter.
 const LARGE_PAUSE: Duration = Duration::from_secs(2);
-/// The same on a narrow link that the cluster cannot do without. A large probe holds up the traffic there.
+/// The cooldown between large probes on a narrow link that is in use, where they delay real traffic.
 const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 
-/// What the probes to one member have shown.
+/// The results of the probes to one member.
 #[derive(Debug, Default)]
 pub struct Prober {
     pub is_narrow: bool,
     /// The pulses' shortest round trip since the last large probe. Queueing lengthens the current one.
     usual: Duration,
-    /// When the last large probe ended.
     large_ended: Option<Duration>,
 }
 
 impl Prober {
-    /// Records that a small probe `took` so long, and returns whether a large one should follow. `round_trip` is that of the
-    /// pulses, and `needs_narrow` says whether this member reaches a quorum only over narrow links.
+    /// Records a small probe's duration, and returns whether to send a large one. `round_trip` is that of the
+    /// pulses. `needs_narrow` is true if this member reaches a quorum only over narrow links.
     pub fn small_arrived(
         &mut self,
         now: Duration,

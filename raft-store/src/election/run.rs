@@ -1,4 +1,4 @@
-//! Exchanges pulses and probes, and carries out what [`super::decide`] decides. Shared with the simulation.
+//! The election task: exchanges pulses and probes, and executes the decisions of [`super::decide`].
 
 use super::decide::{Action, Decider, Decision, Own, Voters};
 use super::explain::no_leader;
@@ -22,7 +22,7 @@ use std::time::Duration;
 /// A round trip is logged again once it has doubled or halved, and changed by at least this much.
 const LOGGED_CHANGE: Duration = Duration::from_millis(20);
 
-/// What elections need of a replica, or of a controller of the simulation.
+/// The interface that elections need, implemented by a replica and by a simulated controller.
 pub trait Elector: Sync {
     type Config: RaftTypeConfig<
             NodeId = u64,
@@ -39,21 +39,21 @@ pub trait Elector: Sync {
 
     fn election(&self) -> &Election;
 
-    /// Whether this member would be a good leader.
+    /// Returns whether this member is fit to lead.
     fn may_lead(&self) -> bool;
 
     /// Sends a pulse to `member`, and returns its response.
     fn exchange(&self, member: u64, pulse: Pulse) -> impl Future<Output = Option<Pulse>> + Send;
 
-    /// Sends `member` a probe of at least `bytes`, and waits without a limit. Returns how long the response took
-    /// once a connection was open, or none if the connection fails.
+    /// Sends `member` a probe of at least `bytes`, without a timeout. Returns the response time, not counting
+    /// the time to connect, or `None` if the connection fails.
     fn probe(&self, member: u64, bytes: usize) -> impl Future<Output = Option<Duration>> + Send;
 
-    /// Asks the member that the request names to stand for election. Returns whether it has agreed.
+    /// Asks the target of `request` to stand for election. Returns whether it has agreed.
     fn ask_to_lead(&self, request: TransferLeaderRequest<Self::Config>) -> impl Future<Output = bool> + Send;
 }
 
-/// openraft's view of this member, and the other members. Never waits for openraft, which may block on disk.
+/// Returns this member's Raft state and its peers' ids. Reads only metrics, as openraft may block on disk.
 fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     let (id, is_fit) = (elector.election().me, elector.may_lead());
     let last_log = elector.raft().data_metrics().borrow_watched().last_log.map(Into::into);
@@ -84,7 +84,7 @@ fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     (own, membership.nodes().map(|(member, _)| *member).filter(|member| *member != id).collect())
 }
 
-/// See [`Pulse::stable_index`]; 0 if it is not known now. Of two entries of one term, the later one implies the earlier.
+/// Computes [`Pulse::stable_index`], or 0 if unknown. The two indexes are comparable only within one term.
 fn stable_index(elector: &impl Elector) -> u64 {
     let committed: Option<LogId> = elector.raft().data_metrics().borrow_watched().local_committed;
     let durable = elector.raft().watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
@@ -92,7 +92,7 @@ fn stable_index(elector: &impl Elector) -> u64 {
     both.map_or(0, |(committed, durable)| committed.index.min(durable.index))
 }
 
-/// Never returns.
+/// Runs the election loop forever.
 pub async fn run<E: Elector>(elector: &E) {
     let (election, raft) = (elector.election(), elector.raft());
     let (timing, mut role) = (election.timing, RoleChanges::of(raft));
@@ -120,7 +120,7 @@ pub async fn run<E: Elector>(elector: &E) {
         for member in others.iter().copied() {
             let is_heard = outlook.heard.contains(&member);
             let is_its_turn = if is_heard { is_due } else { is_silent_due };
-            // Silent members get news at once too: they may still hear this one, and follow it as leader.
+            // Send changes at once even to silent members, which may still hear and follow this one.
             if is_news || is_its_turn || !known.contains(&member) {
                 in_flight.push(exchange(elector, member, pulse.clone()).boxed());
             }
@@ -130,7 +130,7 @@ pub async fn run<E: Elector>(elector: &E) {
         }
         match action {
             Some(Action::Heartbeat) if is_due || is_news => {
-                // It fails only if openraft has stopped, or is far behind with its messages.
+                // The trigger fails only if openraft has stopped or its queue is full.
                 let _ = raft.trigger().heartbeat().now_or_never();
             }
             Some(Action::Stand) => in_flight.push(stand(elector, own.term).boxed()),
@@ -164,18 +164,18 @@ pub async fn run<E: Elector>(elector: &E) {
     }
 }
 
-/// Resumes replication at once to each member that is newly linked, or has restarted. `linked` has the members
-/// of the last call, each with the number of its start.
+/// Resets the replication backoff of each member that is newly linked or has restarted. `linked` holds the
+/// members of the previous call, each with its start number.
 fn end_back_offs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, u64)>) {
     let now = links.iter().map(|(member, link)| (*member, link.pulse.number.0));
     let earlier = std::mem::replace(linked, now.collect());
     for (member, _) in linked.iter().filter(|link| !earlier.contains(link)) {
-        // If openraft is too busy to take the request, the back-off runs out.
+        // If openraft's queue is full, the backoff simply expires by itself.
         let _ = elector.raft().trigger().reset_backoff([*member]).now_or_never();
     }
 }
 
-/// Completes this member's pulse, and makes it and the outlook known here. Returns whether either is news.
+/// Completes and stores this member's pulse and outlook. Returns the pulse, and whether to send it at once.
 fn publish(elector: &impl Elector, mut pulse: Pulse, outlook: &Outlook) -> (Pulse, bool) {
     let election = elector.election();
     let earlier = election.own().clone();
@@ -197,7 +197,7 @@ async fn exchange<E: Elector>(elector: &E, member: u64, pulse: Pulse) {
     }
 }
 
-/// Probes the link to `member` for as long as that is a member.
+/// Probes the link to `member` until it leaves the cluster.
 async fn keep_probing<E: Elector>(elector: &E, member: u64) {
     let (election, mut prober) = (elector.election(), Prober::default());
     let metrics = elector.raft().metrics();
@@ -216,7 +216,7 @@ async fn keep_probing<E: Elector>(elector: &E, member: u64) {
     election.peers().set_narrow(member, false);
 }
 
-/// Sends a small probe if the member is linked, and a large one if `prober` wants it. Returns the likely cause if one is late.
+/// Sends a small probe, and a large one if `prober` asks for it. Returns the likely cause if one is late.
 async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Option<&'static str> {
     let (election, within) = (elector.election(), elector.election().timing.probe());
     let round_trip = election.links().get(&member)?.round_trip;
@@ -240,19 +240,19 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
         return None;
     }
-    // Measured now: the median lags behind a new delay, and the large probe will fill the link's queue.
+    // Measure afresh: the median lags behind a new delay, and the large probe will fill the link's queue.
     let round_trip = pulse_round_trip().await?;
     let is_in_time = tokio::select! {
         biased;
         took = elector.probe(member, LARGE_BYTES) => took.map(|_| true)?,
-        // On a slow link the probe itself may silence the member, so silence is no excuse here.
+        // Count a timeout even if the member went silent, since the probe itself may have caused that.
         _ = wait_running(elector, member, within + round_trip * LARGE_TRIPS) => false,
     };
     prober.large_ended(election.now(), is_in_time, round_trip);
     (!is_in_time).then_some("its link has too little bandwidth, or loses many packets")
 }
 
-/// Waits for so much time in which this process runs. Returns whether `member` was linked throughout.
+/// Sleeps for `time`, not counting process pauses. Returns whether `member` stayed linked throughout.
 async fn wait_running<E: Elector>(elector: &E, member: u64, time: Duration) -> bool {
     let (election, mut was_linked) = (elector.election(), true);
     let step = election.timing.interval();
@@ -268,13 +268,12 @@ async fn stand(elector: &impl Elector, term: u64) {
     let raft = elector.raft();
     if raft.with_raft_state(move |state| state.vote_ref().leader_id.term == term).await.unwrap_or(false) {
         tracing::info!(term, "a majority has no leader: standing for election");
-        // It fails only if openraft has stopped.
         let _ = raft.trigger().elect(false).await;
     }
 }
 
-/// Pauses writes, and asks `to` to stand for election once it has the whole log. Returns whether a later term has begun; if not,
-/// writes continue. openraft's own transfer is not used, because it can't be taken back.
+/// Pauses writes, and asks `to` to stand for election once it has the whole log. Returns whether a later term
+/// has begun; if not, writes resume. openraft's own transfer is not used, because it cannot be cancelled.
 pub async fn hand_over<E: Elector>(elector: &E, to: u64) -> bool {
     let (election, raft) = (elector.election(), elector.raft());
     let _pause = election.pause_writes();
@@ -290,12 +289,12 @@ pub async fn hand_over<E: Elector>(elector: &E, to: u64) -> bool {
     matches!(E::Config::timeout(election.timing.response(), attempt).await, Ok(Some(())))
 }
 
-/// What was logged last, so that only changes are.
+/// The election state that was last logged, so that only changes are logged.
 #[derive(Default)]
 struct Log {
     round_trips: BTreeMap<u64, Duration>,
     has_had_leader: bool,
-    /// The causes that were logged since there was a leader.
+    /// The causes of leaderlessness that were logged since there last was a leader.
     causes: BTreeSet<&'static str>,
 }
 

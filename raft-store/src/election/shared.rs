@@ -1,4 +1,4 @@
-//! What the election's task shares with the rest of a replica.
+//! The state that the election task shares with the rest of a replica.
 
 use super::failure_detector::{Links, Peers};
 use super::pulse::{Pulse, Role};
@@ -8,13 +8,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// Where a member stands.
+/// A member's current view of the election: its role, its leader and the members it hears.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outlook {
     pub role: Role,
-    /// This member while it leads, or the one that it follows.
+    /// This member's id while it leads, or else the leader that it follows.
     pub leader: Option<u64>,
-    /// The members that are not silent.
     pub heard: Vec<u64>,
 }
 
@@ -24,16 +23,15 @@ pub struct Election {
     /// Reads `CLOCK_BOOTTIME`, in milliseconds.
     boot_ms: fn() -> u64,
     peers: Mutex<Peers>,
-    /// This member's last pulse.
     own: Mutex<Pulse>,
-    /// Wakes the task.
+    /// Wakes the election task.
     pub(super) news: Notify,
     pub(super) outlook: watch::Sender<Outlook>,
-    /// Hand-overs in progress.
+    /// The number of hand-overs in progress.
     hand_overs: AtomicUsize,
 }
 
-/// While one exists, the leader appends no proposals.
+/// A guard that keeps the leader from appending proposals until it is dropped.
 pub struct WritePause<'a>(&'a Election);
 
 impl Drop for WritePause<'_> {
@@ -43,7 +41,7 @@ impl Drop for WritePause<'_> {
 }
 
 impl Election {
-    /// For member `me`, whose disk was started `start` times.
+    /// Creates the election state of member `me`. `start` is the number of its disk's current start.
     pub fn new(me: u64, start: u64, timing: Timing, boot_ms: fn() -> u64) -> Self {
         Self {
             me,
@@ -75,13 +73,13 @@ impl Election {
         }
     }
 
-    /// Takes a member's pulse, and returns the response.
+    /// Records a pulse from member `from`, and returns this member's pulse as the response.
     pub fn respond(&self, from: u64, pulse: Pulse) -> Pulse {
         self.hear(from, pulse, None);
         self.own().clone()
     }
 
-    /// The process of that member has ended, so there is no need to wait for its silence.
+    /// Marks `member` as down at once, because its process is known to have ended.
     pub fn has_ended(&self, member: u64) {
         self.peers().forget(member);
         self.news.notify_one();
@@ -91,7 +89,8 @@ impl Election {
         self.peers().links(self.me, self.now())
     }
 
-    /// A member's last pulse, if it is of `term` or an earlier one. The leader of `term` has all that it calls committed.
+    /// Returns the last pulse of `member`, unless it is from a term after `term`. The leader of `term`
+    /// therefore has every entry that the pulse reports as committed.
     pub fn pulse_of(&self, member: u64, term: u64) -> Option<Pulse> {
         self.peers()
             .pulses()
@@ -99,22 +98,21 @@ impl Election {
             .map(|(_, pulse)| pulse.clone())
     }
 
-    /// How old a responsive member's newest acknowledgement can be. Each has one heartbeat in flight.
+    /// Returns the maximum age of a healthy member's last acknowledgement, with one heartbeat in flight.
     pub fn recent(&self, member: u64) -> Duration {
         self.timing.0 + self.round_trip(member) * 2
     }
 
-    /// See `Link::latest`; zero without a link.
+    /// Returns the latest round-trip time to `member`, or zero without a link.
     pub fn round_trip(&self, member: u64) -> Duration {
         self.links().get(&member).map_or(Duration::ZERO, |link| link.latest)
     }
 
-    /// See `Outlook::leader`.
     pub fn leader(&self) -> Option<u64> {
         self.outlook.borrow().leader
     }
 
-    /// Whether this member disregards the lease of its last leader when it is asked for a vote.
+    /// Returns whether this member has no leader, and so ignores the last leader's lease when it votes.
     pub fn is_free(&self) -> bool {
         self.outlook.borrow().role == Role::Free
     }

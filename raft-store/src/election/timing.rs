@@ -1,8 +1,8 @@
-//! The times that follow from the election timeout.
+//! The intervals and timeouts that are derived from the election timeout.
 
 use std::time::Duration;
 
-/// The longest round trip at which progress is promised, with a margin.
+/// The longest round-trip time at which progress is guaranteed, plus a margin.
 pub const NEAR: Duration = Duration::from_millis(600);
 
 /// The configured election timeout.
@@ -14,48 +14,50 @@ impl Timing {
         Self(Duration::from_millis(election_timeout_ms))
     }
 
-    /// Time between two pulses, and between two heartbeats.
+    /// Returns the interval between pulses, and between heartbeats.
     pub fn interval(self) -> Duration {
         (self.0 / 4).clamp(Duration::from_millis(1), Duration::from_secs(1))
     }
 
-    /// Time between two pulses to a member that is silent.
+    /// Returns the interval between pulses to a silent member.
     pub fn silent_interval(self) -> Duration {
         self.0.min(Duration::from_secs(1))
     }
 
-    /// A member without jitter that sends nothing for this long is silent. Pulses overlap, so a steady delay adds nothing.
+    /// Returns the time without a pulse after which a member is silent. Pulses overlap, so latency adds
+    /// nothing.
     pub fn silence(self) -> Duration {
         self.0 * 9 / 5
     }
 
-    /// The most that a member's jitter adds to that.
+    /// Returns the most that a member's jitter adds to [`Self::silence`].
     pub fn jitter_max(self) -> Duration {
         self.0 * 2
     }
 
-    /// How long a response of a peer is waited for.
+    /// Returns the timeout for a peer's response.
     pub fn response(self) -> Duration {
         (self.0 * 3).max(Duration::from_millis(1_500))
     }
 
-    /// How long a probe may take, apart from round trips. Half of this passes between two probes.
+    /// Returns the timeout for a probe, excluding round trips. Probes are half this time apart.
     pub fn probe(self) -> Duration {
         self.response() * 2 / 3
     }
 
-    /// openraft's leader lease. A leader yields if no quorum has acknowledged an append younger than this.
+    /// Returns the leader lease. A leader steps down if no quorum has acknowledged an append this recent.
     pub fn lease(self) -> Duration {
         self.response() * 4 / 3
     }
 
-    /// How long entries may take on a link. TCP's slow start needs nine round trips for the largest append.
+    /// Returns the timeout for replicating entries. TCP's slow start needs nine round trips for the largest
+    /// append.
     pub fn transfer(self, round_trip: Duration) -> Duration {
         self.lease() + round_trip * 10
     }
 
-    /// How long another voter must have been the better leader before the leader hands over. Connections recover sooner than
-    /// this after a partition.
+    /// Returns how long another voter must be the better leader before a hand-over. Connections recover from
+    /// a partition sooner than this.
     pub fn steady(self) -> Duration {
         self.response() * 2
     }

@@ -1,14 +1,14 @@
-//! Which member a process is. That is stored on its disk and is no setting, because an id belongs to the disk that
-//! holds the votes.
+//! A member's identity. It is stored on disk, not configured, because an id belongs to the disk with the
+//! votes.
 //!
 //! ```text
 //!   new data directory ──first start──▶ waiting ──Bind, synced──▶ named ──▶ a member while the disk lives
 //!                                      (identity)              (cluster id, member id)
 //! ```
 //!
-//! All of it is in the database of the log, beside the vote and the entries, so a lost disk loses its name too. What
-//! starts on the emptied disk is a new waiting process, and is not bound by anything that was acknowledged under the
-//! old id.
+//! The identity is in the log's database with the vote and the entries, so all are lost together. A process
+//! that starts on an emptied disk is a new waiting process, unbound by anything acknowledged under the old
+//! id.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
@@ -21,38 +21,35 @@ impl OneVersion for DiskIdentity {}
 impl OneVersion for Starts {}
 impl OneVersion for Naming {}
 
-/// Most members, learners among them. Each is replicated to.
+/// Most members of a cluster, including learners.
 pub const MEMBERS_MAX: usize = 15;
-/// Members and former members of which a node remembers anything.
+/// Most current and former members about which a replica keeps information.
 pub const PEERS_KNOWN_MAX: usize = 1024;
-/// Longest id of a cluster, in bytes.
 const CLUSTER_ID_BYTES_MAX: usize = 64;
-/// Longest hash of a secret, in bytes: SHA-256 as hexadecimal text.
+/// The maximum length of a secret's digest: SHA-256 in hexadecimal.
 const DIGEST_BYTES_MAX: usize = 64;
-/// Largest member id: it is a JSON number too.
+/// The largest member id, chosen to be exact as a JSON number.
 pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
-/// The ids that an operator may choose. They leave room for those that the leader gives out afterwards.
+/// The ids that an operator may choose. The range leaves room for ids that the leader assigns later.
 pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
 
-/// What the entry for the ceiling begins with, in [`Founding::members`].
+/// The prefix of the entry in [`Founding::members`] that carries the ceiling.
 const MAX_TTL_ENTRY: &str = "max-ttl=";
 
-/// A random number that is stored when the database of the log is created, and lost only with it.
+/// A random id that is stored when the log's database is created, and lost only with that database.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct DiskIdentity(u128);
 
 impl DiskIdentity {
-    /// A new one.
     pub fn random() -> Self {
         Self(rand::random())
     }
 
-    /// One that is given, so that a simulation with the same seed has the same disks.
+    /// Returns a fixed identity, so that a simulation is reproducible from its seed.
     pub const fn given(number: u128) -> Self {
         Self(number)
     }
 
-    /// Whether these are two disks.
     pub fn differs(self, other: Self) -> bool {
         self != other && !planted(Bug::IdentityNotChecked)
     }
@@ -70,30 +67,29 @@ impl fmt::Debug for DiskIdentity {
     }
 }
 
-/// Starts of a disk that are remembered with it. A peer that has not seen a member for more starts than that can't
-/// check the ones in between. They are part of every hello: 8 KiB.
+/// How many recent starts a disk remembers. Every hello carries them (8 KiB). A peer that has missed more
+/// starts than this cannot check the history.
 pub const STARTS_KEPT: usize = 1024;
 
-/// The starts of a disk. Each start stores a new random number. If a directory was copied or set back, each of the
-/// two directories lacks the later starts of the other.
+/// A disk's history of process starts, each with a random number. It detects a copied or rolled-back
+/// directory, which lacks the other copy's later starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Starts {
-    /// Number of all starts.
     count: u64,
-    /// Their random numbers, the newest last; at most [`STARTS_KEPT`].
+    /// The random numbers of the last [`STARTS_KEPT`] starts, oldest first.
     recent: Vec<u64>,
 }
 
-/// One start of a disk, as others have seen it.
+/// One process start on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Start {
-    /// Its number, from 1.
+    /// The start's sequence number, from 1.
     pub number: u64,
     pub random: u64,
 }
 
 impl Starts {
-    /// Adds a start.
+    /// Records a new start.
     pub fn begin(&mut self) {
         self.count = self.count.saturating_add(1);
         self.recent.push(rand::random());
@@ -105,13 +101,13 @@ impl Starts {
         Start { number: self.count, random: self.recent.last().copied().unwrap_or(0) }
     }
 
-    /// Whether these can be the starts of a disk. They come from the network.
+    /// Validates a history that was received from the network.
     pub fn are_plausible(&self) -> bool {
         let known = self.recent.len() as u64;
         (1..=STARTS_KEPT as u64).contains(&known) && known == self.count.min(STARTS_KEPT as u64)
     }
 
-    /// Whether that start is one of this history, as far as it is remembered.
+    /// Returns whether `start` is part of this history. A start too old to be remembered counts as included.
     pub fn include(&self, start: Start) -> bool {
         let Some(back) = self.count.checked_sub(start.number) else { return false };
         let position =
@@ -120,56 +116,53 @@ impl Starts {
     }
 }
 
-/// Identity and history of a disk.
+/// A disk's identity and its history of starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
-    /// Never changes.
     pub identity: DiskIdentity,
-    /// Its starts, this one the last.
+    /// The disk's starts, ending with the current one.
     pub starts: Starts,
 }
 
-/// Which member of which cluster a disk is. It is set once; only the coordinator of an init later adds the identities
-/// of the others.
+/// The cluster id and member id of a disk. Set once, except that the coordinator of an init later adds the
+/// other members' identities.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Naming {
     pub cluster_id: String,
     pub member_id: u64,
-    /// Of the members that `cluster init` named: what the cluster is formed with.
+    /// The arguments of `cluster init`, if this is a founding member.
     pub founding: Option<Founding>,
 }
 
-/// The arguments of `cluster init`. Every founding member has them, so that any can be the first leader.
+/// The arguments of `cluster init`. Every founding member stores them, so that any can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// The founding members: see `founders`. The ceiling may follow them: see `with_max_ttl`.
+    /// The founding members (parsed by `founders`), optionally followed by the ceiling (`with_max_ttl`).
     pub members: Vec<String>,
-    /// Id of the one that the operator asked, and that alone writes the initial membership.
+    /// The id of the member that received the init. Only this member writes the initial membership.
     pub coordinator: u64,
-    /// Lease durations of the new cluster.
     pub lease: LeaseConfig,
     /// How long terminated backends are kept, in milliseconds of cluster time.
     pub terminated_keep_ms: u64,
-    /// How many changes of holders are kept for those who watch keys.
+    /// How many key events are kept for watchers.
     pub key_events_kept: u32,
-    /// The format level that the cluster begins at.
     pub format_level: u32,
     /// SHA-256 of the secret of the first access token, hexadecimal; `None` if the operator gave none.
     pub admin_digest: Option<String>,
-    /// Disk identities in the order of `members`, once all of them have answered. Only the coordinator has them, and
-    /// with them it writes the initial membership.
+    /// The disk identities in the order of `members`, once all have responded. Only the coordinator stores
+    /// them, and it writes the initial membership from them.
     pub identities: Vec<DiskIdentity>,
 }
 
 impl Naming {
-    /// Whether this disk began an init that some members have not answered yet.
+    /// Returns whether this disk coordinates an init that some members have not responded to yet.
     pub fn is_unfinished_init(&self) -> bool {
         self.founding
             .as_ref()
             .is_some_and(|founding| founding.coordinator == self.member_id && founding.identities.is_empty())
     }
 
-    /// Whether another process can have sent this. A coordinator names itself, and never receives its name.
+    /// Validates a naming received from another process. It is never the coordinator's, which names itself.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
@@ -186,28 +179,25 @@ impl Naming {
             })
     }
 
-    /// Whether both name the same member of the same cluster.
     pub fn is_same_member(&self, other: &Self) -> bool {
         self.cluster_id == other.cluster_id && self.member_id == other.member_id
     }
 }
 
 impl Founding {
-    /// The ceiling of the new cluster in milliseconds, if it is above the lease's expiry.
+    /// Returns the new cluster's ceiling, if one above the default ttl was given.
     pub fn max_ttl_ms(&self) -> Option<u64> {
         self.members.last()?.strip_prefix(MAX_TTL_ENTRY)?.strip_suffix("ms")?.parse().ok()
     }
 
-    /// Address of the member that was asked.
     pub fn coordinator_addr(&self) -> &str {
         let coordinator = founders(&self.members).find(|(id, _)| *id == self.coordinator);
         coordinator.map_or("an unknown address", |(_, addr)| addr)
     }
 }
 
-/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its position in the list,
-/// from 1. It may also be `ID=HOST:PORT`: a new field would change the greeting of
-/// peers, which must stay as it is.
+/// Parses the founding members into ids and addresses. An entry is `HOST:PORT`, with its position from 1 as
+/// the id, or `ID=HOST:PORT`. The id is part of the string because the peers' greeting cannot gain a field.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(position, member)| {
         let chosen = member.split_once('=').and_then(|(id, addr)| Some((id.parse().ok()?, addr)));
@@ -215,12 +205,12 @@ pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// [`Founding::members`] of a cluster with these members and this ceiling. It stands there for the same reason as chosen ids.
+/// Builds [`Founding::members`], with the ceiling as an extra entry since the greeting cannot gain a field.
 pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> {
     members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }
 
-/// A named process.
+/// This member's id, cluster id and disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Me {
     pub id: u64,

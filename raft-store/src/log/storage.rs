@@ -1,4 +1,4 @@
-//! The log as openraft uses it.
+//! Implements openraft's log storage traits.
 
 use super::store::LogStore;
 use super::tables::delete_purged_files;
@@ -34,7 +34,7 @@ impl LogStore {
         done.await.map_err(writer_stopped)?
     }
 
-    /// Makes the state durable, which the entries could rebuild, and then the purge point. Blocks.
+    /// Flushes the state, so that it does not need the purged entries, then writes the purge point. Blocks.
     fn write_purge_point(&self, upto: LogId) -> io::Result<()> {
         (self.shared.before_purge)()
             .map_err(|error| io_error(format!("making the state durable failed: {error}")))?;
@@ -43,8 +43,8 @@ impl LogStore {
         written.blocking_recv().map_err(writer_stopped)?
     }
 
-    /// Ends a purge that a crash has interrupted after the snapshot at `held` was installed. openraft does that itself, unless
-    /// the last entry is of a later term than the snapshot: it compares log ids, and would append behind a hole.
+    /// Finishes a purge that a crash interrupted after the snapshot at `held` was installed. openraft skips
+    /// this purge if the last entry has a later term than the snapshot, and would then append after a hole.
     pub async fn finish_install(&mut self, held: LogId) -> io::Result<()> {
         let last = self.shared.tail().last;
         if last.is_some_and(|last| last > held && last.index < held.index) {
@@ -119,7 +119,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // A crash may lose unsynced entries but keep the hint to them, or the other way round.
+        // After a crash, the stored commit index may be ahead of the last entry, so cap it.
         let tail = self.shared.tail();
         Ok(tail.committed.min(tail.last))
     }
@@ -165,8 +165,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let _no_reads = self.shared.truncation.write().await;
         {
             let mut tail = self.shared.tail();
-            // Committed entries are applied, or about to be. openraft never asks to remove them, because it compares
-            // nothing below its commit index; `transport::contradiction` detects a leader with another log.
+            // Never truncate committed entries, which may be applied already. openraft should not ask for
+            // that, as it compares nothing below its commit index; `transport::contradiction` detects such a
+            // leader.
             if let Some(committed) = tail.committed.filter(|committed| committed.index >= from) {
                 return Err(io_error(format!(
                     "a leader wants entries from {from} on removed, but entries up to {} are committed and applied \
@@ -206,17 +207,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.first = tail.first.max(log_id.index + 1);
             }
             if !continues {
-                // Not the greater of both: the last entry may be of a later term, and was never committed.
+                // Overwrite `last` even if it compares greater: it may be an uncommitted entry of a later
+                // term.
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {
-                // Nothing is left; the stamp of an entry that was never committed must not outlive it. What a snapshot
-                // brought counts through the state's cluster time.
+                // The log is empty, so forget its last stamp, which may be of an uncommitted entry. A
+                // snapshot's time comes from the state instead.
                 self.shared.stamper.set_last_in_log(0);
             }
             continues
         };
-        // Use a separate thread: votes and entries wait for the writer, and heartbeats for the calling task.
+        // Purge on a separate thread: votes and entries need the writer, and heartbeats need this task.
         let this = self.clone();
         let (done, purged) = oneshot::channel();
         {
@@ -231,14 +233,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 let _ = done.send(written.as_ref().map(|_| ()).map_err(io_error));
                 if let Err(error) = written.and_then(|()| delete_purged_files(&this.shared.db, log_id.index))
                 {
-                    // It fails only while the log is being closed.
+                    // Sending fails only while the log is being closed.
                     let _ = this.send(Op::Failed { why: error.to_string() });
                 }
             })?;
             *purger = Some(thread);
         }
         if continues {
-            // No one has to wait for it: a crash before it is done only finds more of the log.
+            // Do not wait for the purge: a crash before it finishes only leaves a longer log.
             return Ok(());
         }
         // A snapshot replaced the whole log: later entries must not be written before the purge point.

@@ -39,10 +39,10 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Opens the log in `dir`, or makes a new one with a disk identity of its own.
+    /// Opens the log in `dir`, or creates an empty one with a new disk identity.
     pub fn open(dir: &Path, stamper: Arc<Stamper>, before_purge: BeforePurge) -> io::Result<Self> {
         if !dir.try_exists()? {
-            // RocksDB makes a new database in several steps, between which the power may fail.
+            // Create the database atomically, since RocksDB takes several steps and the power may fail.
             make_dir_whole(dir, |aside| open_db(aside).map(drop))?;
         }
         let db = open_db(dir)?;
@@ -101,8 +101,8 @@ impl LogStore {
         Ok(this)
     }
 
-    /// Counts a start of this disk, durably. Call it once in each process that will connect to others. [`Self::disk`]
-    /// shows the new count only after the log is opened again. Blocks on the disk.
+    /// Durably records a start of this disk. Call it once in each process that will connect to peers.
+    /// [`Self::disk`] shows the new start only after the log is reopened. Blocks on the disk.
     pub fn count_start(&self) -> io::Result<()> {
         may_wait_for_disk();
         let mut starts = self.shared.disk.starts.clone();
@@ -110,18 +110,17 @@ impl LogStore {
         write_meta(&self.shared.db, KEY_STARTS, &starts)
     }
 
-    /// Identity and starts of this disk.
     pub fn disk(&self) -> &Disk {
         &self.shared.disk
     }
 
-    /// Which member this disk is, if it was named.
+    /// Returns this disk's cluster id and member id, if they were assigned.
     pub fn naming(&self) -> Option<Naming> {
         self.shared.naming.lock().clone()
     }
 
-    /// Names this disk, durably, and returns the name that it has now: its earlier name if it had one. Only the
-    /// coordinator of an init may complete its own name. Blocks on the disk.
+    /// Durably assigns `naming` unless the disk already has one, and returns the naming in effect. Only the
+    /// coordinator of an init may update its own, to complete it. Blocks on the disk.
     pub fn name(&self, naming: &Naming) -> io::Result<Naming> {
         may_wait_for_disk();
         let mut held = self.shared.naming.lock();
@@ -135,19 +134,19 @@ impl LogStore {
         Ok(naming.clone())
     }
 
-    /// The last entry that this replica knows to be committed.
+    /// Returns the last entry that this replica knows to be committed.
     pub fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
         tail.committed.min(tail.last).max(tail.purged)
     }
 
-    /// Raises the committed index to what the state has applied: the log's own record of it is only a hint.
+    /// Raises the commit index to the state's `applied` index, since the log's stored value is only a hint.
     pub fn note_applied(&self, applied: Option<LogId>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);
     }
 
-    /// Stops the writer thread after everything queued so far, and waits for it.
+    /// Drains the queue, then stops and joins the writer thread.
     pub fn stop(&self) {
         let purger = self.shared.purger.lock().take();
         if let Some(purger) = purger {
@@ -160,28 +159,28 @@ impl LogStore {
         }
     }
 
-    /// Bytes of entries appended since the start.
+    /// Returns the bytes of entries appended since the log was opened.
     pub fn appended_bytes(&self) -> u64 {
         self.shared.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether nothing was ever written: no vote and no entry.
+    /// Returns true if the log has never had a vote or an entry.
     pub fn is_pristine(&self) -> bool {
         let tail = self.shared.tail();
         tail.last.is_none() && tail.vote.is_none()
     }
 
-    /// How long syncs of the log take, the one in flight included.
+    /// Returns the timer that measures the log's syncs, including one in progress.
     pub fn timer(&self) -> &IoTimer {
         &self.shared.timer
     }
 
-    /// How often RocksDB has failed in the background; after that it writes nothing, or soon will not.
+    /// Returns the count of RocksDB's background errors, after which it stops accepting writes.
     pub fn background_errors(&self) -> u64 {
         background_errors(&self.shared.db)
     }
 
-    /// Reads everything that is on disk, so that every checksum is checked. See [`read_through`].
+    /// Reads the whole log from disk to verify every checksum. See [`read_through`].
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         let db = &self.shared.db;
         for name in [CF_LOG, CF_META] {
@@ -191,12 +190,11 @@ impl LogStore {
         check_tables(db, db.path(), &mut pause)
     }
 
-    /// The entry at an index, if it is in the log.
     pub fn entry(&self, index: u64) -> io::Result<Option<LogEntry>> {
         Ok(self.read(index, index + 1, 1, usize::MAX)?.pop())
     }
 
-    /// The vote, the last entry and how far the log is purged.
+    /// Returns the vote, the last log id and the purge point.
     pub fn ends(&self) -> (Option<Vote>, Option<LogId>, Option<LogId>) {
         let tail = self.shared.tail();
         (tail.vote, tail.last, tail.purged)
@@ -228,7 +226,7 @@ impl LogStore {
         Ok((start..end.min(tail.first), entries))
     }
 
-    /// Reads `[start, end)`, from disk what is no longer in memory.
+    /// Reads the entries in `[start, end)` from memory, and evicted ones from disk.
     fn read(&self, start: u64, end: u64, entries_max: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         let (on_disk, mut from_memory) = self.read_memory(start, end, entries_max, bytes_max)?;
         if on_disk.is_empty() {
@@ -242,7 +240,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// As [`Self::read`], but reads from disk on another thread.
+    /// Like [`Self::read`], but does disk reads on a blocking thread.
     pub(super) async fn read_aside(
         &self,
         start: u64,
@@ -255,7 +253,7 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        // A read that begins during a truncation is of committed entries, and needs no guard.
+        // Proceed without the lock if a truncation holds it: such a read is of committed entries.
         let guard = self.shared.truncation.clone().try_read_owned();
         let reading = tokio::task::spawn_blocking(move || {
             let _guard = guard;
@@ -264,7 +262,7 @@ impl LogStore {
         reading.await.map_err(io_error)?
     }
 
-    /// Reads `[start, disk_end)` from disk, and says whether the bound in bytes let it come to the end.
+    /// Reads `[start, disk_end)` from disk. Also returns false if `bytes_max` cut the result short.
     pub(super) fn read_disk(
         &self,
         start: u64,
@@ -277,7 +275,7 @@ impl LogStore {
         let mut bytes = 0;
         let mut expected = None;
         let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
-        // The iterator keeps the files that there are now. A purge point that is read after that covers every file that it lacks.
+        // Read the purge point after creating the iterator, so that it covers every file the iterator lacks.
         let first = self.shared.tail().first_unpurged(start);
         for row in rows {
             let (key, value) = row.map_err(io_error)?;
@@ -298,15 +296,15 @@ impl LogStore {
             }
             entries.push(decode_entry(index, &Bytes::from(value)).map_err(io_error)?);
         }
-        // No gap is allowed between the parts on disk and in memory; before both, the log may not begin yet.
+        // The entries on disk must adjoin those in memory. Finding none is fine: the log may begin later.
         if expected.is_some_and(|expected| expected != disk_end) {
             return Err(io_error(format!("the log has a hole before index {disk_end}")));
         }
         Ok((entries, true))
     }
 
-    /// Sets the stamper's last stamp to that of the last stamped entry that is in the log *now*: a truncated entry's
-    /// stamp must not count, or time would run ahead for the keys that the surviving leader stamped (invariant 3).
+    /// Resets the stamper to the last stamp that is still in the log. A truncated entry's stamp must not
+    /// count, or time would run ahead for keys that the surviving leader stamped (invariant 3).
     pub(super) fn refresh_last_stamp(&self) -> io::Result<()> {
         let (mut at, purged) = {
             let tail = self.shared.tail();

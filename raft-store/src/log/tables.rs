@@ -1,4 +1,4 @@
-//! The tables of the log's database, and what is read of them at the start.
+//! The column families of the log's database, and the reads that are done at startup.
 
 use crate::identity::naming::{Disk, DiskIdentity, Starts};
 use crate::raft::encoding::decode_entry;
@@ -14,12 +14,12 @@ use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direc
 use std::io;
 use std::path::Path;
 
-/// The log's write buffer in RocksDB. It is small, because all replicas flush theirs at the same entry.
+/// The size of the log's memtable. It is small, because all replicas flush theirs at the same entry.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
-/// Most such buffers. All but one are for bursts: they wait to be written.
+/// Most memtables of the log. All but one absorb bursts while they wait to be flushed.
 const WRITE_BUFFERS_MAX: i32 = 16;
-/// Size of the write-ahead logs at which the meta table is written too, so that they can be deleted. Deleting much at once
-/// delays syncs where the file system discards the blocks.
+/// The WAL size at which the meta table is flushed too, so that the WAL can be deleted. Deleting much at once
+/// delays syncs on file systems that discard blocks.
 const WAL_BYTES_MAX: u64 = 8 << 20;
 
 pub const CF_LOG: &str = "log";
@@ -31,14 +31,12 @@ pub const KEY_IDENTITY: &[u8] = b"identity";
 pub const KEY_STARTS: &[u8] = b"starts";
 pub const KEY_NAMING: &[u8] = b"naming";
 
-/// The key that an entry is stored under.
 pub fn index_key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Opens the database, or makes an empty one.
 pub fn open_db(dir: &Path) -> io::Result<Database> {
-    // A torn tail is what power loss leaves of an unsynced write. Any other damage must stop the replica.
+    // Tolerate only a torn tail, which a power loss can cause. Any other corruption must stop the replica.
     check_db(dir, Wal::Synced)?;
     let mut options = db_options(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords)?;
     options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -48,7 +46,8 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
         let mut options = column_family_options(BlockBasedOptions::default());
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-        // Files can be deleted only below level 0. Those of entries overlap only after a truncation, so they are just moved.
+        // Compact at once, as only files below level 0 can be deleted. Log files rarely overlap, so they just
+        // move.
         options.set_level_zero_file_num_compaction_trigger(1);
         ColumnFamilyDescriptor::new(name, options)
     });
@@ -56,7 +55,7 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
     db.map(Database::from).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
-/// Reads the disk's identity and starts; makes the identity if the database is new.
+/// Reads the disk's identity and starts. Generates the identity if the database is new.
 pub fn read_disk(db: &DB) -> io::Result<Disk> {
     let identity = read_meta::<DiskIdentity>(db, KEY_IDENTITY)?;
     let starts = read_meta::<Starts>(db, KEY_STARTS)?.unwrap_or_default();
@@ -77,24 +76,23 @@ pub fn read_meta<T: Format>(db: &DB, key: &[u8]) -> io::Result<Option<T>> {
     bytes.map(|bytes| decode(&bytes).map_err(io_error)).transpose()
 }
 
-/// The row is durable when this returns.
+/// Writes and syncs a row of the meta table.
 pub fn write_meta(db: &DB, key: &[u8], value: &impl SameAtAllLevels) -> io::Result<()> {
     db.put_cf_opt(table(db, CF_META)?, key, encode(value), &synced()).map_err(io_error)
 }
 
-/// Deletes the table files that hold nothing after the index `purged`, which must be durable as the purge point. Files that
-/// RocksDB has yet to move or compact are left for the next purge.
+/// Deletes the table files that hold nothing after index `purged`, which must already be the durable purge
+/// point. Files that RocksDB has yet to move or compact are left for the next purge.
 ///
-/// A range tombstone would be flushed with the newest entries. That file would overlap all others, and RocksDB would write the
-/// whole log again. So rows up to the purge point may remain, with holes, and even rows that a truncation had deleted. They are
-/// not entries, and nothing may read them.
+/// A range tombstone is avoided: its file would overlap all others, and RocksDB would rewrite the whole log.
+/// Stale rows up to the purge point may therefore remain, even truncated ones, and must never be read.
 pub fn delete_purged_files(db: &DB, purged: u64) -> io::Result<()> {
     let cf = table(db, CF_LOG)?;
     db.delete_file_in_range_cf(cf, index_key(0), index_key(purged))
         .map_err(|error| io_error(format!("deleting the log's files up to index {purged} failed: {error}")))
 }
 
-/// The last entry, unless everything is purged.
+/// Returns the last entry on disk, or `None` if all are purged.
 pub fn last_on_disk(db: &DB, purged: Option<LogId>) -> io::Result<Option<LogEntry>> {
     let cf = table(db, CF_LOG)?;
     let Some(row) = db.iterator_cf(cf, IteratorMode::End).next() else { return Ok(None) };

@@ -1,5 +1,3 @@
-//! The end of the log in memory.
-
 use crate::raft::types::{LogEntry, LogId, Vote};
 use std::collections::VecDeque;
 
@@ -8,20 +6,19 @@ const TAIL_BYTES_MAX: usize = 32 << 20;
 /// Most flushed entries kept in memory.
 const TAIL_ENTRIES_MAX: usize = 16_384;
 
-/// An entry and its size.
 pub struct TailEntry {
     pub entry: LogEntry,
     pub bytes: usize,
 }
 
-/// What is known of the log without reading the disk.
+/// The in-memory end of the log, with the vote and the log's positions.
 #[derive(Default)]
 pub struct Tail {
     pub entries: VecDeque<TailEntry>,
-    /// Index of the first entry in `entries`, or where it would be.
+    /// The index of the first entry in `entries`, or of the next entry if it is empty.
     pub first: u64,
     pub bytes: usize,
-    /// All entries up to here are on disk.
+    /// The index up to which all entries are on disk.
     pub flushed: u64,
     pub last: Option<LogId>,
     pub purged: Option<LogId>,
@@ -30,17 +27,16 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// The first index from `start` on that is not purged.
+    /// Returns the first unpurged index at or after `start`.
     pub fn first_unpurged(&self, start: u64) -> u64 {
         self.purged.map_or(start, |purged| start.max(purged.index + 1))
     }
 
-    /// The index that the next entry gets.
     pub fn next_index(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// Forgets the oldest entries that are on disk, if there are too many.
+    /// Evicts the oldest flushed entries until the tail is within its limits.
     pub fn evict(&mut self) {
         while (self.entries.len() > TAIL_ENTRIES_MAX || self.bytes > TAIL_BYTES_MAX)
             && self.first <= self.flushed
@@ -49,7 +45,6 @@ impl Tail {
         }
     }
 
-    /// Forgets the oldest entry.
     pub fn pop_front(&mut self) {
         if let Some(evicted) = self.entries.pop_front() {
             self.bytes -= evicted.bytes;

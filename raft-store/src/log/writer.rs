@@ -1,4 +1,4 @@
-//! The thread that writes the log: it takes what is queued into one batch with one sync.
+//! The log's writer thread, which commits queued operations in batches with one sync each.
 
 use super::tables::{CF_LOG, CF_META, KEY_COMMITTED, KEY_PURGED, KEY_VOTE, index_key, table};
 use super::tail::Tail;
@@ -20,15 +20,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 
-/// Most operations in one batch.
 const BATCH_OPS_MAX: usize = 4096;
 /// Most bytes in one batch (a single larger operation still goes alone).
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Makes the state durable; called before entries are purged, so that the state never needs one that is gone.
+/// A callback that flushes the state before a purge, so that the state never needs a purged entry.
 pub type BeforePurge = Box<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// What is queued for the writer.
+/// An operation in the writer's queue.
 pub enum Op {
     Append {
         rows: Vec<(u64, Vec<u8>)>,
@@ -44,7 +43,7 @@ pub enum Op {
         from: u64,
         done: oneshot::Sender<io::Result<()>>,
     },
-    /// Moves the purge point. The rows stay: see [`super::tables::delete_purged_files`].
+    /// Advances the purge point. [`super::tables::delete_purged_files`] deletes the rows later.
     Purge {
         upto: LogId,
         done: oneshot::Sender<io::Result<()>>,
@@ -65,10 +64,10 @@ impl Op {
     }
 }
 
-/// What the writer and the callers of the log share.
+/// The state that the writer thread shares with the log's callers.
 pub struct LogInner {
     pub db: Database,
-    /// Bytes of entries appended since the start.
+    /// The bytes of entries appended since the log was opened.
     pub appended_bytes: AtomicU64,
     pub tail: Mutex<Tail>,
     pub disk: Disk,
@@ -77,11 +76,11 @@ pub struct LogInner {
     pub stamper: Arc<Stamper>,
     pub writer: Mutex<Option<std::thread::JoinHandle<()>>>,
     pub before_purge: BeforePurge,
-    /// The newest purge that is in progress.
+    /// The thread of the most recent purge.
     pub purger: Mutex<Option<std::thread::JoinHandle<()>>>,
     pub timer: IoTimer,
-    /// Shared by reads from disk, and exclusive for a truncation. openraft truncates without waiting for the reads
-    /// of a deposed leader's streams, which would find their entries gone.
+    /// Held shared by disk reads, and exclusively by a truncation. openraft truncates without waiting for a
+    /// deposed leader's replication reads, which would otherwise find their entries gone.
     pub truncation: Arc<tokio::sync::RwLock<()>>,
 }
 
@@ -104,7 +103,7 @@ impl Drop for LogInner {
     }
 }
 
-/// Writes `first` and whatever else is queued as one batch. Returns false to stop.
+/// Writes `first` and the other queued operations as one batch. Returns false if the writer should stop.
 pub fn write_batch(
     shared: &LogInner,
     ops: &mpsc::Receiver<Op>,
@@ -183,14 +182,14 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
             Op::Stop => {}
         }
     }
-    // Nothing is ever written without a sync: what follows an unsynced write could reach the disk before it, and a hole
-    // in the write-ahead log could not be told from damage (see `log_files`).
+    // Never write without a sync. A later write could reach the disk first, and the resulting hole in the WAL
+    // would be indistinguishable from corruption.
     if !sync {
         return Ok(());
     }
-    // This is only a hint of how far the state can be rebuilt at the next start, so it needs no sync of its own. It
-    // may cover entries that are still in the queue, but no other entries can be on disk in their place, because
-    // callers wait for a truncation.
+    // The commit index is only a hint for the next start, so it needs no sync of its own. It may cover
+    // entries that are still queued. No conflicting entries can be on disk, because callers wait for
+    // truncations.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

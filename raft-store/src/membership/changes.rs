@@ -1,4 +1,4 @@
-//! Changes of the membership that an operator asks for: add, move, remove.
+//! Membership changes that an operator requests: add, move and remove.
 
 use super::hand_over::hand_over;
 use super::loopback::{MemberAddresses, check_reachable};
@@ -22,16 +22,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one step of a change may take to be committed.
+/// The timeout for committing one step of a membership change.
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a leader that is to be removed may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 
 /// How long a removal waits for the replicas of the files before it is refused, and how often it polls.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GUARD_POLL: Duration = Duration::from_millis(100);
 
-/// What a promotion or removal must wait for before `next` are the voters ([`crate::Store::guard_voters`]).
+/// Returns why promoting or removing `member` must wait, if it must ([`crate::Store::guard_voters`]).
 pub async fn objection(replica: &Replica, member: u64, next: &BTreeSet<u64>) -> Option<String> {
     let guard = replica.voter_guard.get().cloned();
     let view = View(replica.storage.state.clone());
@@ -44,7 +43,7 @@ pub async fn objection(replica: &Replica, member: u64, next: &BTreeSet<u64>) -> 
     asked.await.unwrap_or_else(|error| Some(error.to_string()))
 }
 
-/// Refuses a removal that would halt the cluster. `answering` are those of `remaining` that respond now.
+/// Refuses a removal that would halt the cluster. `answering` is the subset of `remaining` that responds.
 pub fn check_removal(
     id: u64,
     remaining: &BTreeSet<u64>,
@@ -62,8 +61,8 @@ pub fn check_removal(
     Ok(())
 }
 
-/// The voters that an operator may count on: those of `effective`, without a learner whose promotion is not `committed` to its
-/// end. Until then a majority of the earlier voters is needed, so emptying the disk of one of them could stop the cluster.
+/// Returns the voters of `effective`, without any whose promotion is not fully `committed`. Until then a
+/// majority of the old voters is needed, so an operator who emptied one's disk could stop the cluster.
 pub fn settled_voters(
     effective: &Membership<u64, Member>,
     committed: &Membership<u64, Member>,
@@ -72,7 +71,7 @@ pub fn settled_voters(
     effective.voter_ids().filter(|id| earlier.is_none_or(|voters| voters.contains(id))).collect()
 }
 
-/// Makes the change, if this replica leads. Otherwise it only checks a new address.
+/// Makes the change if this replica leads. A follower only checks that it can reach the new address.
 pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<MemberChanged, MemberError> {
     if let Some(why) = replica.removed() {
         return Err(MemberError::Stopped(why));
@@ -91,8 +90,8 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     if metrics.committed_membership_config.log_id() != effective.log_id() {
         return Err(MemberError::Busy("the last membership change is not committed yet".into()));
     }
-    // The record of used ids must include the membership that is changed, and a new member must know the format level, which
-    // one of the last entries may raise.
+    // Wait for apply to catch up: the used ids must include the current membership, and a new member must
+    // support the format level, which a recent entry may raise.
     let adds = match &change {
         MemberChange::Add { .. } => true,
         MemberChange::Move { id, .. } => effective.membership().get_node(id).is_none(),
@@ -124,14 +123,13 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     }
 }
 
-/// The membership that a change is made to.
+/// The current membership, to which a change is applied.
 struct Present<'a> {
     replica: &'a Replica,
     nodes: BTreeMap<u64, Member>,
     voters: BTreeSet<u64>,
-    /// An earlier change is between its two steps.
+    /// True while an earlier change is between its two steps.
     is_joint: bool,
-    /// Ids that were ever used.
     used: MemberIdsRecord,
     log_id: Option<LogId>,
 }
@@ -146,13 +144,13 @@ impl Present<'_> {
         write(self.replica, change, self.log_id).await
     }
 
-    /// Adds the process that waits at the address as a learner, under an unused id: `chosen`, or the next.
+    /// Adds the process waiting at `peer_addr` as a learner, under the id `chosen` or the next unused one.
     async fn add(&self, chosen: Option<u64>, peer_addr: String) -> Result<MemberChanged, MemberError> {
         check_addr(&peer_addr)?;
         let tls = self.replica.config.peer_tls.as_ref();
         let answer = ask(&peer_addr, tls, Opening::Identify).await;
         if let Some(id) = chosen {
-            // Otherwise it is a move with a wrong id.
+            // Unless a new process waits at the address, this request is a move with a wrong id.
             let waits = answer.as_ref().is_ok_and(|answer| answer.naming.is_none());
             if !waits || !CHOSEN_IDS.contains(&id) || self.used.ranges().len() >= MEMBER_ID_RANGES_MAX {
                 return Err(MemberError::NoSuchMember(id));
@@ -194,15 +192,15 @@ impl Present<'_> {
         Ok(MemberChanged { id, role: MemberRole::Learner, changed: true })
     }
 
-    /// Checks that the members and a new one at `peer_addr` can reach each other as far as loopback is concerned.
-    /// A move is not checked, since a cluster leaves loopback one member at a time.
+    /// Fails if adding `peer_addr` would mix loopback and external addresses. A move is not checked, since a
+    /// cluster leaves loopback one member at a time.
     async fn check_loopback(&self, peer_addr: &str) -> Result<(), MemberError> {
         let replica = self.replica;
         let peer_listen = replica.config.peer_listen;
         if peer_listen.ip().to_canonical().is_loopback()
             && let Some(own) = self.nodes.get(&replica.id())
         {
-            // Only to resolve this member's own name, which it never dials otherwise.
+            // This only fills the resolver's cache with this member's own name, which it never dials.
             let _ = check_leads_to(replica, replica.id(), own).await;
         }
         let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
@@ -215,7 +213,6 @@ impl Present<'_> {
         check_reachable(&all).map_err(|problem| MemberError::invalid("peer_addr", problem))
     }
 
-    /// Changes the address of a member.
     async fn move_to(&self, id: u64, peer_addr: String) -> Result<MemberChanged, MemberError> {
         check_addr(&peer_addr)?;
         let Some(known) = self.nodes.get(&id) else {
@@ -230,10 +227,10 @@ impl Present<'_> {
         if let Some((other, _)) = self.nodes.iter().find(|(_, node)| node.peer_addr == peer_addr) {
             return Err(MemberError::invalid("peer_addr", format!("belongs to member {other}")));
         }
-        // The recorded disk stays, so what answers at the new address must be this very member.
+        // Keep the recorded disk identity, so that only this same member can answer at the new address.
         let node = Member { peer_addr, identity: known.identity };
         let reached = match id == self.replica.id() {
-            // A member does not dial itself, but it can ask who answers there.
+            // A member cannot dial itself, so ask the process at the address for its identity instead.
             true => check_leads_to(self.replica, id, &node).await.map_err(|error| error.to_string()),
             false => dial(&self.replica.endpoint, id, &node, Mode::Rpc).await.map(drop),
         };
@@ -247,7 +244,6 @@ impl Present<'_> {
         Ok(MemberChanged { changed: true, ..self.unchanged(id) })
     }
 
-    /// Removes a member forever.
     async fn remove(&self, id: u64) -> Result<MemberChanged, MemberError> {
         let removed = MemberChanged { id, role: MemberRole::Removed, changed: true };
         if !self.nodes.contains_key(&id) {
@@ -286,9 +282,8 @@ impl Present<'_> {
     }
 }
 
-/// Checks that the cluster can continue without `id`. Only answers that arrive after the request count. If a
-/// removal were begun with a voter that has just died, it could neither be completed nor taken back, and nothing else
-/// could be committed.
+/// Checks that a majority of `remaining` responds after this call began. A removal that relied on a voter
+/// that has just died could be neither completed nor undone, and would block all commits.
 pub async fn majority_remains(
     replica: &Replica,
     id: u64,
@@ -308,8 +303,7 @@ pub async fn majority_remains(
             let received = links.get(voter).and_then(|link| link.pulse.last_log);
             let has_stored =
                 received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));
-            // While checksums differ no unconfirmed snapshot is sent. A voter that needs one answers, but can acknowledge
-            // no entry.
+            // While checksums differ, a voter that needs a snapshot gets none, so it cannot catch up.
             let can_catch_up = !replica.checksums.is_contested() || matched >= Some(purged);
             *voter == replica.id() || (has_stored && can_catch_up)
         };
@@ -326,8 +320,8 @@ fn check_addr(peer_addr: &str) -> Result<(), MemberError> {
     check_host_port("peer_addr", peer_addr).map_err(|error| MemberError::invalid(error.field, error.problem))
 }
 
-/// Proposes one change, and then the end of the joint membership if it has led to one. Removed voters leave the membership and do
-/// not become learners. The caller bounds the wait. Shared with the simulation.
+/// Proposes a change, and then the end of the joint membership if there is one. Removed voters do not become
+/// learners. The caller must apply a timeout.
 pub async fn change_jointly<E: Elector>(
     leader: &E,
     mut change: ChangeMembers<u64, Member>,
@@ -340,7 +334,7 @@ pub async fn change_jointly<E: Elector>(
     };
     let raft = leader.raft();
     let mut metrics = leader.raft().metrics();
-    // If openraft has stopped, the proposal says so.
+    // Ignore the error: if openraft has stopped, the proposal below fails too.
     let _ = metrics.wait_until(is_settled).await;
     loop {
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: on_top_of };
@@ -352,7 +346,7 @@ pub async fn change_jointly<E: Elector>(
     }
 }
 
-/// As [`change_jointly`], within a deadline.
+/// Runs [`change_jointly`] with a timeout.
 pub async fn write(
     replica: &Replica,
     change: ChangeMembers<u64, Member>,
@@ -363,7 +357,7 @@ pub async fn write(
         Ok(Ok(())) => Ok(()),
         Err(_) => Err(MemberError::OutcomeUnknown("it was not committed in time".into())),
         Ok(Err(RaftError::APIError(error))) => Err(match error {
-            // The first of two steps may have been made; the next leader completes the change.
+            // The first of two steps may be committed. If so, the next leader completes the change.
             ClientWriteError::ForwardToLeader(_) => MemberError::NotLeader,
             ClientWriteError::LogEntryDiscarded(_) => {
                 MemberError::OutcomeUnknown("the leader changed in the meantime".into())

@@ -11,25 +11,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A learner that lacks no more than so many entries, and answers, becomes a voter.
+/// The most entries by which a learner may lag and still be promoted.
 const PROMOTE_LAG_MAX: u64 = 256;
-/// How often the leader retries a promotion that has to wait. Other changes wake it.
+/// How often the leader retries a deferred promotion.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// What a leader does next about the membership. Pure.
+/// The leader's next automatic membership change.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DutyStep {
     /// The last change is not committed, or there is nothing to do.
     Nothing,
-    /// Take a joint membership to its end.
+    /// Complete a joint membership.
     Flatten,
-    /// Make a learner that has caught up a voter.
+    /// Promote a learner that has caught up.
     Promote(u64),
-    /// A learner has caught up, but its vote would be needed at once: too many voters do not answer.
+    /// Defer a promotion, because too many voters are silent and the learner's vote would be needed at once.
     Await { learner: u64, silent: Vec<u64> },
 }
 
-/// What [`next_step`] looks at.
 pub struct DutyInput<'a> {
     pub committed: bool,
     pub joint: bool,
@@ -40,7 +39,6 @@ pub struct DutyInput<'a> {
     pub answers: &'a dyn Fn(u64) -> bool,
 }
 
-/// Decides that.
 pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
     if !seen.committed {
         return DutyStep::Nothing;
@@ -55,8 +53,8 @@ pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
     let Some(learner) = seen.learners.iter().copied().find(|id| caught_up(*id)) else {
         return DutyStep::Nothing;
     };
-    // The change that makes a learner a voter must not need the learner's own vote. If its disk were lost at that
-    // moment, the majority of the earlier voters could not continue (found by the model).
+    // A promotion must not depend on the learner's own vote. If the learner lost its disk at that moment, the
+    // old voters could not continue.
     let voters_then = seen.voters.len() + 1;
     let wanted = seen.voters.len().min(voters_then / 2 + 1);
     let silent: Vec<u64> = seen.voters.iter().copied().filter(|voter| !(seen.answers)(*voter)).collect();
@@ -67,7 +65,7 @@ pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
 }
 
 impl DutyStep {
-    /// What openraft is asked to change.
+    /// Returns the change to request from openraft, if any.
     pub fn change(&self) -> Option<ChangeMembers<u64, Member>> {
         match self {
             Self::Nothing | Self::Await { .. } => None,
@@ -77,8 +75,7 @@ impl DutyStep {
     }
 }
 
-/// What the leader with these metrics does next about the membership. `answers` says whether a member has answered lately.
-/// Shared with the simulation.
+/// Returns the leader's next step from its `metrics`. `answers` tells if a member has responded recently.
 pub fn next_of<C>(metrics: &RaftMetrics<C>, answers: &dyn Fn(u64) -> bool) -> DutyStep
 where
     C: RaftTypeConfig<NodeId = u64, Node = Member, Membership = Membership>,
@@ -102,8 +99,8 @@ where
     })
 }
 
-/// Keeps the membership view current and performs the leader's duties, until the replica stops. The view
-/// never waits for the duties, because a change that they wait for may need the members that it publishes.
+/// Updates the membership view and performs the leader's duties, until the replica stops. The two run
+/// concurrently, because a pending change may need the members that the view publishes.
 pub async fn run(replica: Arc<Replica>) {
     tokio::join!(keep_current(&replica), do_duties(&replica));
 }
@@ -160,7 +157,7 @@ async fn lead(replica: &Replica) {
         replica.endpoint.membership.set_awaits(None);
         return;
     }
-    // A learner that has to wait counts as silent, so that it holds up no other.
+    // Treat a learner whose promotion is deferred as silent, so that it does not block others.
     let mut waiting: Vec<(u64, String)> = Vec::new();
     let step = loop {
         let step =

@@ -1,12 +1,10 @@
-//! Hands leadership over on request.
-
 use crate::election::run;
 use crate::replica::{Metrics, Replica};
 use openraft::async_runtime::watch::WatchReceiver;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The voters that could take over now, the most advanced first.
+/// Returns the voters that could take over now, the most advanced first.
 fn successors(replica: &Replica, metrics: &Metrics) -> Vec<u64> {
     let (differing, links) = (replica.checksums.status().differing, replica.election.links());
     let matched = |id: &u64| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
@@ -18,12 +16,12 @@ fn successors(replica: &Replica, metrics: &Metrics) -> Vec<u64> {
     voters
 }
 
-/// If this replica leads, hands leadership to `wanted`, or to the most advanced follower, and waits for the change, at
-/// most `deadline`. Returns whether it no longer leads.
+/// Hands leadership to `wanted`, or to the most advanced follower, and waits up to `deadline`. Returns true
+/// if this replica does not lead afterwards.
 pub async fn hand_over(replica: &Replica, wanted: Option<u64>, deadline: Duration) -> bool {
     let me = replica.id();
     let attempts = async {
-        // Each is asked once, because writes pause meanwhile.
+        // Ask each voter only once, because every attempt pauses writes.
         let mut asked = BTreeSet::new();
         loop {
             let now = replica.metrics();
@@ -35,7 +33,7 @@ pub async fn hand_over(replica: &Replica, wanted: Option<u64>, deadline: Duratio
             if !now.membership_config.membership().voter_ids().any(|id| is_left(&id)) {
                 return false;
             }
-            // A follower that is only late may qualify in a moment.
+            // If no follower qualifies, poll: one may only be lagging briefly.
             let Some(to) = successors(replica, &now).into_iter().find(is_left) else {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;

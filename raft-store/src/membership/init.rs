@@ -8,10 +8,11 @@
 //!   5 become a member and write the initial membership
 //! ```
 //!
-//! A named process refuses every other init, so of two inits that share a process at most one reaches step 4. An init
-//! that fails before that can be repeated at the same process with the same members, or all data directories can be
-//! emptied: nothing was served yet. After step 4 a restarted coordinator continues by itself. Only the coordinator
-//! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
+//! A named process refuses every other init, so of two inits that share a process at most one reaches step 4.
+//! An init that fails earlier can be retried at the same process with the same members, or all data
+//! directories can be emptied, since nothing was served yet. After step 4 a restarted coordinator continues
+//! by itself. Only the coordinator writes the initial membership, so a member that lost its disk cannot write
+//! it again.
 
 use super::loopback::{MemberAddresses, check_reachable};
 use super::waiting::{Waiting, WaitingInner};
@@ -27,62 +28,56 @@ use holdfast_types::LeaseConfig;
 use holdfast_types::address::check_host_port;
 use std::collections::BTreeMap;
 
-/// What an operator asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitRequest {
-    /// Peer addresses of the members, whose ids will be 1..n in this order; or `ID=HOST:PORT`.
+    /// The members' peer addresses, which get the ids 1..n in order unless given as `ID=HOST:PORT`.
     pub members: Vec<String>,
     pub lease: LeaseConfig,
-    /// The longest ttl of a key, in milliseconds; by default the lease's expiry.
+    /// The ceiling on ttls. Defaults to the lease's expiry.
     pub max_ttl_ms: Option<u64>,
     /// Hexadecimal SHA-256 of the first access token's secret. `None` for a cluster without access tokens.
     pub admin_digest: Option<String>,
 }
 
 impl InitRequest {
-    /// Asks for a cluster with the default lease, at the highest format level of its members, and without access tokens.
+    /// Returns a request with the default lease and no access tokens.
     pub fn new(members: Vec<String>) -> Self {
         let lease = LeaseConfig::default();
         Self { members, lease, max_ttl_ms: None, admin_digest: None }
     }
 }
 
-/// A cluster that is formed.
+/// The result of a successful init.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {
     pub cluster_id: String,
-    /// Id and peer address of each member.
+    /// The members' peer addresses, by id.
     pub members: BTreeMap<u64, String>,
 }
 
-/// Why no cluster was formed. Asking again at the same process is safe.
+/// The reason why no cluster was formed. Retrying at the same process is safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
-    /// A field breaks a rule.
     #[error("{field} {problem}")]
     Invalid { field: &'static str, problem: String },
-    /// A member could not be asked.
     #[error("member {addr} does not respond: {why}. Nothing was formed; repeat the init at this controller")]
     NoAnswer { addr: String, why: String },
-    /// A member belongs to something else.
+    /// A member already belongs to another init or cluster.
     #[error(
         "member {addr} is bound to {to}; nothing was done. If that was never formed, repeat its init where it began. Do \
          not empty any data directory until \"holdfast cluster status\" shows that none of its members is serving"
     )]
     Bound { addr: String, to: String },
-    /// The first attempt had another first access token.
+    /// The retry has a different bootstrap token than the first attempt.
     #[error(
         "the init began here with another bootstrap token: repeat it with that one, or empty the data directories of all its \
          members"
     )]
     OtherToken,
-    /// Another init is being coordinated here.
     #[error("another init is in progress at this controller; nothing was done")]
     Busy,
-    /// This process is a member of a formed cluster.
     #[error("this controller is already member {member} of cluster {cluster_id}")]
     AlreadyInitialised { member: u64, cluster_id: String },
-    /// The disk failed.
     #[error("naming this controller failed: {0}")]
     Storage(String),
 }
@@ -112,7 +107,7 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
     request.lease.check().and(ceiling).map_err(|error| invalid(error.field, error.problem))
 }
 
-/// Which of the members the process with this identity is. Checks that no process answers at two addresses.
+/// Returns the position of disk `own` among the members. Fails if one process answers at two addresses.
 fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -> Result<usize, InitError> {
     for (at, answer) in answers.iter().enumerate() {
         if let Some(first) = answers[..at].iter().position(|other| other.identity == answer.identity) {
@@ -127,8 +122,8 @@ fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -
     })
 }
 
-/// The format level at which the cluster begins: the highest that all members know. An init that is repeated
-/// keeps the level at which it has `begun`, since members that it has named have that, and may be the first leader.
+/// Returns the highest format level that all members support. A retried init keeps the level at which it has
+/// `begun`, since members that it already named have stored that level and may lead first.
 fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32, InitError> {
     let known = members.iter().map(|(_, versions)| versions.format_level_max);
     let level = begun.unwrap_or_else(|| known.fold(FORMAT_LEVEL_MAX, u32::min));
@@ -150,7 +145,7 @@ fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32,
     ))
 }
 
-/// Says to what a member is bound, if not to `wanted`.
+/// Fails if the member at `addr` already has a naming other than `wanted`.
 fn check_bound(addr: &str, held: Option<&Naming>, wanted: &Naming) -> Result<(), InitError> {
     let Some(held) = held.filter(|held| !held.is_same_member(wanted)) else { return Ok(()) };
     let to = match &held.founding {
@@ -178,7 +173,7 @@ async fn ask_all(
 }
 
 impl Waiting {
-    /// Forms a cluster of these members, of which this process must be one.
+    /// Forms a cluster of the requested members, which must include this process.
     pub async fn init(&self, request: &InitRequest) -> Result<Initialised, InitError> {
         init(&self.shared, request).await
     }
@@ -244,7 +239,7 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
     if let Some(Naming { founding: Some(founding), .. }) = &began
         && founding.admin_digest != request.admin_digest
     {
-        // Members that it has named have the first one, and any of them may be the first leader.
+        // Already named members have stored the first token, and any of them may lead first.
         return Err(InitError::OtherToken);
     }
     for (at, (addr, answer)) in members.iter().zip(&answers).enumerate() {

@@ -1,5 +1,4 @@
-//! Refuses a new membership in which a member has an address that only its own machine can reach, while another
-//! member is not on loopback. A cluster that is wholly on loopback passes.
+//! Refuses a membership that mixes loopback and external addresses. A cluster wholly on loopback is allowed.
 //!
 //! A name that resolves to loopback here proves nothing by itself. Debian maps a machine's own name to 127.0.1.1,
 //! and the other machines still reach it by that name unless it also listens there.
@@ -7,15 +6,14 @@
 use crate::identity::address::{host, is_local_host, is_local_url};
 use std::net::{IpAddr, SocketAddr};
 
-/// What is known of the addresses of one member.
 pub struct MemberAddresses<'a> {
     pub peer_addr: &'a str,
     pub url: Option<String>,
-    /// Known only for the process that checks.
+    /// The listening address, which is known only for the local process.
     pub peer_listen: Option<SocketAddr>,
 }
 
-/// Returns true if the host is, or has last resolved to, an address that is not local. It starts no lookup.
+/// Returns true if the host is, or last resolved to, a non-local address. Does no DNS lookup.
 fn is_external(peer_addr: &str) -> bool {
     let host = host(peer_addr);
     if host.parse::<IpAddr>().is_ok() {
@@ -24,7 +22,7 @@ fn is_external(peer_addr: &str) -> bool {
     holdfast_resolver::cached(&host).iter().any(|address| !address.ip().to_canonical().is_loopback())
 }
 
-/// The error continues a sentence that begins with the name of the request's field.
+/// Fails if some members cannot reach others. The caller prefixes the error with the field's name.
 pub fn check_reachable(members: &[MemberAddresses]) -> Result<(), String> {
     for MemberAddresses { peer_addr, url, peer_listen } in members {
         let mut others = members.iter().map(|other| other.peer_addr).filter(|other| other != peer_addr);

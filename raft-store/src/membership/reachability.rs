@@ -1,9 +1,8 @@
-//! Whether a peer address leads to the process that it is meant for.
+//! Checks that a peer address reaches the process that it is meant for.
 //!
-//! An address that works from the leader need not work from the other members: it may be a loopback address, or behind a
-//! firewall. So before the leader records an address, it sends the same change to the other members. A member that does not
-//! lead changes nothing. It tries the address, and either objects or answers [`MemberError::NotLeader`], which is also what
-//! versions without this check answer.
+//! An address that works from the leader may not work from other members: it may be a loopback address, or
+//! behind a firewall. So before the leader records an address, it sends the same change to the followers. A
+//! follower only tries the address, and responds with an objection or with [`MemberError::NotLeader`].
 
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::election::failure_detector::Links;
@@ -22,20 +21,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a follower's objection may take to arrive after its own attempt has timed out.
+/// The extra time that the leader allows for a follower's objection, beyond the follower's own timeout.
 const REPLY_MARGIN: Duration = Duration::from_millis(750);
 /// How often a member without a leader tries its own peer address.
 const OWN_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// That check begins once the member has heard from no leader for this many election timeouts.
+/// A member checks its own address after this many election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u64 = 2;
-/// The words by which a member's own problem is known to concern its address.
+/// The phrase by which callers recognize that a member's problem concerns its own address.
 pub const OWN_ADDRESS_PROBLEM: &str = "cannot reach itself at its recorded peer address";
-/// Pause between two rounds of new connections to the peers.
+/// The interval between test connections to the peers.
 const PEER_CHECK_EVERY: Duration = Duration::from_secs(2);
-/// A network failure counts after this many rounds without any response to a new connection.
+/// A network failure is reported after this many consecutive test connections get no response.
 const FAILED_ROUNDS: usize = 3;
 
-/// Checks that the address of `node` leads from here to the disk of member `id`, which may be this member.
+/// Checks that the address of `node` reaches the disk of member `id`, which may be this member.
 pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result<(), OpenError> {
     let addr = node.peer_addr.as_str();
     let names = certificates::names(&replica.naming.cluster_id, id, [addr]);
@@ -50,8 +49,7 @@ pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result
     }))
 }
 
-/// The answer to a change from a member that does not lead: an objection if the change has a new address that does not work
-/// from here.
+/// Handles a membership change on a follower: objects if its new address is unreachable from here.
 pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> MemberError {
     let membership = replica.metrics().membership_config;
     let membership = membership.membership();
@@ -81,8 +79,8 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
     }
 }
 
-/// Has `members` try the address in `change`. A member that does not answer has no objection, or a cluster with a dead member
-/// could not be repaired. Returns the result of the change if one of them has become the leader and has made it.
+/// Asks `members` to try the address in `change`. Silence is not an objection, so that a cluster with a dead
+/// member can be repaired. Returns a result if one of them has become the leader and made the change.
 pub async fn ask_followers(
     replica: &Replica,
     members: Vec<u64>,
@@ -112,8 +110,8 @@ pub async fn ask_followers(
     objection.map_or(Ok(None), Err)
 }
 
-/// Reports it as this member's own problem if it has no leader and its recorded peer address does not lead to it. To the other
-/// members that looks as if it were down. Also tells the certificate's reload that address. Runs until the replica stops.
+/// Reports a problem if this member has no leader and cannot reach itself at its recorded address, which
+/// makes it appear down to others. Also passes that address to the certificate reloader. Runs until shutdown.
 pub async fn watch_own_address(replica: Arc<Replica>) {
     let watch = async {
         loop {
@@ -141,16 +139,16 @@ async fn own_problem(replica: &Replica) -> Option<String> {
         return None;
     }
     let node = replica.endpoint.membership.member(replica.id())?;
-    // A refused certificate is no fault of the address, and the peers report it.
+    // Ignore a refused certificate: it is not the address's fault, and the peers report it.
     let Err(OpenError::Network(why)) = check_leads_to(replica, replica.id(), &node).await else {
         return None;
     };
     Some(format!("it listens on {}, and {OWN_ADDRESS_PROBLEM} ({why})", replica.config.peer_listen))
 }
 
-/// Opens and closes one connection to each peer in every round, until the replica stops. Open connections
-/// outlive an expired certificate or a new firewall rule, which would otherwise show only at the next restart.
-/// [`connect`] records refusals and successes. The connections in use are not touched.
+/// Periodically opens and closes a test connection to each peer. Existing connections outlive an expired
+/// certificate or a new firewall rule, which would otherwise show only at the next restart. [`connect`]
+/// records refusals and successes.
 pub async fn watch_peers(replica: Arc<Replica>) {
     let endpoint = &replica.endpoint;
     let mut rounds: VecDeque<(Dial, Links)> = VecDeque::new();
@@ -169,7 +167,7 @@ pub async fn watch_peers(replica: Arc<Replica>) {
                 && let Some((first_dial, first_links)) = rounds.pop_front()
             {
                 for (id, why) in failures.into_iter().flatten() {
-                    // A silent member and a narrow link have findings of their own.
+                    // Skip silent members and narrow links, which are reported separately.
                     let is_running = first_links.get(&id).zip(links.get(&id)).is_some_and(|(first, last)| {
                         first.pulse.number != last.pulse.number && !last.is_narrow
                     });

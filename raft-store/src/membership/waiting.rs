@@ -1,8 +1,8 @@
-//! A process whose disk has no name: it is in no cluster, takes no part in elections, and accepts nothing.
+//! A process that has no member id yet. It is in no cluster, and takes no part in Raft.
 //!
-//! It does three things: it identifies itself, accepts a name once, and coordinates an init if an operator asks for
-//! one ([`crate::membership::init`]). A process whose init was not answered by all members waits here too, so that
-//! the init can be repeated.
+//! A waiting process identifies itself, accepts a member id once, and coordinates an init on request
+//! ([`crate::membership::init`]). The coordinator of an unfinished init also waits here, so that it can
+//! retry.
 
 use crate::api::{OpenError, StoreConfig, storage};
 use crate::cluster_view::checksums::Checksums;
@@ -27,7 +27,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Connections of other processes at once.
 const CONNECTIONS_MAX: usize = 64;
 
 /// A waiting process. Each clone keeps the data directory open; [`Waiting::close`] waits for all of them.
@@ -43,38 +42,35 @@ pub struct WeakWaiting {
 }
 
 impl WeakWaiting {
-    /// The process, while it waits.
     pub fn upgrade(&self) -> Option<Waiting> {
         self.shared.upgrade().map(|shared| Waiting { shared })
     }
 }
 
-/// What the clones of a waiting process share.
 pub struct WaitingInner {
-    /// How it was opened.
     pub config: StoreConfig,
-    /// The log of its disk, which has the disk's name.
+    /// The disk's log, which stores its identity and naming.
     pub log: LogStore,
-    /// The name of this disk, once it has one.
+    /// The disk's cluster id and member id, once they are assigned.
     naming: watch::Sender<Option<Naming>>,
-    /// A member has dialled this address, so a cluster has a member here whose disk this is not.
+    /// True if a member has dialled this address, expecting a member with another disk here.
     is_expected: AtomicBool,
     openings: Openings,
-    /// Held while an init is coordinated here.
+    /// Held while this process coordinates an init.
     pub initiating: tokio::sync::Mutex<()>,
     life: Lifetime,
     _lock: File,
-    /// Cancelled when everything above is dropped. Fields are dropped in this order, so it is the last one.
+    /// Signals that all other fields are dropped. It must be last, since fields drop in order.
     closed: DropGuard,
 }
 
 impl Waiting {
-    /// Opens the data directory as far as to know whether it is a member's. `None` if it is.
+    /// Opens the data directory as a waiting process, or returns `None` if it belongs to a member.
     pub async fn open(config: &StoreConfig) -> Result<Option<Self>, OpenError> {
         let dir = config.data_dir.clone();
         let log_dir = config.data_dir.join("log");
         let lock = lock_whole_dir(&dir)?;
-        // A replica that was stopped for good is refused before it can be given another name.
+        // Refuse a permanently stopped replica before it can be assigned another id.
         Checksums::open(&dir)?;
         let opening = {
             let log_dir = log_dir.clone();
@@ -115,33 +111,33 @@ impl Waiting {
         Ok(Some(Self { shared }))
     }
 
-    /// A handle for callers that may outlive the waiting, such as requests.
+    /// Returns a weak handle, for callers such as requests that may outlive the wait.
     pub fn downgrade(&self) -> WeakWaiting {
         WeakWaiting { shared: Arc::downgrade(&self.shared) }
     }
 
-    /// Whether a running cluster has looked for one of its members at this address.
+    /// Returns whether a running cluster has dialled this address for one of its members.
     pub fn is_expected(&self) -> bool {
         self.shared.is_expected.load(Ordering::Relaxed)
     }
 
-    /// What it waits for, and what to do.
+    /// Returns a message that tells the operator which command this process is waiting for.
     pub fn reason(&self) -> String {
         self.shared.reason()
     }
 
-    /// Resolves when this process has a name and can run as that member.
+    /// Resolves when this process has a member id and can run as that member.
     pub async fn named(&self) {
         self.shared.named().await;
     }
 
-    /// Resolves with the reason when the name could not be stored. RocksDB then accepts no write until it is opened again.
+    /// Resolves with the error if the naming could not be stored. RocksDB then needs to be reopened.
     pub async fn failed(&self) -> String {
         self.shared.life.failed().await
     }
 
-    /// Stops waiting and closes the data directory, so that it can be opened as the member that it is now. Waits until the
-    /// last clone is dropped: an init that is in progress ends first, which takes a few seconds at most.
+    /// Closes the data directory, so that it can be reopened as a member. Waits until the last clone is
+    /// dropped, which an init in progress can delay by a few seconds.
     pub async fn close(self) {
         let WaitingInner { life: Lifetime { cancel, tasks, .. }, log, closed, .. } = &*self.shared;
         let closed = closed.token().clone();
@@ -163,7 +159,7 @@ impl WaitingInner {
         let named =
             |naming: &Option<Naming>| naming.as_ref().is_some_and(|naming| !naming.is_unfinished_init());
         if naming.wait_for(named).await.is_err() {
-            // The sender lives as long as this.
+            // Unreachable, because `self` owns the sender.
             std::future::pending::<()>().await;
         }
     }
@@ -180,7 +176,7 @@ impl WaitingInner {
         }
     }
 
-    /// Names this disk, unless it has another name, and gives the one that it has.
+    /// Stores `naming` unless the disk already has another, and returns the naming in effect.
     pub async fn name(&self, naming: Naming) -> io::Result<Naming> {
         let log = self.log.clone();
         let held = tokio::task::spawn_blocking(move || log.name(&naming)).await.map_err(io::Error::other)?;
@@ -195,7 +191,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            // It no longer waits. If it still said so, a leader would name it again and again.
+            // Stop accepting once named, or a leader would keep naming this process again.
             () = shared.named() => return,
             () = shared.life.cancel.cancelled() => return,
         };
@@ -203,7 +199,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "a connection can't be accepted");
-                // The process may have no free descriptors: wait until some are closed.
+                // Back off, since the process may be out of file descriptors.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -213,7 +209,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
             continue;
         };
         let serving = shared.clone();
-        // Not cancelled, because the process that has named this one waits for the answer.
+        // Do not cancel this task: the process that has named this one is waiting for the response.
         shared.life.tasks.spawn(async move {
             if let Err(error) = serve(&serving, stream, from).await {
                 tracing::debug!(%from, %error, "a connection ended");
@@ -245,7 +241,7 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");
             OpeningReply::Identified { identity, naming: Some(held) }
         }
-        // An init and an addition both begin with this question, so nothing has changed yet.
+        // Refuse at `Identify`, the first step of an init or an addition, before anything has changed.
         Opening::Identify if is_from_another_machine && is_local_url(url) => {
             OpeningReply::Refused(Refusal::Other(format!(
                 "it advertises {url}, which other machines cannot reach: change its --listen or --advertise-url"
@@ -258,8 +254,8 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
     reply(&mut frames, Greeting::new(answer)).await
 }
 
-/// An init comes from the member that coordinates it. With TLS its certificate must be issued for its address. A running
-/// cluster that adds this process is not known here, so every certificate of the CA will do for that.
+/// Checks that an init's TLS certificate is issued for its coordinator's address. An addition accepts any
+/// certificate of the CA, because this process does not know the cluster's members.
 fn check_coordinator(certificate: Option<&CertificateDer<'_>>, naming: &Naming) -> Result<(), Refusal> {
     match (certificate, &naming.founding) {
         (Some(certificate), Some(founding)) => {

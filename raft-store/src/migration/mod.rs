@@ -1,4 +1,4 @@
-//! Opens what earlier releases stored. A cluster below [`FORMAT_LEVEL_MIN`] raises itself before it serves:
+//! Opens data of earlier releases. A cluster below [`FORMAT_LEVEL_MIN`] raises its level before it serves:
 //!
 //! 1. Each replica opens its directory and applies its log, by the rules of the old level.
 //! 2. It refuses every peer that does not know the new level (`transport::hello`).
@@ -13,15 +13,16 @@ use holdfast_state::log::Command;
 use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MIN};
 use holdfast_tables::{ReadState, StateError, View, old_levels};
 
-/// Returns the level of a cluster that is formed, if it must be raised.
+/// Returns the format level if the cluster is formed and below [`FORMAT_LEVEL_MIN`].
 pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
     let is_formed = view.cluster()?.is_some();
-    // Read second, since the view is live and a new cluster gets its level when it is formed.
+    // Read the level second: the view is live, and a new cluster gets its level when it is formed.
     let level = view.format_level()?;
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }
 
-/// Returns the entry that raises such a cluster. It is refused if a member is added first, and is then due again.
+/// Returns the command that raises an old format level, if needed. It must be retried if a member joins
+/// first.
 pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
     if old_level(view)?.is_none() {
         return Ok(None);
@@ -30,7 +31,7 @@ pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateE
     Ok(Some(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MIN, members }))
 }
 
-/// Tells an operator why a replica at that old level does not serve.
+/// Returns the message that tells an operator why a replica at an old `level` does not serve.
 pub fn why_not_serving(level: u32) -> String {
     format!(
         "the cluster has format level {level}, and this version serves only from level {FORMAT_LEVEL_MIN} on. It raises \
@@ -39,7 +40,7 @@ pub fn why_not_serving(level: u32) -> String {
     )
 }
 
-/// The level at which a backup is restored. The first start raises it, so that the state records the raise.
+/// Returns the level to restore a backup at. The first start raises it further, so the raise is logged.
 pub fn restored_level(of_backup: u32, has_ceiling: bool) -> u32 {
     if has_ceiling { old_levels::with_ceiling(of_backup) } else { of_backup.max(FORMAT_LEVEL_FIRST) }
 }

@@ -26,7 +26,7 @@ fn get(db: &Database, name: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
     db.get_cf(table(db, name)?, key).map_err(io_error)
 }
 
-/// The log and the member's id, if the directory has format 0.
+/// Returns the log's database and the member's id, if `dir` has format 0.
 fn open_log(dir: &Path) -> io::Result<Option<(Database, Vec<u8>)>> {
     if dir.join("format").try_exists()? || !dir.join("log/CURRENT").try_exists()? {
         return Ok(None);
@@ -35,7 +35,7 @@ fn open_log(dir: &Path) -> io::Result<Option<(Database, Vec<u8>)>> {
     Ok(get(&log, CF_META, format0::MEMBER)?.map(|member| (log, member)))
 }
 
-/// Refuses to run a replica in such a directory. Damage is left to the checks that follow.
+/// Fails if `dir` has format 0. Corruption is left to later checks.
 pub fn refuse(dir: &Path) -> io::Result<()> {
     let Ok(Some(_)) = open_log(dir) else { return Ok(()) };
     Err(io_error(format!(
@@ -46,9 +46,9 @@ pub fn refuse(dir: &Path) -> io::Result<()> {
     )))
 }
 
-/// The bytes of a backup of the directory's state.
+/// Returns a backup of the state in `dir`.
 pub fn backup(dir: &Path) -> io::Result<Vec<u8>> {
-    // A copy of a directory may lack the file.
+    // The lock file is optional, because a copied directory may lack it.
     let lock = File::open(dir.join("LOCK")).ok();
     if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
         return Err(io_error("its controller is running: stop it with SIGTERM first"));
@@ -84,7 +84,7 @@ fn index(log_id: Option<Vec<u8>>) -> io::Result<u64> {
     log_id.map_or(Ok(0), |bytes| Ok(decode::<WireLogId>(&bytes).map_err(io_error)?.index))
 }
 
-/// The state is written a second after the log, and today's programs cannot apply the entries of format 0.
+/// Fails if the log has unapplied entries, since this version cannot apply entries of format 0.
 fn check_stopped(log: &Database, applied: u64) -> io::Result<()> {
     if index(get(log, CF_META, KEY_COMMITTED)?)? > applied {
         return Err(io_error(NOT_STOPPED));

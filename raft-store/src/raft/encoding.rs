@@ -1,5 +1,5 @@
-//! Bytes of what openraft gives us: entries, votes, memberships. Our own structures with bincode behind a version byte,
-//! because openraft promises no stable format of its own types.
+//! The encodings of entries, votes and memberships. They use our own structs, because openraft promises no
+//! stable format for its types.
 
 use crate::identity::naming::DiskIdentity;
 use crate::raft::types::{
@@ -21,7 +21,6 @@ impl OneVersion for WireVote {}
 impl OneVersion for WireMembership {}
 impl OneVersion for WireStoredMembership {}
 
-/// Term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct WireLogId {
     pub term: u64,
@@ -40,7 +39,6 @@ impl From<WireLogId> for LogId {
     }
 }
 
-/// A vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct WireVote {
     pub term: u64,
@@ -60,11 +58,10 @@ impl From<WireVote> for Vote {
     }
 }
 
-/// A membership.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct WireMembership {
     pub configs: Vec<BTreeSet<u64>>,
-    /// Peer address and disk identity of each.
+    /// Each member's peer address and disk identity.
     pub nodes: BTreeMap<u64, (String, DiskIdentity)>,
 }
 
@@ -95,7 +92,6 @@ impl TryFrom<WireMembership> for Membership<u64, Member> {
     }
 }
 
-/// A membership with the log id that set it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct WireStoredMembership {
     pub log_id: Option<WireLogId>,
@@ -115,7 +111,7 @@ impl TryFrom<WireStoredMembership> for StoredMembership {
     }
 }
 
-/// What a snapshot's state holds.
+/// The last log id and the membership that a snapshot contains.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct WireSnapshotMeta {
     pub last_log_id: Option<WireLogId>,
@@ -160,7 +156,7 @@ pub fn encode_entry(entry: &LogEntry) -> Result<Vec<u8>, io::Error> {
     Ok(match &entry.payload {
         EntryPayload::Blank => header(KIND_BLANK, 0),
         EntryPayload::Normal(proposed) => {
-            // An entry without a stamp would have no time; nothing appends one but a bug.
+            // Only a bug can append an entry without a stamp.
             let stamp =
                 proposed.stamp.ok_or_else(|| io::Error::other("an entry was appended without a stamp"))?;
             let mut bytes = header(KIND_NORMAL, STAMP_BYTES + proposed.bytes.len());

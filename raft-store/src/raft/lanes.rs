@@ -1,7 +1,8 @@
-//! Proposals travel in lanes, and a proposal waits only for those of its own lane.
+//! Proposals are divided into lanes, so that a proposal waits only for others of its own lane.
 //!
-//! Each lane has a *window*: the bytes that may be in the leader's log and not yet applied. So no flood puts more than one window
-//! ahead of a renewal, and no lane starves. Slow commits lower the rate of a lane, and refuse nothing by themselves.
+//! Each lane has a *window*: the bytes that may be in the leader's log but not yet applied. A flood can thus
+//! put at most one window ahead of a renewal, and no lane starves. Slow commits throttle a lane, but do not
+//! by themselves refuse proposals.
 
 use holdfast_state::alarms::AlarmCommand;
 use holdfast_state::drones::FromDrone;
@@ -9,29 +10,29 @@ use holdfast_state::log::Command;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The kinds of proposals that do not wait for each other.
+/// A class of proposals with its own queue and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     /// Renewals, heartbeats and registrations of drones, and the few commands of proxies and operators.
     Renewals,
-    /// What decides whether a drone gets backends: its list of backends, and that it is stopping.
+    /// Reports that decide whether a drone gets backends: its list of backends, and that it is stopping.
     Lists,
     /// States and activity of backends, acknowledgements of actions, and changes of keys' files.
     Reports,
-    /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
+    /// Renewals of locks. Clients can flood this lane, so it is separate from drones' renewals.
     LockRenewals,
     /// Everything else that the role `connect` can propose, templates with their starts, and changes of alarms and machines.
     Requests,
 }
 
-/// The window of each lane, in KiB. Applying all of them must take well under a second, except the first, which must hold the
-/// renewals of a million keys for a second.
+/// Each lane's window. All but the first must together be applied in well under a second. The first must fit
+/// one second of renewals of a million keys.
 pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
-/// A round of locks is larger only if hundreds of them join or leave it.
+/// The largest round of locks that is not bulky. Only hundreds of locks joining or leaving exceed it.
 const SMALL_ROUND_BYTES_MAX: usize = 8 * 1024;
 
 impl Lane {
-    /// A batch that mixes lanes, as those of earlier versions do, takes the first of them.
+    /// Returns the lane of `command`. A batch that mixes lanes gets the lowest-numbered one.
     pub fn of(command: &Command) -> Self {
         match command {
             Command::Acquire(_)
@@ -71,7 +72,7 @@ impl Lane {
         }
     }
 
-    /// Whether a proposal of this size must stay off the connection that drones' renewals take.
+    /// Returns whether a proposal of `bytes` must stay off the connection that drones' renewals use.
     pub fn is_bulky(self, bytes: usize) -> bool {
         match self {
             Self::Renewals => false,
@@ -80,7 +81,7 @@ impl Lane {
         }
     }
 
-    /// The lane of a command in a batch: one of the first three.
+    /// Returns the lane of one command in a drone's batch.
     pub fn of_drone(command: &FromDrone) -> Self {
         match command {
             FromDrone::Renew(_) | FromDrone::RenewAndJoin(_) | FromDrone::RenewRound { .. } => Self::Renewals,
@@ -92,10 +93,10 @@ impl Lane {
     }
 }
 
-/// A proposal's part of a [`Budget`], until it is dropped.
+/// A proposal's share of a [`Budget`], which is released on drop.
 pub type Slot = OwnedSemaphorePermit;
 
-/// A number of KiB for each lane. A proposal takes at least one, and at most all of its lane.
+/// A semaphore of KiB for each lane. A proposal takes at least 1 KiB, and at most its whole lane.
 pub struct Budget([(Arc<Semaphore>, u32); 5]);
 
 impl Budget {
@@ -113,13 +114,12 @@ impl Budget {
         free.try_acquire_many_owned(kib).ok()
     }
 
-    /// Waits for room, in the order of arrival.
+    /// Waits until `lane` has room for `bytes`, in FIFO order.
     pub async fn take(&self, lane: Lane, bytes: usize) -> Option<Slot> {
         let (free, kib) = self.part(lane, bytes);
         free.acquire_many_owned(kib).await.ok()
     }
 
-    /// Bytes that are taken, of all lanes.
     pub fn taken_bytes(&self) -> usize {
         self.0.iter().map(|(free, all)| (*all as usize).saturating_sub(free.available_permits()) * 1024).sum()
     }

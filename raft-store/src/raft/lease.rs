@@ -1,7 +1,7 @@
-//! Votes that openraft's leader lease does not hold up.
+//! Handles vote requests while bypassing openraft's leader lease.
 //!
-//! A follower refuses its vote for a lease after each append, and after each start. That protects reads by lease, which we do not
-//! use, and it is far longer than the silence after which [`crate::election`] replaces a leader.
+//! A follower refuses to vote for one lease after each append and each start. That protects lease reads,
+//! which we do not use, and lasts far longer than [`crate::election`] needs to detect a failed leader.
 
 use super::types::{LeaderId, Vote};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -10,7 +10,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine;
 use openraft::{Raft, RaftTypeConfig};
 
-/// Handles the request as if the leader had handed over to the candidate. Shared with the simulation.
+/// Handles a vote request as if the leader had handed over to the candidate, which bypasses the lease.
 pub async fn vote_despite_lease<C, SM>(
     raft: &Raft<C, SM>,
     mut request: VoteRequest<C>,
@@ -25,7 +25,7 @@ where
     if response.vote_granted || response.vote == own {
         return Ok(response);
     }
-    // The metrics show a vote only once it is durable.
+    // Retry with the vote from the response: the metrics show a vote only once it is durable.
     request.leadership_transfer_from = Some(response.vote);
     raft.vote(request).await
 }

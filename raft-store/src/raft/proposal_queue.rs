@@ -1,7 +1,8 @@
 //! Group commit for the leader: proposals that arrive during a commit go to openraft together.
 //!
-//! openraft appends and replicates what it gets at once. Under load that is a few entries at a time, and each time costs a
-//! message to every follower, its answer, and a dozen context switches. A proposal that finds no group in flight does not wait.
+//! openraft appends and replicates each proposal at once. Under load that is a few entries at a time, and
+//! each time costs a round trip to every follower and a dozen context switches. If no group is in flight, a
+//! proposal does not wait.
 
 use crate::raft::lanes::Slot;
 use crate::raft::responder::ProposalResponder;
@@ -12,24 +13,23 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// More proposals than the windows of all [lanes](crate::raft::lanes) hold.
+/// The queue's capacity, which exceeds the proposals that all [lanes](crate::raft::lanes) can admit.
 const QUEUE_MAX: usize = 4096;
-/// Longest time for which a group holds up the next. So groups overlap where commits are slow, and a leader that was deposed
-/// with a group in flight still refuses the next one.
+/// The longest time that a group delays the next. Groups thus overlap if commits are slow, and a deposed
+/// leader with a group in flight still gets to refuse the next one.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// A group of so many proposals shows that there is load, so that more are likely on their way.
+/// A group of this size indicates load, so that more proposals are likely to follow.
 const BUSY_GROUP_PROPOSALS: usize = 5;
 
 pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
 pub type Queued = (Proposed, Responder);
 
 tokio::task_local! {
-    /// The proposals that [`ProposalQueue::gather`] holds back on this thread.
+    /// The proposals that [`ProposalQueue::gather`] is buffering on this thread.
     static GATHERED: RefCell<Vec<Queued>>;
 }
 
-/// Whether the caller runs inside [`ProposalQueue::gather`].
 pub fn is_gathering() -> bool {
     GATHERED.try_with(|_| ()).is_ok()
 }
@@ -46,8 +46,8 @@ pub fn proposal_queue() -> (ProposalQueue, Groups) {
 }
 
 impl ProposalQueue {
-    /// Waits for openraft's result. `None` if the replica stops first, with or without the entry in its log. `behind`
-    /// becomes the next entry of the same group.
+    /// Queues a proposal and waits for its result. Returns `None` if the replica stops first; the entry may
+    /// then be in its log. `behind` becomes the next entry of the same group.
     pub async fn propose(
         &self,
         proposed: Proposed,
@@ -63,8 +63,8 @@ impl ProposalQueue {
         result.await.ok()
     }
 
-    /// Runs `poll`, and then queues all that it has proposed as one message. Otherwise the first proposal would begin a
-    /// group, and the others would wait for its commit. `poll` must not propose to another replica's queue.
+    /// Runs `poll`, then queues all of its proposals as one message, so that they share a commit instead of
+    /// waiting for the first. `poll` must not propose to another replica's queue.
     pub fn gather<T>(&self, poll: impl FnOnce() -> T) -> T {
         let (polled, gathered) =
             GATHERED.sync_scope(RefCell::default(), || (poll(), GATHERED.with(RefCell::take)));
@@ -74,18 +74,17 @@ impl ProposalQueue {
         polled
     }
 
-    /// Refuses the proposals as not done if openraft has stopped, or takes nothing from the queue.
+    /// Queues the proposals, or refuses them as not done if the queue is full or closed.
     fn send(&self, queued: Vec<Queued>) {
         let Err(refused) = self.0.try_send(queued) else { return };
         for (_, responder) in refused.into_inner() {
-            // The proposer may have timed out.
             let _ = responder.result.send(Err(ForwardToLeader::empty().into()));
         }
     }
 }
 
 impl Groups {
-    /// Passes proposals to `write` in order, until it returns `false`. For `wait_max` see [`GROUP_WAIT_MAX`].
+    /// Passes proposals to `write` in order, until it returns false. `wait_max` is as [`GROUP_WAIT_MAX`].
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,
@@ -111,9 +110,8 @@ impl Groups {
     }
 }
 
-/// Lets openraft pass on what it has committed, and then lets threads run that wait for this core. If cores are scarce, they
-/// have proposals that would just miss the next group. With a free core this returns at once. Beside threads that never
-/// block it takes a turn of the scheduler.
+/// Yields to openraft and then to other threads, so that on a busy CPU their proposals make the next group.
+/// Returns at once if a core is free, and otherwise costs up to one time slice.
 async fn yield_to_proposers() {
     tokio::task::yield_now().await;
     std::thread::yield_now();

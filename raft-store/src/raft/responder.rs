@@ -1,5 +1,3 @@
-//! How openraft answers a proposal.
-
 use crate::raft::lanes::Slot;
 use openraft::raft::responder::Responder;
 use openraft::type_config::alias::LogIdOf;
@@ -9,9 +7,9 @@ use tokio::sync::oneshot;
 /// Sends the result of an entry to its proposer.
 pub struct ProposalResponder<T> {
     pub result: oneshot::Sender<T>,
-    /// Dropped when the entry is committed, or when openraft has given it up.
+    /// Dropped when the entry is committed or abandoned.
     pub until_commit: Option<oneshot::Sender<()>>,
-    /// Held until the entry is applied or given up, even if its proposer has hung up.
+    /// Held until the entry is applied or abandoned, even if its proposer was cancelled.
     pub _slot: Option<Slot>,
 }
 
@@ -21,7 +19,6 @@ impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ProposalR
     }
 
     fn on_complete(self, result: T) {
-        // The proposer may have timed out.
         let _ = self.result.send(result);
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of a member's vote, role, leader and membership. Shared with the simulation.
+//! Watches for changes of a member's vote, role, leader and membership.
 
 use openraft::async_runtime::watch::{RecvError, WatchReceiver};
 use openraft::metrics::RaftServerMetrics;
@@ -6,7 +6,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftTypeConfig};
 
-/// openraft's server metrics without the time of the leader's last contact, which changes with every append.
+/// A watch on openraft's server metrics that ignores the last leader contact, which every append changes.
 pub struct RoleChanges<C: RaftTypeConfig> {
     metrics: WatchReceiverOf<C, RaftServerMetrics<C>>,
     seen: Option<RaftServerMetrics<C>>,

@@ -1,4 +1,4 @@
-//! Gives entries their time.
+//! Stamps log entries with cluster time, and measures the periods without a leader.
 
 use crate::system::boot_clock::boot_ms;
 use holdfast_tables::clock::{ClusterClock, Stamp};
@@ -7,16 +7,16 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A new leader adds at most this much of the time since the last entry to cluster time. That covers an
-/// election, while a longer outage does not make drones count as lost.
+/// The most time since the last entry that a new leader adds to cluster time. It covers an election, but
+/// keeps a longer outage from making drones count as lost.
 const GAP_COUNTED_MS_MAX: u64 = 1_000;
 
-/// The last time that this node led a quorum, unless it has followed another leader since.
+/// The last time that this node led a quorum. Cleared when it follows another leader.
 #[derive(Clone, Copy)]
 struct LedQuorum {
     term: u64,
     boot_ms: u64,
-    /// The last outage between two such times.
+    /// The last outage that was detected between two quorum checks.
     outage: Option<Outage>,
 }
 
@@ -25,17 +25,17 @@ pub struct Stamper {
     /// Reads `CLOCK_BOOTTIME`, in milliseconds.
     boot_ms: fn() -> u64,
     clock: Mutex<ClusterClock>,
-    /// Stamp of the last stamped entry in the log, kept by the log store; 0 = none.
+    /// The last stamp in the log, or 0 if there is none. The log store updates it.
     last_in_log_ms: AtomicU64,
-    /// Boot time at which that was set, which is after the entry was stamped.
+    /// The boot time at which `last_in_log_ms` was set, which is after that entry was stamped.
     logged_boot_ms: AtomicU64,
-    /// Cluster time of the state, kept by the state machine.
+    /// The cluster time of the applied state. The state machine updates it.
     pub last_applied_ms: AtomicU64,
-    /// Boot time at which this node last heard of a leader or led a quorum; 0 if never since its start.
+    /// The boot time at which this node last heard from a leader or led a quorum, or 0 if it never has.
     pub leader_heard_boot_ms: AtomicU64,
-    /// The boot times of the last long silence that a leader's message has ended.
+    /// The boot-time range of the last long silence that a leader's message ended.
     silence: Mutex<Option<Range<u64>>>,
-    /// The last term that this node led, and how long it had heard of no leader when that term began.
+    /// The last term that this node led, and how long it had been without a leader before that term.
     outage: Mutex<Option<(u64, Option<u64>)>>,
     quorum: Mutex<Option<LedQuorum>>,
 }
@@ -47,7 +47,7 @@ impl Default for Stamper {
 }
 
 impl Stamper {
-    /// A stamper that reads another clock in place of `CLOCK_BOOTTIME`, for the simulation.
+    /// Creates a stamper with a substitute for `CLOCK_BOOTTIME`, for the simulation.
     pub fn with_clock(boot_ms: fn() -> u64) -> Self {
         Self {
             boot_ms,
@@ -62,9 +62,9 @@ impl Stamper {
         }
     }
 
-    /// Takes the stamp of the last stamped entry in the log, or 0 if there is none.
+    /// Records the last stamp in the log. 0 means that there is none.
     pub fn set_last_in_log(&self, stamp_ms: u64) {
-        // In this order, a reader never pairs a stamp with a time before it arrived.
+        // Store the time first, so that a reader never pairs a stamp with an earlier arrival time.
         self.logged_boot_ms.store((self.boot_ms)(), Ordering::Release);
         self.last_in_log_ms.store(stamp_ms, Ordering::Release);
     }
@@ -73,7 +73,7 @@ impl Stamper {
         self.last_in_log_ms.load(Ordering::Acquire)
     }
 
-    /// The time of an entry that is appended in `term`.
+    /// Returns the stamp for an entry appended in `term`. `anchor_ms` is a new cluster's initial time.
     pub fn stamp(&self, term: u64, anchor_ms: u64) -> Stamp {
         let now_ms = (self.boot_ms)();
         let in_log_ms = self.last_in_log_ms();
@@ -87,9 +87,9 @@ impl Stamper {
         clock.stamp(term, now_ms, logged, leaderless_ms)
     }
 
-    /// Begins a term that this node leads. Returns how long it had heard of no leader when the term began; `None` if
-    /// it had heard of none since its start. The first call in a term measures that, so it must come before the first
-    /// [`Self::led_quorum`] of the term.
+    /// Returns how long this node was without a leader before it began to lead `term`, or `None` if it has
+    /// known none since its start. The first call in a term measures, so it must precede
+    /// [`Self::led_quorum`].
     pub fn term_began(&self, term: u64) -> Option<u64> {
         let mut outage = self.outage.lock();
         match *outage {
@@ -103,16 +103,16 @@ impl Stamper {
         }
     }
 
-    /// Cluster time now, while this node leads `term`.
+    /// Returns the current cluster time, if this node leads `term`.
     pub fn now_ms(&self, term: u64) -> Option<u64> {
         self.clock.lock().now_ms(term, (self.boot_ms)())
     }
 
-    /// The cluster time at which `term` began, and what [`Self::term_began`] has measured. `None` unless this
-    /// node has stamped an entry in that term, and in no later one.
+    /// Returns the cluster time at which `term` began, and the leaderless time before it. Returns `None`
+    /// unless `term` is the last term in which this node has stamped an entry.
     ///
-    /// When a partition heals, the old leader's delayed messages arrive just before the election. So a silence that
-    /// has only just ended still counts. The caller checks it against the time of the last entry.
+    /// A silence that has only just ended still counts, because when a partition heals, the old leader's
+    /// delayed messages arrive just before the election. The caller checks it against the last entry's time.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
         let now_ms = (self.boot_ms)();
@@ -121,9 +121,9 @@ impl Stamper {
         Some((self.clock.lock().base_ms(term)?, leaderless_ms))
     }
 
-    /// Call it at least once in each election timeout while this node leads `term` with a quorum. A leader
-    /// can keep its term through a partition or a pause, so a long gap between two calls is an outage. That
-    /// also holds if it is elected again: had another leader served, this node would have had to follow it first.
+    /// Records that this node leads `term` with a quorum. Call it at least once per election timeout. A long
+    /// gap between calls is an outage, since a leader can keep its term through a partition or a pause. This
+    /// holds across a re-election too: had another leader served, this node would have followed it first.
     pub fn led_quorum(&self, term: u64, wall_ms: u64, election_timeout_ms: u64) {
         self.term_began(term);
         let boot_ms = (self.boot_ms)();
@@ -137,18 +137,18 @@ impl Stamper {
         *quorum = Some(LedQuorum { term, boot_ms, outage });
     }
 
-    /// The milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage that it has found.
+    /// Returns the milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage found.
     pub fn last_quorum(&self, term: u64) -> Option<(u64, Option<Outage>)> {
         let last = (*self.quorum.lock()).filter(|last| last.term == term)?;
         Some(((self.boot_ms)().saturating_sub(last.boot_ms), last.outage))
     }
 
-    /// Call it after a message of another node that leads.
+    /// Records that a message has arrived from another node that leads.
     pub fn heard_of_leader(&self) {
         *self.quorum.lock() = None;
         let now_ms = (self.boot_ms)();
         let before_ms = self.leader_heard_boot_ms.swap(now_ms, Ordering::AcqRel);
-        // A node that has heard of no leader since its start cannot tell when the silence began.
+        // If no leader was heard since startup, the silence's start is unknown, so count it from 0.
         if before_ms == 0 || now_ms.saturating_sub(before_ms) >= OUTAGE_MS_MIN {
             *self.silence.lock() = Some(before_ms..now_ms);
         }

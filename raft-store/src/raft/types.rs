@@ -24,7 +24,6 @@ pub type Payload = EntryPayload<Proposed, Membership>;
 pub type StoredMembership = openraft::StoredMembership<CommittedLeader, Membership>;
 pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeader, Membership>;
 
-/// openraft's type configuration.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig;
 
@@ -52,12 +51,10 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// A member as the membership records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Peer address, `HOST:PORT`.
     pub peer_addr: String,
-    /// The disk that the id belongs to. It never changes.
+    /// The identity of the member's disk, which never changes.
     pub identity: DiskIdentity,
 }
 
@@ -67,8 +64,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// A change of the membership that leads to a joint one if it changes the voters. openraft alone would add or remove one voter
-/// in a single step, which the model does not check.
+/// A membership change that always goes through a joint membership if the voters change. openraft alone would
+/// add or remove one voter in a single step, which the model does not check.
 #[derive(Debug)]
 pub struct JointChange(pub ChangeMembers<u64, Member>);
 
@@ -88,7 +85,7 @@ impl RaftMembershipEdit<Membership> for JointChange {
     }
 }
 
-/// What applying an entry answers to its proposer. `None` for blank and membership entries.
+/// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response(pub Option<Applied>);
 
@@ -106,26 +103,26 @@ impl fmt::Display for Response {
     }
 }
 
-/// An encoded proposal on its way into the log, or in it.
+/// An encoded proposal with its stamp: the payload of an ordinary log entry.
 #[derive(Clone)]
 pub struct Proposed {
     /// [`holdfast_tables::codec`] bytes of a [`holdfast_state::log::Proposal`].
     pub bytes: Bytes,
-    /// Made by [`LogEntry::new`] on the leader, decoded everywhere else.
+    /// Set by [`LogEntry::new`] on the leader, and decoded everywhere else.
     pub stamp: Option<Stamp>,
-    /// Present from the proposal until it is appended; the codec skips it.
+    /// Present only until the proposal is appended. It is not encoded.
     stamper: Option<Arc<Stamper>>,
-    /// Only in the proposal that forms a cluster: where its time starts.
+    /// The initial cluster time, set only in the proposal that forms a cluster.
     anchor_ms: u64,
 }
 
 impl Proposed {
-    /// A proposal that will be stamped when this node appends it.
+    /// Creates a proposal that is stamped when this node appends it.
     pub fn new(bytes: Bytes, stamper: Arc<Stamper>, anchor_ms: Option<u64>) -> Self {
         Self { bytes, stamp: None, stamper: Some(stamper), anchor_ms: anchor_ms.unwrap_or(0) }
     }
 
-    /// What a decoder read.
+    /// Creates a proposal that was read from the log or from a peer.
     pub fn decoded(bytes: Bytes, stamp: Option<Stamp>) -> Self {
         Self { bytes, stamp, stamper: None, anchor_ms: 0 }
     }
@@ -149,7 +146,6 @@ impl PartialEq for Proposed {
     }
 }
 
-/// A log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogEntry {
     pub log_id: LogId,
@@ -163,7 +159,6 @@ impl fmt::Display for LogEntry {
 }
 
 impl LogEntry {
-    /// The stamp of an ordinary entry.
     pub fn stamp(&self) -> Option<Stamp> {
         match &self.payload {
             EntryPayload::Normal(proposed) => proposed.stamp,
@@ -176,10 +171,9 @@ impl RaftEntry for LogEntry {
     type CommittedLeaderId = CommittedLeader;
     type Payload = Payload;
 
-    /// openraft calls this on the leader alone, synchronously and in log order, when it appends a proposal
-    /// (`engine/handler/leader_handler`), so this is where the entry gets its time: by the term in which it
-    /// is appended, never by the one in which it was proposed. Blank and membership entries are never stamped, and
-    /// decoders build the entry literally.
+    /// Stamps a proposal. openraft calls this on the leader only, in log order, as it appends, so the stamp
+    /// belongs to the term of the append and not of the proposal. Blank and membership entries get no stamp,
+    /// and decoders bypass this function.
     fn new(log_id: LogId, mut payload: Payload) -> Self {
         if let EntryPayload::Normal(proposed) = &mut payload
             && let Some(stamper) = proposed.stamper.take()

@@ -1,4 +1,4 @@
-//! openraft's view of the peers.
+//! Implements openraft's network traits over the peer transport.
 
 use crate::cluster_view::checksums::Checksums;
 use crate::election::shared::Election;
@@ -39,15 +39,13 @@ use tokio_util::task::AbortOnDropHandle;
 type C = TypeConfig;
 type StreamItem = Result<AppendResult<C>, RPCError<C>>;
 
-/// Makes clients for the peers.
 pub struct PeerFactory {
-    /// What this member tells its peers.
     pub endpoint: Arc<Endpoint>,
     pub checksums: Arc<Checksums>,
     pub hurries: Arc<Hurries>,
-    /// Records the progress of snapshots on their way to peers.
     pub snapshots: Arc<Snapshots>,
-    /// For pulses, votes and heartbeats. openraft makes a client for each vote and each term; the pulses keep these connected.
+    /// Shared connections for pulses, votes and heartbeats. openraft creates a client per vote and per term,
+    /// but pulses keep these connections open.
     pub elections: Arc<RpcClients>,
     pub spares: Arc<Spares>,
     pub election: Arc<Election>,
@@ -78,7 +76,7 @@ impl RaftNetworkFactory<C> for PeerFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> PeerNetwork {
-        // Heartbeats must not wait behind entries.
+        // Use the RPC connection, so that heartbeats do not wait behind entries.
         PeerNetwork { pipelined: false, ..self.client(target, node) }
     }
 }
@@ -148,7 +146,7 @@ impl PeerNetwork {
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
-                // The input has ended and nothing is in flight. After a probe, a new stream follows at once.
+                // The stream has drained. Keep its connection: after a probe, a new stream follows at once.
                 let frames = state.replies.reunite(state.writer.await.ok()??).ok()?;
                 self.spares.put(self.target, node, frames);
                 return None;
@@ -164,10 +162,10 @@ impl PeerNetwork {
 }
 
 struct Pipeline {
-    /// When each request was sent, in order.
+    /// The send time of each request that awaits a reply, in order.
     sent: mpsc::Receiver<Result<Moment, String>>,
     replies: stream::SplitStream<Frames>,
-    /// The descriptor below `replies`, which keeps it open.
+    /// The socket's descriptor, which `replies` keeps open.
     socket: RawFd,
     endpoint: Arc<Endpoint>,
     target: u64,
@@ -179,11 +177,12 @@ impl Pipeline {
         let mut timeout = election.timing.lease();
         let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
         if next.is_err() {
-            // A new connection would begin its slow start again, and time out as well.
+            // Extend the timeout: a new connection would repeat TCP's slow start, and time out too.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
-        // On a slow link a large append is still on its way. Each new attempt would take as long, so the member would never catch up.
+        // Keep waiting while a large append is still being sent over a slow link. Every retry would take as
+        // long, so the member would never catch up.
         let more = election.timing.probe();
         while next.is_err() && is_sending(self.socket, more) {
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
@@ -214,19 +213,18 @@ impl Pipeline {
     }
 }
 
-/// What the writer of a connection does next.
+/// The next event for the writer of an append stream.
 enum Next {
     Request(AppendEntriesRequest<C>),
-    /// There are no more requests.
     End,
-    /// A commit index alone was held for long enough.
+    /// The delay of an append that carries only a commit index has ended.
     HeldLong,
     /// The target may have become a voter.
     LookAgain,
 }
 
-/// Writes requests until they end, and returns the sink unless it has failed. `hold_for` and `hurry`: see
-/// [`EmptyAppendDelay`]; `to_voter`: see [`LearnerGate`].
+/// Writes append requests until `input` ends, and returns the sink unless it has failed. `hold_for` and
+/// `hurry` control the [`EmptyAppendDelay`], and `to_voter` the [`LearnerGate`].
 async fn write_appends<S, W>(
     mut input: S,
     mut sink: W,
@@ -246,7 +244,7 @@ where
     loop {
         let held = hold.is_holding();
         let next = tokio::select! {
-            // A request that carries the commit index makes the wait superfluous.
+            // Prefer a new request, which carries the commit index and so replaces a delayed one.
             biased;
             request = input.next() => request.map_or(Next::End, Next::Request),
             () = hurry.notified(), if held => Next::HeldLong,
@@ -268,7 +266,6 @@ where
         }
         for request in &requests {
             if let Err(why) = write_append(request, next_number(), &mut sink, &under_way).await {
-                // The reader of the answers may have ended already.
                 let _ = under_way.send(Err(why)).await;
                 return None;
             }
@@ -340,7 +337,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        // No lease may delay a candidate: it knows that a quorum has lost its leader, or the leader chose it.
+        // Bypass the lease: a candidate stands only if a quorum has lost its leader, or on a hand-over.
         let ask = VoteAsk { leadership_transfer: true, ..VoteAsk::from(&rpc) };
         match self.ask(&Request::Vote(ask.clone()), option.hard_ttl()).await? {
             Reply::Vote(reply) => {

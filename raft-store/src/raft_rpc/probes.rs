@@ -1,5 +1,5 @@
-//! Carries [probes](crate::election::probe). Each member gets a connection for them alone, so a probe that is stuck holds up
-//! nothing else.
+//! Sends [probes](crate::election::probe) on dedicated connections, so that a stuck probe blocks nothing
+//! else.
 
 use crate::raft::types::Member;
 use crate::transport::client::{Connection, connect};
@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-/// A probe fills a packet up to this size, which covers jumbo frames but not the loopback device's 64 KiB.
+/// Probes are padded to fill a packet up to this size: enough for jumbo frames, but not loopback's 64 KiB.
 const SEGMENT_BYTES_MAX: usize = 16 << 10;
 
-/// The connections on which no probe is in flight.
+/// The pool of idle probe connections, by member id.
 #[derive(Default)]
 pub struct Probes(Mutex<BTreeMap<u64, (Member, Connection)>>);
 
 impl Probes {
-    /// See [`Elector::probe`](crate::election::run::Elector::probe). Dropping the future resets the connection.
+    /// Implements [`Elector::probe`](crate::election::run::Elector::probe). Cancelling resets the connection.
     pub async fn send(
         &self,
         endpoint: &Endpoint,
@@ -40,7 +40,7 @@ impl Probes {
             None => connect(endpoint, target, &node, Mode::Rpc).await.ok()?,
         };
         let socket = connection.frames.get_ref().socket();
-        // Otherwise the kernel would keep sending an abandoned probe. A failure only costs that bandwidth.
+        // Reset on close, so that the kernel does not keep sending an abandoned probe. Best effort.
         let _ = socket.set_zero_linger();
         let segment = tcp_info(socket.as_raw_fd()).map_or(0, |info| info.tcpi_snd_mss as usize);
         let request = Request::Probe(vec![0; bytes.max(segment.min(SEGMENT_BYTES_MAX))]);

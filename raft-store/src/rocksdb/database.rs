@@ -1,15 +1,15 @@
 //! An open database that any thread may drop at any time.
 //!
-//! Several threads share a database, and the last one closes it. Closing locks global mutexes of RocksDB, which C++ destroys when
-//! the process exits; after that it aborts the process. So the exit waits for a database that is being closed, and later ones
-//! stay open, as after a crash.
+//! Several threads share a database, and the last one closes it. Closing locks RocksDB's global mutexes,
+//! which aborts the process once C++ has destroyed them at exit. So exit waits for a close in progress, and
+//! databases dropped later stay open, as in a crash.
 
 use rocksdb::DB;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::sync::{Once, PoisonError, RwLock};
 
-/// Read while a database is closed.
+/// Set at process exit. Closing a database holds the read lock, so that the exit waits for it.
 static IS_EXITING: RwLock<bool> = RwLock::new(false);
 
 extern "C" fn begin_exit() {
@@ -22,7 +22,7 @@ pub struct Database(ManuallyDrop<DB>);
 impl From<DB> for Database {
     fn from(db: DB) -> Self {
         static AT_EXIT: Once = Once::new();
-        // Handlers run in reverse order, so this precedes the destructors of what opening a database needs.
+        // Exit handlers run in reverse order, so this one runs before the destructors of RocksDB's globals.
         AT_EXIT.call_once(|| {
             // SAFETY: the function does not unwind. Registering fails only without memory.
             let _ = unsafe { libc::atexit(begin_exit) };
@@ -43,7 +43,7 @@ impl Drop for Database {
     fn drop(&mut self) {
         let is_exiting = IS_EXITING.read().unwrap_or_else(PoisonError::into_inner);
         if !*is_exiting {
-            // SAFETY: it is not used again.
+            // SAFETY: the database is not used after this.
             unsafe { ManuallyDrop::drop(&mut self.0) }
         }
     }

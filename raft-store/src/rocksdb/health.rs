@@ -1,4 +1,4 @@
-//! Whether an open database is sound.
+//! Integrity checks of an open database.
 
 use crate::rocksdb::sst_check::check_table;
 use crate::system::raft_thread::may_wait_for_disk;
@@ -6,11 +6,10 @@ use rocksdb::{ColumnFamily, DB, IteratorMode, ReadOptions};
 use std::io;
 use std::path::Path;
 
-/// Bytes read between two pauses.
+/// How many bytes a scrub reads between pauses.
 pub const PIECE_BYTES: usize = 1 << 20;
 
-/// Reads a whole table past the cache, with checksums. `pause` is called after each piece and returns whether to
-/// continue.
+/// Reads a whole table, bypassing the cache and verifying checksums. Stops early if `pause` returns false.
 pub fn read_through(db: &DB, cf: &ColumnFamily, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -29,8 +28,8 @@ pub fn read_through(db: &DB, cf: &ColumnFamily, pause: &mut impl FnMut() -> bool
     Ok(())
 }
 
-/// The error of a read, with the table that is damaged. RocksDB opens most tables only at their first read, and some of its
-/// errors about their descriptions name no file.
+/// Adds the name of the corrupt file, if any, to a read error. RocksDB opens most table files lazily, and
+/// some of its errors about their metadata name no file.
 pub fn with_damaged_table(db: &DB, error: rocksdb::Error) -> io::Error {
     match check_tables(db, db.path(), &mut || true) {
         Err(damage) if damage.kind() == io::ErrorKind::InvalidData => {
@@ -40,12 +39,11 @@ pub fn with_damaged_table(db: &DB, error: rocksdb::Error) -> io::Error {
     }
 }
 
-/// Checks what reading the rows does not check of an open database's tables. See [`check_table`].
+/// Checks the metadata of all table files, which reading the rows does not cover. See [`check_table`].
 pub fn check_tables(db: &DB, dir: &Path, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
     for table in db.live_files().map_err(io::Error::other)? {
         match check_table(&dir.join(table.name.trim_start_matches('/'))) {
-            // It was compacted away meanwhile. A table that is needed and missing would keep the database from
-            // opening.
+            // A compaction has deleted the file meanwhile. A missing live file would have failed the open.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             checked => checked?,
         }
@@ -56,7 +54,7 @@ pub fn check_tables(db: &DB, dir: &Path, pause: &mut impl FnMut() -> bool) -> io
     Ok(())
 }
 
-/// How often RocksDB has failed in the background; after that it writes nothing, or soon will not.
+/// Returns the count of RocksDB's background errors, after which it stops accepting writes.
 pub fn background_errors(db: &DB) -> u64 {
     may_wait_for_disk();
     db.property_int_value(rocksdb::properties::BACKGROUND_ERRORS).ok().flatten().unwrap_or(0)

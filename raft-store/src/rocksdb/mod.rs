@@ -1,4 +1,4 @@
-//! What both databases of a replica share, and what they check that RocksDB does not.
+//! RocksDB options shared by the log and the state, and integrity checks that RocksDB lacks.
 
 pub mod database;
 pub mod health;

@@ -1,23 +1,22 @@
-//! Options that both databases of a replica share.
-
 use crate::rocksdb::open_files;
 use rocksdb::{BlockBasedOptions, ChecksumType, DB, DBCompressionType, Options, WriteOptions};
 use std::io;
 use std::path::Path;
 
-/// Step in which the disk gets a table file while it is written, except for its last MiB. Each step waits for the one before, so
-/// a sync of the log finds little ahead of it. Without `sync_file_range`, as on ZFS, each step is a sync of that file.
+/// Table files are written back in steps of this size, except for their last MiB. Each step waits for the
+/// previous one, so a log sync never queues behind much. Without `sync_file_range`, as on ZFS, each step is a
+/// full sync of the file.
 const WRITE_BACK_BYTES: usize = 256 << 10;
-/// Size at which RocksDB begins another `LOG`, its file of notes.
+/// The size at which RocksDB rotates its info log, `LOG`.
 const NOTES_BYTES_MAX: usize = 8 << 20;
-/// Such files that a database keeps.
+/// How many info logs a database keeps.
 const NOTES_FILES_MAX: usize = 4;
-/// Size at which RocksDB begins another manifest. Every flush adds to it, and a start reads all of it.
+/// The size at which RocksDB starts a new manifest. Every flush appends to it, and startup reads it all.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// Format of table files that every release reads, and that `sst_check` understands.
+/// The format of table files, pinned to one that every release reads and `sst_check` understands.
 const TABLE_FORMAT_VERSION: i32 = 7;
 
-/// Options that both databases of a replica share.
+/// Returns the options that both databases of a replica share.
 pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -27,27 +26,27 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     options.set_paranoid_checks(true);
     options.set_max_log_file_size(NOTES_BYTES_MAX);
     options.set_keep_log_file_num(NOTES_FILES_MAX);
-    // Their timer thread reads tables that C++ destroys at exit, which crashes if a database is still open.
+    // Disable statistics: their timer thread reads globals that C++ destroys at exit, and would crash.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    // A database has one flush and one compaction at a time. The process gets one thread for flushes and two for compactions:
-    // the log's files must leave level 0 even while the state compacts for long.
+    // Use one flush thread and two compaction threads per process, so that the log's files leave level 0 even
+    // during a long compaction of the state. Each database runs one of each at a time.
     options.increase_parallelism(2);
     // No rate limiter: it waits by the wall clock, so setting the clock back would stop flushes that long.
     options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);
     options.set_writable_file_max_buffer_size(WRITE_BACK_BYTES as u64);
-    // The crate has no setter for it.
+    // The `rocksdb` crate has no setter for this option.
     let mut options =
         options.get_options_from_string("strict_bytes_per_sync=true").map_err(io::Error::other)?;
     open_files::bound(&mut options);
     Ok(options)
 }
 
-/// Options from which those of every column family start.
+/// Returns the base options of every column family.
 ///
-/// RocksDB's defaults depend on its version and on the libraries that it was built with. Releases have no
-/// compression library, so they could not read what another build compresses.
+/// The format is pinned because RocksDB's defaults depend on its version and build. Releases have no
+/// compression library, so they could not read files that another build has compressed.
 pub fn column_family_options(mut blocks: BlockBasedOptions) -> Options {
     blocks.set_format_version(TABLE_FORMAT_VERSION);
     blocks.set_checksum_type(ChecksumType::XXH3);
@@ -57,8 +56,8 @@ pub fn column_family_options(mut blocks: BlockBasedOptions) -> Options {
     options
 }
 
-/// All tables of the database in `dir`, including unknown ones from a newer version, since RocksDB opens a
-/// database only with all of its tables. A new database has only the default table.
+/// Lists the column families in `dir`, including any from a newer version, since RocksDB must open them all.
+/// A new database has only the default one.
 pub fn tables_of(dir: &Path) -> io::Result<Vec<String>> {
     if !dir.join("CURRENT").try_exists()? {
         return Ok(vec![rocksdb::DEFAULT_COLUMN_FAMILY_NAME.to_owned()]);
@@ -66,7 +65,6 @@ pub fn tables_of(dir: &Path) -> io::Result<Vec<String>> {
     DB::list_cf(&Options::default(), dir).map_err(io::Error::other)
 }
 
-/// Options of a write that returns once it is durable.
 pub fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);

@@ -1,13 +1,13 @@
-//! Checks what describes a table: footer, index, filter, properties.
+//! Checks the metadata of a table file: footer, index, filter and properties.
 //!
-//! Reading every row checks the blocks that hold rows, but not the rest of a table: RocksDB continues without a
-//! damaged filter, and its errors about other blocks name the database and not the file. Here every block of the
-//! description is read and its file named.
+//! Reading every row checks only the data blocks. RocksDB ignores a corrupt filter, and its errors about
+//! other blocks name the database but not the file. This module reads every metadata block, and names the
+//! file.
 //!
-//! The format (RocksDB, `table/format.cc`, versions 6 and 7 of the footer): the file ends with a footer of 53
-//! bytes, and in front of it is the *metaindex* block, whose rows give offset and size of every other block
-//! of the description. Behind each block stand a byte (its compression) and four bytes of checksum, which
-//! depends on the offset too. The format of a later RocksDB is not judged: it has checksums of its own.
+//! The format (RocksDB's `table/format.cc`, footer versions 6 and 7): a file ends with a 53-byte footer.
+//! Before it is the *metaindex* block, which gives the offset and size of every other metadata block. Each
+//! block is followed by a compression byte and a four-byte checksum, which also depends on the offset. Later
+//! formats are skipped, since they have their own checksums.
 
 use crate::rocksdb::wal_check::Damage;
 use std::fs::File;
@@ -17,20 +17,20 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 
 const FOOTER_BYTES: usize = 53;
-/// Compression and checksum behind a block.
+/// The size of the compression byte and checksum that follow each block.
 const TRAILER_BYTES: usize = 5;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0, 0x7a, 0];
 const XXH3: u8 = 4;
 const VERSIONS: std::ops::RangeInclusive<u32> = 6..=7;
-/// Multiplies the last byte into a checksum.
+/// The factor by which a block's last byte is mixed into its checksum.
 const LAST_BYTE_FACTOR: u32 = 0x6b90_83d9;
-/// Bits of a block's last word that are not the number of its restarts.
+/// The flag bits in a block's last word. The other bits are its number of restart points.
 const RESTARTS_FLAGS: u32 = 0xf000_0000;
-/// Largest block of a description that is read, in bytes: an index or a filter of a table of many GiB.
+/// The largest metadata block that is read. It fits the index or filter of a table of many GiB.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
-/// Most blocks that a metaindex lists, and their longest name in bytes. RocksDB writes about five short ones. Names
-/// share prefixes and blocks may overlap, so the cost would otherwise be quadratic.
+/// Limits on a metaindex's blocks and their names; RocksDB writes about five short ones. Without them, shared
+/// prefixes and overlapping blocks could make the check quadratic.
 const BLOCKS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
 
@@ -46,7 +46,7 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Takes a number of variable length off the front.
+/// Consumes a varint from the front of `bytes`.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
@@ -60,7 +60,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Name, offset and size of each block that a metaindex lists.
+/// Parses a metaindex into the name, offset and size of each block.
 pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
     let restarts = word(block, block.len().checked_sub(4)?)? & !RESTARTS_FLAGS;
     let rows_end = block.len().checked_sub(4 + 4 * restarts as usize)?;
@@ -89,9 +89,8 @@ pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
 struct Table<'a> {
     path: &'a Path,
     file: File,
-    /// Where the footer begins.
     footer_at: u64,
-    /// Makes checksums depend on the file and the offset.
+    /// The file's base value for salting checksums, together with the offset.
     base: u32,
 }
 
@@ -100,7 +99,7 @@ impl Table<'_> {
         Damage { file: self.path.to_owned(), what: what.into() }.into()
     }
 
-    /// A block's content; an error if its checksum does not fit.
+    /// Reads a block, and fails if its checksum does not match.
     fn block(&self, name: &str, offset: u64, size: u64) -> io::Result<Vec<u8>> {
         let end = offset.checked_add(size).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
         if size > BLOCK_BYTES_MAX || end.is_none_or(|end| end > self.footer_at) {
@@ -117,7 +116,7 @@ impl Table<'_> {
     }
 }
 
-/// Checks the description of a table. An error of kind `InvalidData` names the file and the block.
+/// Checks the metadata of a table file. An `InvalidData` error names the file and the corrupt block.
 pub fn check_table(path: &Path) -> io::Result<()> {
     let damaged = |what: &str| io::Error::from(Damage { file: path.to_owned(), what: what.to_owned() });
     let file = File::open(path)?;
@@ -157,7 +156,7 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The damaged tables in `dir` and what is wrong with them, for when RocksDB names only the database.
+/// Returns an error message for each corrupt table file in `dir`.
 pub fn damaged_tables(dir: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let tables = entries.flatten().map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "sst"));
@@ -166,7 +165,7 @@ pub fn damaged_tables(dir: &Path) -> Vec<String> {
     tables.iter().filter_map(|table| Some(check_table(table).err()?.to_string())).collect()
 }
 
-/// RocksDB's error about the database in `dir`, with the tables that are found to be damaged.
+/// Formats RocksDB's `error`, which names only the database, with any corrupt table files in `dir`.
 pub fn with_damaged_tables(dir: &Path, error: &rocksdb::Error) -> String {
     let damaged = damaged_tables(dir);
     if damaged.is_empty() {

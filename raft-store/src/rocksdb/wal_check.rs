@@ -1,24 +1,22 @@
 //! Checks RocksDB's files before opening them, because RocksDB tolerates more damage than a Raft member may.
 //!
-//! RocksDB takes a record whose length is damaged so that it reaches beyond the end of the file for one that was being
-//! written, skips a header of zeroes, starts an empty database where `CURRENT` is missing, and does not miss a write-ahead
-//! log. Each of these can silently drop what was acknowledged. So the files in its log format (write-ahead logs, `MANIFEST`)
-//! are read here first. A file is
+//! RocksDB treats a corrupt length that points past the end of the file as a torn write, skips a header of
+//! zeroes, starts an empty database if `CURRENT` is missing, and ignores a missing write-ahead log. Each of
+//! these can silently drop acknowledged data. So the files in its log format (write-ahead logs, `MANIFEST`)
+//! are read here first. A file is one of:
 //!
-//! - *whole*;
-//! - *torn*: its end is what a power loss leaves of the last write, which was not acknowledged. The end is cut off
-//!   and logged;
-//! - *damaged*: anything else. The replica refuses to start and names the file and the place.
+//! - *whole*: every record is intact;
+//! - *torn*: a power loss interrupted the last write, which was not acknowledged. The end is truncated, with
+//!   a warning;
+//! - *damaged*: anything else. The replica refuses to start, and names the file and the offset.
 //!
-//! A torn write is the last record, with nothing whole behind it, and part of it is missing: the file ends early, or
-//! a page that did not reach the disk reads as zeroes. A record that is all there and whose checksum does not fit is
-//! damaged, and so is one whose length is wrong (some shorter length fits the checksum). This works only if every
-//! write but the last is synced, which the log ensures. A file that was cut at the end of a record *after* its sync
-//! looks whole: that is a disk that lies about what it has stored.
+//! A torn write is a last record that is partly missing: the file ends early, or a page that never reached
+//! the disk reads as zeroes. A complete record with a wrong checksum is damaged, as is one with a wrong
+//! length (a shorter length matches the checksum). This requires that every write but the last is synced,
+//! which the log ensures. A file that a lying disk has cut at a record's end *after* its sync appears whole.
 //!
-//! RocksDB appends several records to a manifest under one sync, each with a write of its own
-//! (`ProcessManifestWrites`), so there whole records can follow a lost page. At most one atomic flush is
-//! among them, whose records count down to 0.
+//! In a manifest, intact records can follow a lost page, because RocksDB appends several under one sync
+//! (`ProcessManifestWrites`). They include at most one atomic flush, whose records count down to 0.
 //!
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.
@@ -31,14 +29,14 @@ use std::path::{Path, PathBuf};
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
-/// What a lost page leaves is zeroes up to a multiple of this.
+/// The page size. A lost page reads as zeroes up to a multiple of it.
 const PAGE: usize = 4096;
-/// Fewer zeroes than this could be data.
+/// The shortest run of zeroes that counts as a lost page rather than as data.
 const ZEROES_MIN: usize = 16;
 
 /// Most bytes that RocksDB adds to a manifest under one sync, besides an atomic flush.
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
-/// The same with an atomic flush, which has a record with two keys for each table.
+/// Most bytes under one sync that includes an atomic flush, which has a record with two keys per table.
 const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
 /// `kInAtomicGroup` as a varint. Each record of an atomic flush ends with it and the number of records left.
 const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
@@ -47,15 +45,14 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Types that describe the file: user-defined timestamps, the predecessor of a WAL.
+/// The types of metadata records: user-defined timestamps, and the predecessor of a WAL.
 const DESCRIPTIONS: [u8; 2] = [10, 130];
 
-/// A file that must not be used.
+/// The error for a corrupt file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} is damaged: {what}", .file.display())]
 pub struct Damage {
     pub file: PathBuf,
-    /// What is wrong, and where.
     pub what: String,
 }
 
@@ -68,16 +65,16 @@ impl From<Damage> for io::Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
     Whole,
-    /// The last write begins here and is not all there.
+    /// The last write, which begins at this offset, is incomplete.
     Torn(usize),
 }
 
 /// Whether every write to the write-ahead log but the last is known to be synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wal {
-    /// They are: whatever is damaged stops the replica.
+    /// Writes are synced, so any corruption stops the replica.
     Synced,
-    /// They need not be: whatever is left of it is used, and the Raft log brings the rest again.
+    /// Writes may be unsynced. The intact part is used, and the Raft log replays the rest.
     Unsynced,
 }
 
@@ -86,7 +83,7 @@ pub fn masked_crc(mut crc: u32, bytes: &[u8]) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// A fragment at `at`, if a whole one is there: its type and its end.
+/// Returns the type and end offset of the fragment at `at`, if it is intact.
 fn fragment(content: &[u8], at: usize) -> Option<(u8, usize)> {
     let header = content.get(at..at + HEADER)?;
     let crc = u32::from_le_bytes(header[..4].try_into().ok()?);
@@ -99,7 +96,7 @@ fn fragment(content: &[u8], at: usize) -> Option<(u8, usize)> {
     (masked_crc(0, &content[at + 6..end]) == crc).then_some((header[6], end))
 }
 
-/// The next place where a fragment can begin.
+/// Returns the first offset from `at` at which a fragment can begin, skipping a block's padding.
 fn next(at: usize) -> usize {
     let left = BLOCK - at % BLOCK;
     if left < HEADER { at + left } else { at }
@@ -107,7 +104,7 @@ fn next(at: usize) -> usize {
 
 pub fn examine(content: &[u8]) -> Result<Found, String> {
     let mut at = 0;
-    // Where the record began whose end has not come yet.
+    // The start of the current record, while its last fragment is still to come.
     let mut open: Option<usize> = None;
     while at < content.len() {
         at = next(at);
@@ -130,10 +127,10 @@ pub fn examine(content: &[u8]) -> Result<Found, String> {
     Ok(open.map_or(Found::Whole, Found::Torn))
 }
 
-/// There is no whole fragment at `at`; the record that it belongs to begins at `record`.
+/// Classifies the broken fragment at `at`, of the record that begins at `record`, as torn or damaged.
 fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     let block_end = (at / BLOCK + 1) * BLOCK;
-    // If a whole record begins behind it, that one was written later, so this one was synced.
+    // A later record proves that this one was synced, so it is damaged rather than torn.
     let mut block = block_end;
     while block < content.len() {
         let mut inside = block;
@@ -158,7 +155,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     {
         return Err(format!("the checksum of the record at offset {record} does not match"));
     }
-    // Zeroes up to the end of a page or of the file: a page that was never written.
+    // Zeroes up to the end of a page or of the file indicate a page that was never written.
     let lost_page = (at / PAGE..content.len().div_ceil(PAGE)).any(|page| {
         let end = ((page + 1) * PAGE).min(content.len());
         let zeroes = content[at.max(page * PAGE)..end].iter().rev().take_while(|byte| **byte == 0).count();
@@ -188,8 +185,8 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     Ok(Found::Torn(record))
 }
 
-/// Whether the last page is all zeroes, and no single flipped bit explains the damage to the fragment at
-/// `at`. That page can be too short for [`ZEROES_MIN`].
+/// Returns whether the last page is all zeroes, and no single bit flip explains the broken fragment at `at`.
+/// This catches a lost last page that is shorter than [`ZEROES_MIN`].
 fn has_lost_its_end(content: &[u8], at: usize) -> bool {
     let last_page = (content.len() - 1) / PAGE * PAGE;
     let block = at / BLOCK * BLOCK;
@@ -212,7 +209,7 @@ fn flipped_bit(content: &[u8], at: usize, range: Range<usize>) -> Option<(usize,
     })
 }
 
-/// Where the first fragment begins that is not whole.
+/// Returns the offset of the first broken fragment.
 fn first_broken(content: &[u8]) -> Option<usize> {
     let mut at = 0;
     while let Some((_, end)) = fragment(content, at) {
@@ -221,21 +218,21 @@ fn first_broken(content: &[u8]) -> Option<usize> {
     (at < content.len()).then_some(at)
 }
 
-/// The end of the fragment at `at` according to its header, within its block and the file.
+/// Returns the end of the fragment at `at` according to its header, capped at its block and the file.
 fn stated_end(content: &[u8], at: usize) -> usize {
     let len = content.get(at + 4..at + 6).map_or(0, |len| u16::from_le_bytes([len[0], len[1]]));
     (at + HEADER + usize::from(len)).min((at / BLOCK + 1) * BLOCK).min(content.len())
 }
 
-/// The pages of the fragment at `at` that never reached the disk: all zeroes from the start of the fragment,
-/// or of the page, to the end of the page.
+/// Returns the pages of the fragment at `at` that appear lost: all zeroes from the start of the fragment, or
+/// of the page, to the end of the page.
 fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
     (at / PAGE..stated_end(content, at).div_ceil(PAGE))
         .map(move |page| at.max(page * PAGE)..((page + 1) * PAGE).min(content.len()))
         .filter(|range| content[range.clone()].iter().all(|byte| *byte == 0))
 }
 
-/// As [`flipped_bit`], if the first broken fragment had only a single set bit in a page that looks lost.
+/// Returns the [`flipped_bit`] in a short, seemingly lost page that repairs the first broken fragment.
 fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
     let at = first_broken(content)?;
     lost_pages(content, at)
@@ -243,8 +240,8 @@ fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
         .find_map(|page| flipped_bit(content, at, page))
 }
 
-/// Such a loss cannot be told from a flipped bit in a record that was synced. Either way the checksum shows
-/// what was written.
+/// Repairs fragments that lack a single bit. A lost page and a bit flip are indistinguishable there, but in
+/// both cases the checksum shows what was written.
 fn restore_lost_bits(file: &Path) -> io::Result<()> {
     let mut content = fs::read(file)?;
     while let Some((at, value)) = lost_bit(&content) {
@@ -257,7 +254,7 @@ fn restore_lost_bits(file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// As [`examine`], but whole records may follow a lost page, if they can all belong to the last sync.
+/// Like [`examine`], but allows intact records after a lost page if they can all belong to the last sync.
 fn examine_manifest(content: &[u8]) -> Result<Found, String> {
     let Some(at) = first_broken(content) else { return examine(content) };
     let record = match examine(&content[..at])? {
@@ -281,8 +278,8 @@ fn examine_manifest(content: &[u8]) -> Result<Found, String> {
     Err(format!("the record at offset {record} can't be read, and more follows"))
 }
 
-/// Whether a single sync can have covered the last `bytes` of a manifest. They follow `before`, and `records`
-/// is what is left of them.
+/// Returns whether one sync can have covered the last `bytes` of a manifest. `before` precedes those bytes,
+/// and `records` are the intact records among them.
 fn is_one_sync(before: &[u8], records: &[&[u8]], bytes: usize) -> bool {
     let remaining = |record: &[u8]| {
         record.split_last().filter(|(_, rest)| rest.ends_with(&ATOMIC_GROUP_TAG)).map(|(count, _)| *count)
@@ -300,7 +297,7 @@ fn damage(file: &Path, what: impl Into<String>) -> Damage {
     Damage { file: file.to_owned(), what: what.into() }
 }
 
-/// What [`check`] does with a file that ends within a record.
+/// How [`check`] handles a file that ends within a record.
 #[derive(PartialEq)]
 enum TornEnd {
     Truncate,
@@ -322,7 +319,8 @@ fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, torn_end: Tor
     }
 }
 
-/// Why the manifest of a checkpoint is damaged, if it is. RocksDB takes a wrong length for its end, and then blames other files.
+/// Returns an error if a checkpoint's manifest is corrupt. RocksDB itself would treat a wrong length as the
+/// manifest's end, and blame other files.
 pub fn damaged_manifest(dir: &Path) -> Option<io::Error> {
     let named = fs::read_to_string(dir.join("CURRENT")).ok()?;
     check(&dir.join(named.trim_end()), examine_manifest, TornEnd::Refuse)
@@ -330,7 +328,7 @@ pub fn damaged_manifest(dir: &Path) -> Option<io::Error> {
         .filter(|it| it.kind() == io::ErrorKind::InvalidData)
 }
 
-/// Checks what RocksDB does not check when it opens the database in `dir`. There may be none yet.
+/// Checks the database in `dir`, if one exists, for corruption that RocksDB would miss on opening it.
 pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let mut wals = Vec::new();
     let (mut tables, mut manifests) = (false, false);
@@ -351,7 +349,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let current = dir.join("CURRENT");
     let manifest = match fs::read_to_string(&current) {
         Ok(text) => text,
-        // A first start may have been cut short before it made anything but a manifest.
+        // `CURRENT` may be missing if the first start was interrupted after it wrote only a manifest.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if tables || !wals.is_empty() {
                 Err(damage(&current, "it is missing, though the database is there").into())
@@ -394,7 +392,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     Ok(())
 }
 
-/// The manifest that a new database begins with; it has no write-ahead log yet.
+/// The number of a new database's first manifest, which precedes its first write-ahead log.
 const FIRST_MANIFEST: u64 = 1;
 
 #[cfg(test)]

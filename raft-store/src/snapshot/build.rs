@@ -8,25 +8,23 @@ use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 use std::io;
 use std::sync::Arc;
 
-/// A snapshot with its description, as openraft passes it around.
 pub type SnapshotOf = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// Space for a checkpoint's manifest, options and directories, in bytes.
 const SMALL_FILES_BYTES: u64 = 1 << 20;
 
-/// Builds one snapshot.
 pub struct SnapshotBuilder {
     pub state: StateHandle,
     pub snapshots: Arc<Snapshots>,
 }
 
 impl SnapshotBuilder {
-    /// Whether the disk has space for the snapshot. A build that fails stops the replica, whereas one that is deferred is
-    /// requested again. It may use the disk reserve, because the log can be purged only after a snapshot.
+    /// Returns whether the disk has space for the snapshot. A failed build stops the replica, whereas a
+    /// deferred one is retried. A snapshot may use the disk reserve, because purging the log depends on it.
     pub async fn fits(&self) -> bool {
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
         let check = tokio::task::spawn_blocking(move || {
-            // If the free space is unknown, the build finds out.
+            // If the free space is unknown, try the build anyway.
             let Ok(free) = free_bytes(snapshots.root()) else { return true };
             let needed = state.checkpoint_bytes() + SMALL_FILES_BYTES;
             let fits = needed <= free;
@@ -46,7 +44,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
         tokio::task::spawn_blocking(move || {
             let aside = snapshots.aside("making")?;
-            // The description is read from the copy itself, so that both are of the same instant.
+            // Read the metadata from the checkpoint itself, so that the two are consistent.
             let meta = state.checkpoint(&aside)?;
             let snapshot = snapshots.publish(&aside, &meta)?;
             Ok(Snapshot { meta, snapshot })

@@ -1,5 +1,3 @@
-//! Installs a snapshot: the state becomes what it holds.
-
 use crate::raft::types::SnapshotMeta;
 use crate::snapshot::store::{SnapshotDir, Snapshots};
 use crate::state::handle::StateHandle;
@@ -7,7 +5,7 @@ use crate::system::files::copy_or_link_dir;
 use std::io;
 use std::sync::Arc;
 
-/// Replaces the state by a snapshot, which becomes this replica's own.
+/// Replaces the state with the snapshot `arrived`, which also becomes this replica's current snapshot.
 pub fn install(
     state: &StateHandle,
     snapshots: &Snapshots,
@@ -19,7 +17,7 @@ pub fn install(
 }
 
 fn adopt(snapshots: &Snapshots, arrived: &SnapshotDir, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
-    // At a start openraft hands back our own newest snapshot, when the state is older than it.
+    // At startup, openraft installs this replica's own snapshot if the state is older than it.
     if let Some((held, dir)) = snapshots.current()
         && dir.path == arrived.path
     {

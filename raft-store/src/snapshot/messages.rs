@@ -1,4 +1,4 @@
-//! What passes between sender and receiver of a snapshot.
+//! The messages of a snapshot transfer.
 
 use crate::raft::encoding::{WireSnapshotMeta, WireVote};
 use bincode::{Decode, Encode};
@@ -9,13 +9,12 @@ impl OneVersion for SnapshotHeader {}
 impl OneVersion for SnapshotBegin {}
 impl OneVersion for SnapshotReply {}
 
-/// Bytes of one chunk of a snapshot.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-/// A snapshot transfer without progress for this long is given up.
+/// A snapshot transfer is aborted after this long without progress.
 pub const SNAPSHOT_STALL: Duration = Duration::from_secs(20);
 
-/// First frame of a snapshot after the hello. The receiver answers with [`SnapshotReply::Go`]; then comes a
-/// [`SnapshotBegin`], and from there on the chunks of all files in order: `{crc32: u32 LE}{bytes}`.
+/// The first frame after the hello. The receiver responds with [`SnapshotReply::Go`]. Then follow a
+/// [`SnapshotBegin`] and the chunks of all files in order, each `{crc32: u32 LE}{bytes}`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct SnapshotHeader {
     pub vote: WireVote,
@@ -24,14 +23,14 @@ pub struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    /// Bytes of the snapshot from `offset` in the file with this number on.
+    /// Returns how many bytes of the snapshot remain from `offset` in file number `file`.
     pub fn bytes_after(&self, file: usize, offset: u64) -> u64 {
         let rest = self.files.iter().skip(file).fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
         rest.saturating_sub(offset)
     }
 }
 
-/// Where the sender of a snapshot begins: at the place the receiver named, or at the start of the first file.
+/// The position from which the sender transmits: the receiver's resume point, or the very start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct SnapshotBegin {
     pub file: u64,
@@ -42,7 +41,8 @@ pub struct SnapshotBegin {
 pub enum SnapshotReply {
     Installed(WireVote),
     Failed(String),
-    /// What is there already: this many whole files, this much of the next, and the CRC-32 of all of it.
+    /// The resume point: the receiver has `file` whole files and `offset` bytes of the next, with this
+    /// CRC-32.
     Go {
         file: u64,
         offset: u64,

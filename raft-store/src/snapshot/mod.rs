@@ -1,4 +1,4 @@
-//! Snapshots of the state: on disk, and on their way between members.
+//! Builds, stores, transfers and installs snapshots of the state.
 
 pub mod build;
 pub mod install;

@@ -1,16 +1,15 @@
-//! A partly received snapshot. A transfer that breaks continues where it stopped, also after a restart of either
-//! side.
+//! A partly received snapshot, from which a broken transfer resumes, even after a restart of either side.
 //!
 //! ```text
 //! snapshots/incoming-4/          what has arrived from member 4
 //! snapshots/incoming-4.header    what is to arrive: description and files
 //! ```
 //!
-//! Nothing is remembered except on disk. To continue, the receiver sends its position and the checksum of everything
-//! before it. The sender compares the checksum with its own files and continues there, or begins again. So a torn or
-//! damaged piece costs a transfer, but never leads to a wrong snapshot.
+//! All progress is on disk. To resume, the receiver sends its position and the checksum of everything before
+//! it. The sender resumes there if its own files match, and restarts if not. A torn or corrupt piece thus
+//! costs a transfer, but never yields a wrong snapshot.
 //!
-//! Bounded: the pieces of one transfer.
+//! Only one partial transfer is kept at a time.
 
 use crate::raft::encoding::WireVote;
 use crate::snapshot::messages::SnapshotHeader;
@@ -22,33 +21,31 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-/// Bytes read at once for a checksum.
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResumePoint {
-    /// Number of the file in the header that comes next.
+    /// The index, in the header's list, of the first incomplete file.
     pub file: usize,
-    /// Bytes of it that are there.
+    /// How many bytes of that file have arrived.
     pub offset: u64,
-    /// Checksum (CRC-32) of everything before, over all files.
+    /// The CRC-32 of all bytes that have arrived, across all files.
     pub crc: u32,
 }
 
 #[derive(Debug)]
 pub struct Partial {
-    /// Where they are.
     pub dir: PathBuf,
     header: PathBuf,
     files: Vec<(String, u64)>,
 }
 
-/// Whether an entry of the snapshots' directory belongs to a transfer.
+/// Returns whether `name`, in the snapshots' directory, belongs to an incoming transfer.
 pub fn is_incoming(name: &str) -> bool {
     name.starts_with("incoming-")
 }
 
-/// Adds what `path` holds, up to `bytes`, to a checksum. Gives how much there was.
+/// Adds up to `bytes` of the file at `path` to `hash`, and returns how many bytes it read.
 fn add_file(hash: &mut crc32fast::Hasher, path: &Path, bytes: u64) -> io::Result<u64> {
     may_wait_for_disk();
     let mut source = File::open(path)?.take(bytes);
@@ -66,7 +63,7 @@ fn add_file(hash: &mut crc32fast::Hasher, path: &Path, bytes: u64) -> io::Result
     }
 }
 
-/// Checksum of `files` in `dir` before that offset. An error if they are shorter than that.
+/// Returns the checksum of `files` up to `offset` in file number `file`. Fails if they are shorter.
 pub fn checksum_before(dir: &Path, files: &[(String, u64)], file: usize, offset: u64) -> io::Result<u32> {
     let mut hash = crc32fast::Hasher::new();
     for (number, (name, size)) in files.iter().enumerate().take(file.saturating_add(1)) {
@@ -79,8 +76,8 @@ pub fn checksum_before(dir: &Path, files: &[(String, u64)], file: usize, offset:
 }
 
 impl Partial {
-    /// Opens what has arrived of this snapshot from `sender`, or an empty directory for it. Removes the pieces of
-    /// every other snapshot.
+    /// Resumes this snapshot's transfer from `sender`, or starts a new one. Deletes every other partial
+    /// snapshot.
     pub fn open(root: &Path, sender: u64, header: &SnapshotHeader) -> io::Result<(Self, ResumePoint)> {
         let name = format!("incoming-{sender}");
         let this = Self {
@@ -95,7 +92,7 @@ impl Partial {
                 remove_entry(&entry)?;
             }
         }
-        // The vote is left out, because a leader sends the same snapshot in its next term.
+        // Ignore the vote when comparing, because a leader sends the same snapshot again in its next term.
         let vote = WireVote { term: 0, node: 0, committed: false };
         let described = encode(&SnapshotHeader { vote, ..header.clone() });
         let same = std::fs::read(&this.header).is_ok_and(|found| found == described);
@@ -111,7 +108,7 @@ impl Partial {
         Ok((this, ResumePoint::default()))
     }
 
-    /// The position after the last piece; `None` if the files can't be those of this snapshot.
+    /// Returns the position after the received bytes, or `None` if the files do not fit this snapshot.
     fn resume_point(&self) -> io::Result<Option<ResumePoint>> {
         let mut hash = crc32fast::Hasher::new();
         for (file, (name, size)) in self.files.iter().enumerate() {
@@ -126,7 +123,7 @@ impl Partial {
             if there < *size {
                 return Ok(Some(ResumePoint { file, offset: there, crc: hash.finalize() }));
             }
-            // An empty file is complete once it is there.
+            // An empty file is complete as soon as it exists, so create it.
             if *size == 0 {
                 File::create(&path)?;
             }
@@ -134,8 +131,8 @@ impl Partial {
         Ok(Some(ResumePoint { file: self.files.len(), offset: 0, crc: hash.finalize() }))
     }
 
-    /// Refuses `missing` more bytes if they do not fit above the reserve, and removes what has arrived: this replica
-    /// may need the space to continue.
+    /// Fails if `missing` more bytes would cut into the disk reserve. Then also deletes the partial snapshot,
+    /// since this replica may need the space.
     pub fn check_room(&self, missing: u64, reserve: u64) -> io::Result<()> {
         let fits = check_room(missing, free_bytes(&self.dir)?, reserve);
         fits.or_else(|why| {
@@ -144,13 +141,12 @@ impl Partial {
         })
     }
 
-    /// Forgets what has arrived.
+    /// Discards the received files, so that the transfer starts over.
     pub fn restart(&self) -> io::Result<()> {
         remove_dir_if_there(&self.dir)?;
         std::fs::create_dir_all(&self.dir)
     }
 
-    /// Makes everything that has arrived durable.
     pub fn sync(&self) -> io::Result<()> {
         for (name, _) in &self.files {
             File::open(self.dir.join(name))?.sync_all()?;
@@ -158,12 +154,11 @@ impl Partial {
         sync_dir(&self.dir)
     }
 
-    /// Removes the description, once the directory has become a snapshot (or is gone).
+    /// Removes the header file, once the directory has been renamed or deleted.
     pub fn forget(&self) -> io::Result<()> {
         if_there(std::fs::remove_file(&self.header)).map(drop)
     }
 
-    /// Removes everything.
     pub fn remove(&self) -> io::Result<()> {
         self.forget()?;
         remove_dir_if_there(&self.dir)

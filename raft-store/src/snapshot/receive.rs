@@ -1,4 +1,4 @@
-//! Receives a snapshot: what is not there yet of its files, checked against its description.
+//! Receives the missing parts of a snapshot, and verifies it against its header.
 
 use crate::raft::types::{SnapshotMeta, Vote};
 use crate::snapshot::messages::{SNAPSHOT_STALL, SnapshotBegin, SnapshotHeader, SnapshotReply};
@@ -16,21 +16,19 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of a snapshot after which what has arrived is synced.
+/// A snapshot's files are synced after every this many bytes.
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
-/// Files of one snapshot.
 const SNAPSHOT_FILES_MAX: usize = 100_000;
-/// Longest name of a file, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// One transfer at a time. A newer connection takes over from one that may be dead.
+/// Allows one incoming transfer at a time. A newer connection preempts an older one, which may be dead.
 #[derive(Default)]
 pub struct Turns {
     exclusive: AsyncMutex<()>,
     current: Mutex<Option<(Vote, CancellationToken)>>,
 }
 
-/// The right to receive. `cancelled` says that a newer transfer waits for it.
+/// The exclusive right to receive a snapshot.
 pub struct Turn<'a> {
     /// Cancelled when another transfer wants to begin.
     pub cancelled: CancellationToken,
@@ -38,7 +36,7 @@ pub struct Turn<'a> {
 }
 
 impl Turns {
-    /// Waits for the right to receive. `None`: a newer leader is sending.
+    /// Cancels the current transfer and waits for its turn. Returns `None` if a newer leader is sending.
     pub async fn enter(&self, vote: Vote) -> Option<Turn<'_>> {
         let cancelled = CancellationToken::new();
         {
@@ -55,18 +53,15 @@ impl Turns {
     }
 }
 
-/// Where the snapshots of one replica arrive.
 pub struct SnapshotReceiver {
-    /// Whose turn it is to send one.
     pub turns: Turns,
-    /// Where they are kept.
     pub snapshots: Arc<Snapshots>,
-    /// Disk space that a snapshot must leave, in bytes.
+    /// The disk space that a received snapshot must leave free.
     pub disk_reserve_bytes: u64,
 }
 
 impl SnapshotReceiver {
-    /// Receives the files of a snapshot from the member `from`, and checks that they are what was announced.
+    /// Receives a snapshot's files from member `from`, and verifies them against `meta`.
     pub async fn receive(
         &self,
         frames: &mut Frames,
@@ -82,14 +77,13 @@ impl SnapshotReceiver {
         let dir = tokio::task::spawn_blocking(move || {
             let held = partial.sync().and_then(|()| read_meta(&partial.dir));
             if held.as_ref().is_ok_and(|held| *held == meta) {
-                // It gets a name of its own, so that the next transfer neither finds this directory nor loses its
-                // own.
+                // Rename the directory, so that the next transfer cannot collide with it.
                 let arrived = snapshots.aside("arrived")?;
                 std::fs::rename(&partial.dir, &arrived)?;
                 partial.forget()?;
                 return Ok(arrived);
             }
-            // All bytes are there and they are no snapshot, so there is nothing to continue.
+            // The complete data is not the announced snapshot, so there is nothing to resume.
             partial.remove()?;
             held?;
             Err(io::Error::other("a snapshot's data and description differ"))
@@ -99,9 +93,9 @@ impl SnapshotReceiver {
         Ok(SnapshotDir::temporary(dir))
     }
 
-    /// Receives what is missing. After an error the received part stays, unless the rest does not fit above the disk
-    /// reserve. That is checked before anything is sent, and again during the transfer, because others write to the
-    /// disk too.
+    /// Receives the missing files. After an error the received part is kept, unless the rest would cut into
+    /// the disk reserve. Space is checked before and during the transfer, because others write to the disk
+    /// too.
     async fn receive_files(
         &self,
         frames: &mut Frames,
@@ -153,7 +147,7 @@ impl SnapshotReceiver {
                 unsynced += chunk.len();
                 missing = missing.saturating_sub(chunk.len() as u64);
                 if unsynced >= SNAPSHOT_SYNC_BYTES {
-                    // In small pieces, because the log's own syncs wait behind this one.
+                    // Sync in small pieces, because the log's syncs queue behind these.
                     file.sync_data().await?;
                     unsynced = 0;
                     let partial = partial.clone();
@@ -167,12 +161,11 @@ impl SnapshotReceiver {
     }
 }
 
-/// Receives the description of a snapshot.
 pub async fn receive_header(frames: &mut Frames) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
     read_header(&next_frame(frames, &CancellationToken::new()).await?)
 }
 
-/// Decodes a header, and refuses one whose files must not be written.
+/// Decodes a header, and rejects one with too many files or an unsafe file name.
 pub fn read_header(frame: &[u8]) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
     let header: SnapshotHeader = decode(frame).map_err(io::Error::other)?;
     let meta = SnapshotMeta::try_from(header.meta.clone()).map_err(io::Error::other)?;
@@ -186,7 +179,7 @@ pub fn read_header(frame: &[u8]) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
     Ok((header, meta))
 }
 
-/// The next frame of a snapshot. An error if none arrives in time or another transfer takes over.
+/// Reads the next frame. Fails on a timeout, or if another transfer preempts this one.
 async fn next_frame(frames: &mut Frames, cancelled: &CancellationToken) -> io::Result<BytesMut> {
     let frame = tokio::select! {
         frame = tokio::time::timeout(SNAPSHOT_STALL, frames.next()) => frame,

@@ -1,4 +1,4 @@
-//! Sends a snapshot: its description, then the files from where the receiver has stopped.
+//! Sends a snapshot: its header, then its files from the receiver's resume point.
 
 use crate::cluster_view::checksums::Checksums;
 use crate::raft::types::Vote;
@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-/// Pause before a snapshot is offered again to a member that takes none.
+/// The delay before a snapshot is offered again to a member that has refused it.
 pub const SNAPSHOT_REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
 async fn stalls<T>(what: &str, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -28,13 +28,13 @@ async fn stalls<T>(what: &str, work: impl Future<Output = io::Result<T>>) -> io:
     }
 }
 
-/// The files of a snapshot, in the order in which they are sent.
+/// Lists a snapshot's files with their sizes, in the order in which they are sent.
 async fn files_of(dir: &Path) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
     let mut entries = tokio::fs::read_dir(dir).await?;
     while let Some(entry) = entries.next_entry().await? {
         let (meta, name) = (entry.metadata().await?, entry.file_name().to_string_lossy().into_owned());
-        // RocksDB's own log files are no part of the state, and change whenever the database is opened.
+        // Skip RocksDB's info logs and lock file, which change whenever the database is opened.
         if meta.is_file() && !name.starts_with("LOG") && name != "LOCK" {
             files.push((name, meta.len()));
         }
@@ -51,18 +51,16 @@ async fn next_reply(frames: &mut Frames, timeout: Duration, what: &str) -> io::R
     decode::<SnapshotReply>(&frame).map_err(io::Error::other)
 }
 
-/// Sends snapshots to one member.
 pub struct SnapshotSender<'a> {
     pub target: u64,
     /// Records why the member refuses a snapshot, and what it has acknowledged.
     pub contacts: &'a Contacts,
     pub checksums: &'a Checksums,
-    /// Records the progress of the transfer.
     pub transfers: &'a Transfers,
 }
 
 impl SnapshotSender<'_> {
-    /// Sends what the member lacks of a snapshot, and waits until it is installed. Returns the member's vote.
+    /// Sends the missing part of a snapshot, and waits until it is installed. Returns the member's vote.
     pub async fn send(&self, mut frames: Frames, vote: Vote, snapshot: &SnapshotOf) -> io::Result<Vote> {
         let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let dir = snapshot.snapshot.path.clone();
@@ -81,7 +79,7 @@ impl SnapshotSender<'_> {
             SnapshotReply::Installed(vote) => return Ok(vote.into()),
             SnapshotReply::Failed(why) => {
                 self.contacts.set_snapshot_refusal(self.target, Some(why.clone()));
-                // openraft retries at once.
+                // Back off here, because openraft retries at once.
                 tokio::time::sleep(SNAPSHOT_REFUSED_PAUSE).await;
                 return Err(io::Error::other(why));
             }
@@ -108,7 +106,7 @@ impl SnapshotSender<'_> {
                 left -= want as u64;
             }
         }
-        // The member answers after it has installed the snapshot, which can be slow.
+        // Allow a longer timeout: the member responds only after it has installed the snapshot.
         match next_reply(&mut frames, SNAPSHOT_STALL * 6, "a snapshot").await? {
             SnapshotReply::Installed(installed_as) => {
                 self.transfers.arrived(self.target);
@@ -123,7 +121,7 @@ impl SnapshotSender<'_> {
     }
 }
 
-/// Where to begin: at the receiver's position if it has the same bytes before it, or else at the start.
+/// Returns the receiver's resume point if its checksum matches these files, or else the very start.
 fn begin_at(dir: &Path, files: &[(String, u64)], file: u64, offset: u64, crc: u32) -> SnapshotBegin {
     let number = usize::try_from(file).unwrap_or(usize::MAX);
     match checksum_before(dir, files, number, offset) {

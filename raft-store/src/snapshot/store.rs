@@ -21,15 +21,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A complete snapshot. Its directory is deleted once it was replaced and no one holds it any more.
+/// A complete snapshot's directory. Once replaced, it is deleted when the last reference is dropped.
 pub struct SnapshotDir {
-    /// Where it is.
     pub path: PathBuf,
     replaced: AtomicBool,
 }
 
 impl SnapshotDir {
-    /// A directory that is deleted when no one holds it any more, unless it is adopted.
+    /// Wraps a directory that is deleted on drop, unless it has been renamed by then.
     pub fn temporary(path: PathBuf) -> Arc<Self> {
         Arc::new(Self { path, replaced: AtomicBool::new(true) })
     }
@@ -55,25 +54,23 @@ impl Drop for SnapshotDir {
     }
 }
 
-/// What a snapshot is to openraft: a directory.
 pub type SnapshotData = Arc<SnapshotDir>;
 
-/// The snapshots of one replica.
 pub struct Snapshots {
     root: PathBuf,
     next: AtomicU64,
     current: Mutex<Option<(SnapshotMeta, Arc<SnapshotDir>)>>,
-    /// Held while a snapshot is made current, which waits for the disk. `current` is never locked that long.
+    /// Serializes publishing, which waits for the disk, so that `current` is never locked that long.
     publishing: Mutex<()>,
-    /// What is being sent to followers.
+    /// The snapshots that are being sent to followers.
     pub transfers: Transfers,
-    /// The state is wrong, so no snapshot is built of it.
+    /// True if the state has diverged, so that no snapshot may be built from it.
     closed: AtomicBool,
     paused: AtomicBool,
     lacks_space: AtomicBool,
 }
 
-/// What [`tidy`] does with a snapshot that has arrived in part.
+/// Whether [`tidy`] keeps a partly received snapshot.
 #[derive(PartialEq)]
 pub enum PartialDownload {
     Keep,
@@ -82,7 +79,7 @@ pub enum PartialDownload {
 
 /// Deletes the leftovers below `root`. Keeps the newest complete snapshot, and returns its path.
 pub fn tidy(root: &Path, partial: PartialDownload) -> io::Result<Option<PathBuf>> {
-    // A process may have died between a rename and its sync, and the caller relies on the name it finds.
+    // Sync first: a process may have died between a rename and its sync.
     sync_dir(root)?;
     let mut complete = Vec::new();
     for entry in std::fs::read_dir(root)? {
@@ -102,7 +99,7 @@ pub fn tidy(root: &Path, partial: PartialDownload) -> io::Result<Option<PathBuf>
     Ok(newest)
 }
 
-/// The files from which RocksDB can silently lose records: a database's write-ahead logs and manifest.
+/// Lists the files from which RocksDB can silently lose records: write-ahead logs and manifests.
 fn record_files(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -117,7 +114,7 @@ fn record_files(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 impl Snapshots {
-    /// Opens `root`; finds the newest complete snapshot and deletes everything else.
+    /// Opens `root`, keeping only the newest complete snapshot and any partial download.
     pub fn open(root: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(root)?;
         let current = match tidy(root, PartialDownload::Keep)? {
@@ -147,17 +144,16 @@ impl Snapshots {
         })
     }
 
-    /// The directory that holds all of them.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// No snapshot is built from here on.
+    /// Permanently stops building snapshots.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Pauses or resumes building snapshots. A pause keeps the last known good one and the log after it.
+    /// Pauses or resumes building snapshots. A pause preserves the last good one and the log after it.
     pub fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Release);
     }
@@ -175,7 +171,7 @@ impl Snapshots {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// A directory name to build under, not existing yet.
+    /// Returns an unused path, beginning with `what`, under which to build a snapshot.
     pub fn aside(&self, what: &str) -> io::Result<PathBuf> {
         let path = self.root.join(format!("{what}-{}", self.next.fetch_add(1, Ordering::Relaxed)));
         remove_dir_if_there(&path)?;
@@ -206,12 +202,11 @@ impl Snapshots {
         Ok(dir)
     }
 
-    /// Log index at which the newest complete snapshot ends; 0 if there is none.
+    /// Returns the last log index of the newest snapshot, or 0 if there is none.
     pub fn index(&self) -> u64 {
         self.current().and_then(|(meta, _)| meta.last_log_id).map_or(0, |at| at.index)
     }
 
-    /// The newest complete snapshot.
     pub fn current(&self) -> Option<(SnapshotMeta, Arc<SnapshotDir>)> {
         self.current.lock().clone()
     }

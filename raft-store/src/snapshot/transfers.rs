@@ -1,33 +1,30 @@
-//! Snapshots on their way to followers, which put off newer ones.
+//! Tracks the snapshots that are being sent to followers, and defers newer ones meanwhile.
 //!
-//! While a snapshot is being sent no newer one is made, within bounds ([`Transfers::hold`]): a newer one would replace what a
-//! broken transfer is to continue with, and would let the log be purged beyond what the follower needs next. Under many writes
-//! a large snapshot would then never be followed by anything but the next snapshot.
+//! A newer snapshot would replace the one that a broken transfer resumes, and would let the log be purged
+//! past the entries that the follower needs next. Under heavy writes the follower would then never catch up.
+//! The deferral is bounded ([`Transfers::hold`]).
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Longest time for which one transfer puts off newer snapshots, and with them the purging of the log.
+/// The longest time that one transfer defers newer snapshots, and with them the purging of the log.
 const HELD_MAX: Duration = Duration::from_secs(600);
-/// A transfer no longer puts off newer snapshots once this many bytes were appended to the log since it began, or as
-/// many as the snapshot has if that is more. The log is kept until then. Afterwards the receiver gets another
-/// snapshot.
+/// A transfer stops deferring snapshots once the log has grown by this much, or by the snapshot's size if
+/// that is larger. The receiver then needs another snapshot.
 pub const HELD_LOG_BYTES_MAX: u64 = 1 << 30;
-/// A transfer without progress for this long no longer puts off newer snapshots.
+/// A transfer stops deferring snapshots after this long without progress.
 const HELD_IDLE: Duration = Duration::from_secs(60);
-/// A finished transfer puts off newer snapshots for this long too: until entries are replicated to the follower,
-/// which then keeps the entries that it needs in the log.
+/// How long a finished transfer still defers snapshots, until replication to the follower pins the log.
 const HELD_AFTER: Duration = Duration::from_secs(5);
 
-/// A snapshot on its way to a follower.
 #[derive(Debug, Clone, Copy)]
 struct Transfer {
-    /// The snapshot, by its last log index.
+    /// The snapshot's last log index.
     index: u64,
     began: Instant,
-    /// [`Transfers::appended_bytes`] up to which it puts off newer ones.
+    /// The value of [`Transfers::appended_bytes`] at which this transfer stops deferring snapshots.
     until_bytes: u64,
     last: Instant,
     done: bool,
@@ -49,11 +46,11 @@ impl Transfer {
 
 #[derive(Default)]
 pub struct Transfers {
-    /// By the member that is the target.
+    /// The transfers, by the id of the receiving member.
     transfers: Mutex<BTreeMap<u64, Transfer>>,
-    /// Bytes that were appended to the log since the start, as the leader's duties saw it last.
+    /// The bytes appended to the log since startup. `leader_duties` updates it.
     appended_bytes: AtomicU64,
-    /// Index up to which the log is purged, likewise.
+    /// The index up to which the log is purged. `leader_duties` updates it.
     purged: AtomicU64,
 }
 
@@ -62,7 +59,7 @@ impl Transfers {
         self.transfers.lock()
     }
 
-    /// Notes progress of a transfer to `target`: of a snapshot of so many bytes that ends at `index`.
+    /// Records progress in sending `target` the snapshot that ends at `index`.
     pub fn progressed(&self, target: u64, index: u64, snapshot_bytes: u64) {
         let now = Instant::now();
         let begun = Transfer::new(index, now, self.appended_bytes.load(Ordering::Relaxed), snapshot_bytes);
@@ -74,28 +71,27 @@ impl Transfers {
         transfer.last = now;
     }
 
-    /// The snapshot has arrived at `target`.
+    /// Records that `target` has installed its snapshot.
     pub fn arrived(&self, target: u64) {
         if let Some(transfer) = self.all().get_mut(&target) {
             (transfer.done, transfer.last) = (true, Instant::now());
         }
     }
 
-    /// Sets how many bytes were appended to the log since the start.
     pub fn set_appended_bytes(&self, bytes: u64) {
         self.appended_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Sets the index up to which the log is purged. The log can't follow an older snapshot, so that one puts off nothing.
+    /// Sets the log's purge point. A transfer of an older snapshot is useless, so it defers nothing.
     pub fn set_purged(&self, index: u64) {
         self.purged.store(index, Ordering::Relaxed);
     }
 
-    /// Whether a newer snapshot must wait for one that is being sent or has just arrived.
+    /// Returns whether a new snapshot must be deferred for a current or just finished transfer.
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.all();
-        // A transfer that has timed out stays in the map, so that it does not count as a new one.
+        // Keep active transfers that are over their limits, so that they do not restart as new ones.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < HELD_IDLE);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

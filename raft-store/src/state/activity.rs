@@ -1,18 +1,15 @@
-//! What a replica counts while it applies entries.
-
 use crate::system::io_timing::histogram;
 use holdfast_keys::Tally;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-/// Clones share the counts.
+/// The metrics of applying entries. Clones share the counters.
 #[derive(Debug, Clone)]
 pub struct Activity {
     /// How long it took to apply the entries of each batch, in seconds.
     pub batches: Histogram,
-    /// Keys that were held until they expired.
+    /// Keys that expired instead of being released.
     pub expired_keys: Counter,
-    /// Renewals that came late.
     pub late_renewals: Counter,
 }
 
@@ -23,8 +20,8 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Adds what an entry did. Only the leader that proposed the entry calls this, so the sum over all replicas counts nothing
-    /// twice, and a replica that catches up counts nothing.
+    /// Adds an entry's counts. Only the leader that proposed the entry calls this, so no entry is counted
+    /// twice across replicas.
     pub fn count(&self, tally: Tally) {
         self.expired_keys.inc_by(tally.expired_keys);
         self.late_renewals.inc_by(tally.late_renewals);

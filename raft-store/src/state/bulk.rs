@@ -1,4 +1,4 @@
-//! The whole state at once: read for a backup, written by a restore.
+//! Bulk access to the state: reading it for a backup, and writing it for a restore.
 
 use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf, read_error};
 use super::handle::StateHandle;
@@ -10,27 +10,25 @@ use holdfast_tables::{ReadState, Row, StateError, Table};
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 use std::io;
 
-/// A row with its table.
 pub type TableRow = (Table, Vec<u8>, Vec<u8>);
-/// A row as RocksDB gives it.
 type RawRow = (Box<[u8]>, Box<[u8]>);
 
-/// The state as of one instant, in the database that is live now.
+/// A point-in-time view of the state, backed by a RocksDB snapshot.
 pub struct Frozen<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,
 }
 
 impl StateHandle {
-    /// Runs `work` on the state as of now, however long it takes and whatever is applied meanwhile. Nothing is copied for
-    /// it; what is overwritten stays on disk until `work` returns.
+    /// Runs `work` on a point-in-time view of the state. Nothing is copied, but overwritten values stay on
+    /// disk until `work` returns.
     pub fn frozen<T>(&self, work: impl FnOnce(&Frozen<'_>) -> T) -> io::Result<T> {
         let current = self.current();
         current.flush()?;
         Ok(work(&Frozen { db: &current.db, snapshot: current.db.snapshot() }))
     }
 
-    /// Writes rows of a state that is being built, without a log: durable after [`Self::finish_load`] alone.
+    /// Bulk-loads rows, bypassing the WAL. They are durable only after [`Self::finish_load`].
     pub fn load(&self, rows: impl IntoIterator<Item = TableRow>) -> io::Result<()> {
         let current = self.current();
         let _alone = current.flushing.lock();
@@ -47,7 +45,7 @@ impl StateHandle {
         written.map_err(io_error)
     }
 
-    /// Ends [`Self::load`]: where the state stands, and everything on disk.
+    /// Finishes a bulk load: records the applied position and the membership, and flushes all tables.
     pub fn finish_load(&self, applied: LogId, membership: &StoredMembership) -> io::Result<()> {
         let applied = (Table::Meta, KEY_APPLIED.to_vec(), encode(&WireLogId::from(applied)));
         let membership = encode(&WireStoredMembership::from(membership));
@@ -62,17 +60,17 @@ impl StateHandle {
 }
 
 impl Frozen<'_> {
-    /// Every row of a table, in the order of its keys.
+    /// Iterates over all rows of `table` in key order.
     pub fn rows(&self, table: Table) -> Result<impl Iterator<Item = io::Result<RawRow>>, StateError> {
         let cf = cf(self.db, table)?;
         let mut options = ReadOptions::default();
-        // Rows that are read once must not evict those that are read often.
+        // Bypass the block cache, so that this scan does not evict hot rows.
         options.fill_cache(false);
         let rows = self.snapshot.iterator_cf_opt(cf, options, IteratorMode::Start);
         Ok(rows.map(|row| row.map_err(io_error)))
     }
 
-    /// Log id of the last applied entry and the membership as of it.
+    /// Returns the log id of the last applied entry, and the membership at that entry.
     pub fn applied(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         let applied = self.get(Table::Meta, KEY_APPLIED)?.map(|b| decode::<WireLogId>(&b)).transpose()?;
         let membership = match self.get(Table::Meta, KEY_MEMBERSHIP)? {
@@ -104,7 +102,7 @@ impl ReadState for Frozen<'_> {
     }
 }
 
-/// Rows of the meta table that belong to this replica's log, and not to the state that is backed up.
+/// Returns whether a row records this replica's log position or membership, which backups omit.
 pub fn is_position(table: Table, key: &[u8]) -> bool {
     table == Table::Meta && (key == KEY_APPLIED || key == KEY_MEMBERSHIP)
 }

@@ -1,8 +1,8 @@
-//! Slows the state's compactions down while RocksDB keeps up with its writes.
+//! Throttles the state's compactions as long as they have no backlog.
 //!
-//! All replicas compact at the same time, and at full speed that delays requests for seconds. RocksDB's rate limiter waits on the
-//! wall clock, and a thread of idle priority can starve while it holds the database's mutex. A compaction filter runs without
-//! that mutex, so one that keeps every row can sleep.
+//! All replicas compact at the same time, which at full speed delays requests for seconds. RocksDB's rate
+//! limiter waits on the wall clock, and an idle-priority thread can starve while it holds the database's
+//! mutex. So the throttle is a compaction filter, which runs without that mutex, keeps every row, and sleeps.
 
 use parking_lot::Mutex;
 use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, num_files_at_level};
@@ -11,27 +11,27 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A compaction works for so long between two pauses.
+/// How long a compaction works between pauses.
 const WORK: Duration = Duration::from_millis(1);
 const PAUSE: Duration = Duration::from_millis(4);
-/// RocksDB compacts a table at 4 files, and slows writes down at 20.
+/// The level 0 backlog above which throttling stops. RocksDB compacts at 4 files, and slows writes at 20.
 const LEVEL_0_FILES_MAX: u64 = 7;
-/// RocksDB also slows writes down at 64 GiB.
+/// The pending compaction bytes above which throttling stops. RocksDB slows writes at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
-/// How long a poll of the backlog is valid. The writer polls, so compactions run at full speed if it stalls.
+/// How long a backlog check is valid. The writer does the checks, so throttling stops if it stalls.
 const POLL_VALID: Duration = Duration::from_secs(3);
 
 thread_local! {
     static WORKS_SINCE: Cell<Instant> = Cell::new(Instant::now());
 }
 
-/// Until when the compactions of one database may pause.
+/// The time until which one database's compactions are throttled.
 #[derive(Clone, Default)]
 pub struct CompactionPace(Arc<Mutex<Option<Instant>>>);
 
 impl CompactionPace {
     pub fn install(&self, table: &mut Options) {
-        // A filter would turn it on: every file would be rewritten after 30 days of the wall clock.
+        // Disable periodic compaction, which a filter enables: it would rewrite every file after 30 days.
         table.set_periodic_compaction_seconds(0);
         let pace = self.clone();
         table.set_compaction_filter("pace", move |_: u32, _: &[u8], _: &[u8]| {
@@ -45,7 +45,7 @@ impl CompactionPace {
         });
     }
 
-    /// Looks at the backlog. Call it after each write.
+    /// Checks the backlog, and throttles compactions if it is small. Call it after each write.
     pub fn poll<'a>(&self, db: &DB, tables: impl IntoIterator<Item = &'a ColumnFamily>) {
         let level_0_files = num_files_at_level(0);
         let limits =

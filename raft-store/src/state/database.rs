@@ -24,41 +24,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Bits per row of the filters that save looking for a row that is not there.
+/// The Bloom filters' bits per row.
 const BLOOM_BITS: f64 = 10.0;
-/// Step by which a table's write buffer grows. With RocksDB's 1 MiB a few rows in each table would fill the smallest budget.
+/// The allocation step of a memtable. With RocksDB's 1 MiB, a few rows per table would fill the smallest
+/// budget.
 const ARENA_BLOCK_BYTES: usize = 128 << 10;
 
-/// Row of the meta table: the last applied entry.
+/// The row of `meta` with the log id of the last applied entry.
 pub const KEY_APPLIED: &[u8] = b"applied";
-/// Row of the meta table: the membership as of it.
+/// The row of `meta` with the membership at the last applied entry.
 pub const KEY_MEMBERSHIP: &[u8] = b"membership";
 
-/// The error of a read that RocksDB has failed.
 pub fn read_error(error: impl std::fmt::Display) -> StateError {
     StateError::Read(error.to_string())
 }
 
-/// An open database.
 pub struct OpenDb {
     pub db: Database,
-    /// Default options. The crate would allocate them for each read.
+    /// Default read options, cached because the `rocksdb` crate would allocate them for each read.
     pub reads: ReadOptions,
     pub dir: PathBuf,
     pub number: u64,
     pub layers: RwLock<Layers>,
     pub bounds: LowerBounds,
-    /// Held while a layer is written to the database. After an error it is unknown what the database holds, so
-    /// nothing is written or committed any more.
+    /// Held while a layer is flushed. Keeps the first error, after which the database's content is unknown
+    /// and all writes and commits fail.
     pub flushing: Mutex<Result<(), String>>,
     pub timer: Arc<IoTimer>,
     pace: CompactionPace,
-    /// Dropped after `db`, which is closed then.
+    /// Must be declared after `db`, so that the database is closed before its directory is deleted.
     pub replaced: Replaced,
 }
 
-/// Deletes the directory of a replaced database, once no one reads it any more: RocksDB opens most of its files only
-/// when it reads them.
+/// Deletes a replaced database's directory on drop, and no earlier, because RocksDB opens its files lazily.
 pub struct Replaced {
     dir: PathBuf,
     pub is_replaced: AtomicBool,
@@ -69,7 +67,7 @@ impl Drop for Replaced {
         if self.is_replaced.load(Ordering::Acquire) {
             let dir = std::mem::take(&mut self.dir);
             without_waiting(move || {
-                // What remains is removed at the next start.
+                // If this fails, the next start removes the directory.
                 if let Err(error) = remove_dir_if_there(&dir) {
                     tracing::warn!(%error, dir = %dir.display(), "the replaced state can't be removed yet");
                 }
@@ -87,13 +85,13 @@ fn table_options(cache: &Cache, memory: StateMemory, pace: &CompactionPace) -> O
     pace.install(&mut options);
     options.set_write_buffer_size(memory.write_buffers_bytes() / 2);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    // Most rows are looked for by their whole key, and a new name or id mostly in vain.
+    // Add a Bloom filter to memtables: most reads are point lookups, and those of new names and ids miss.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.01);
     options
 }
 
-/// Opens a database with the tables that it has, and makes those of `tables` that it lacks.
+/// Opens a database with all of its existing tables, and creates any of `tables` that are missing.
 fn open_db(dir: &Path, tables: &[Table], memory: StateMemory, pace: &CompactionPace) -> io::Result<Database> {
     check_db(dir, Wal::Unsynced)?;
     // Recover the WAL up to its first damage of any kind. The Raft log replays the rest.
@@ -112,13 +110,13 @@ fn open_db(dir: &Path, tables: &[Table], memory: StateMemory, pace: &CompactionP
 }
 
 impl OpenDb {
-    /// Opens the database with this number below `root`, or makes an empty one.
+    /// Opens the database `db-{number}` in `root`, creating it if needed.
     pub fn open(root: &Path, number: u64, memory: StateMemory, timer: Arc<IoTimer>) -> io::Result<Self> {
         let dir = root.join(format!("db-{number}"));
         let pace = CompactionPace::default();
         if !dir.try_exists()? {
-            // RocksDB makes a new database in several steps, between which the power may fail. Adding a table is
-            // atomic, and the tables take most of the time of an open, so only the second open has them.
+            // Create the database atomically, since RocksDB takes several steps and the power may fail. The
+            // tables are left to the second open: adding one is atomic, and they make an open slow.
             make_dir_whole(&dir, |aside| open_db(aside, &[], memory, &pace).map(drop))?;
         }
         let db = open_db(&dir, &Table::ALL, memory, &pace)?;
@@ -138,7 +136,7 @@ impl OpenDb {
         })
     }
 
-    /// What is not in the database yet.
+    /// Locks the write buffer's layers, which hold the commits that are not flushed yet.
     pub fn layers(&self) -> RwLockReadGuard<'_, Layers> {
         self.layers.read()
     }
@@ -147,7 +145,7 @@ impl OpenDb {
         self.layers.write()
     }
 
-    /// Writes everything committed so far to the database, durably.
+    /// Durably writes all commits so far to the database.
     #[track_caller]
     pub fn flush(&self) -> io::Result<()> {
         may_wait_for_disk();
@@ -177,10 +175,10 @@ impl OpenDb {
         if let Some(membership) = &layer.membership {
             batch.put_cf(meta, KEY_MEMBERSHIP, encode(&WireStoredMembership::from(membership)));
         }
-        // `flushing` is locked, so writes do not overlap. In each table the layer's rows come in order.
+        // `flushing` serializes the writes, as `LowerBounds::write` requires.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
-        // No answer waits for this sync. Without it a power loss could take the last batches of one WAL file and leave those
-        // of the next, and RocksDB would not notice the hole.
+        // Sync, which delays no response. Without it, a power loss could drop the end of one WAL file but
+        // keep the next, and RocksDB would not notice the hole.
         let in_flight = self.timer.begin();
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));
@@ -190,7 +188,6 @@ impl OpenDb {
     }
 }
 
-/// The column family of a table.
 pub fn cf(db: &DB, table: Table) -> Result<&ColumnFamily, StateError> {
     db.cf_handle(table.name())
         .ok_or_else(|| StateError::Damaged(format!("table {} is missing", table.name())))

@@ -11,14 +11,14 @@ use crate::system::files::{remove_dir_if_there, sync_dir};
 use std::io;
 use std::path::Path;
 
-/// Names the current database.
+/// The file that holds the number of the current database.
 pub const POINTER: &str = "CURRENT-STATE";
 
 fn damaged(file: &Path, what: String) -> io::Error {
     Damage { file: file.to_owned(), what }.into()
 }
 
-/// Numbers of the databases below `root` that were opened at least once.
+/// Returns the numbers of the non-empty database directories in `root`.
 fn databases(root: &Path) -> io::Result<Vec<u64>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root)? {
@@ -34,10 +34,9 @@ fn databases(root: &Path) -> io::Result<Vec<u64>> {
     Ok(found)
 }
 
-/// Deletes every database below `root` but the one that is current, and gives the number of that; `None` if there never was
-/// one.
+/// Deletes every database in `root` but the current one. Returns its number, or `None` if there is none.
 pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
-    // A process may have died before it synced a new pointer. A power loss must not bring back one to a deleted database.
+    // Sync the pointer first, or a power loss could revert it to a database that is deleted below.
     sync_dir(root)?;
     let pointer = root.join(POINTER);
     let there = databases(root)?;
@@ -57,7 +56,7 @@ pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
         }
         Err(error) => return Err(error),
     };
-    // A first start may have been cut short between the pointer and the database.
+    // Allow a missing `db-1`: the first start may have been interrupted after it wrote the pointer.
     if !there.contains(&number) && (number != 1 || !there.is_empty()) {
         return Err(damaged(&pointer, format!("it names db-{number}, which is not there (but {there:?})")));
     }

@@ -1,4 +1,4 @@
-//! What a log entry does to the state. Shared with the simulation in `tests/simulation`.
+//! Applies one Raft log entry to the state. Shared with the simulation in `tests/simulation`.
 
 use crate::raft::types::{Applied, LogEntry, Response};
 use crate::system::files::io_error;
@@ -8,7 +8,7 @@ use holdfast_tables::{Position, Txn};
 use openraft::entry::EntryPayload;
 use std::io;
 
-/// Applies an entry on top of `txn`. Returns the response to its proposer, and whom to wake.
+/// Applies `entry` in `txn`. Returns the response for its proposer, and the wakeups for waiters.
 pub fn apply_entry(txn: &mut Txn, entry: &LogEntry) -> io::Result<(Response, Vec<Wakeup>)> {
     let at = Position { term: entry.log_id.leader_id.term, index: entry.log_id.index };
     match &entry.payload {

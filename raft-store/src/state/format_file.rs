@@ -1,7 +1,8 @@
-//! A data directory's file `format`: the highest format level ever in force, and the program that wrote it.
+//! The file `format` in a data directory, which records its highest format level and the program's version.
 //!
-//! It is durable before anything of that level is written to the state, so a program that is too old is refused before it
-//! opens a database. Its layout never changes: the level in the first line, the program in the second.
+//! The file is synced before the state gets data of that level, so a program that is too old is refused
+//! before it opens a database. Its layout never changes: the level on the first line, the version on the
+//! second.
 
 use crate::system::files::{if_there, io_error, write_durably};
 use holdfast_tables::codec::{PROGRAM, check_level};
@@ -10,7 +11,7 @@ use std::path::Path;
 
 const NAME: &str = "format";
 
-/// The level and the program, if anything was written.
+/// Returns the recorded level and program version, or `None` if the file is missing.
 fn read(dir: &Path) -> io::Result<Option<(u32, String)>> {
     let Some(text) = if_there(std::fs::read_to_string(dir.join(NAME)))? else { return Ok(None) };
     let mut lines = text.lines();
@@ -20,13 +21,13 @@ fn read(dir: &Path) -> io::Result<Option<(u32, String)>> {
     Ok(Some((level, lines.next().unwrap_or("an unknown version").to_owned())))
 }
 
-/// Refuses a data directory of a format level that this program does not know.
+/// Fails if `dir` has a format level that this program does not support.
 pub fn check(dir: &Path) -> io::Result<()> {
     let Some((level, program)) = read(dir)? else { return Ok(()) };
     check_level(level, || format!("written at format level {level} by holdfast {program}")).map_err(io_error)
 }
 
-/// Durably notes that `level` will be in force in this data directory.
+/// Durably records `level`, unless the same or a higher one is recorded.
 pub fn note(dir: &Path, level: u32) -> io::Result<()> {
     if read(dir)?.is_some_and(|(noted, _)| noted >= level) {
         return Ok(());
@@ -34,7 +35,7 @@ pub fn note(dir: &Path, level: u32) -> io::Result<()> {
     write_durably(&dir.join(NAME), format!("{level}\n{PROGRAM}\n").as_bytes())
 }
 
-/// Forgets the level, with the databases that it speaks of. The caller syncs the directory.
+/// Removes the file, when the databases are deleted too. The caller must sync the directory.
 pub fn remove(dir: &Path) -> io::Result<()> {
     if_there(std::fs::remove_file(dir.join(NAME))).map(drop)
 }

@@ -1,6 +1,6 @@
-//! The applied state in RocksDB: one column family for each [`Table`], swapped as a whole when a snapshot is
-//! installed. What was committed last is still in memory ([`crate::state::write_buffer`]); a thread writes it to the
-//! database.
+//! The applied state in RocksDB: one column family per [`Table`], swapped as a whole when a snapshot is
+//! installed. Recent commits are buffered in memory ([`crate::state::write_buffer`]), and a thread flushes
+//! them.
 //!
 //! The directories are described in [`crate::state::directory`].
 
@@ -33,15 +33,15 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Bytes committed in memory at which the flusher writes them to the database.
+/// The size of the write buffer at which the flusher is woken.
 const FLUSH_BYTES: usize = 8 << 20;
-/// Bytes committed in memory at which a commit waits for the database.
+/// The size of the write buffer at which a commit blocks on a flush, as backpressure.
 const FLUSH_BYTES_MAX: usize = 32 << 20;
-/// How long committed writes may stay only in memory. After a crash that part of the log is applied again.
+/// The longest time that commits stay only in memory. After a crash, their entries are applied again.
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
-/// A longer scan counts as part of a pass over a whole table, which must not evict hot blocks from the cache.
+/// Longer scans bypass the block cache, so that a pass over a whole table does not evict hot blocks.
 const CACHED_SCAN_ROWS_MAX: usize = 2048;
-/// Most deleted rows that a probe for an empty table reads.
+/// Most tombstones that are skipped when probing whether a table is empty.
 const PROBED_TOMBSTONES_MAX: u64 = 16;
 
 /// Cheap, cloneable read access to the applied state.
@@ -54,7 +54,7 @@ struct StateInner {
     current: RwLock<Arc<OpenDb>>,
     root: PathBuf,
     memory: StateMemory,
-    /// Held while the state is copied or replaced: a copy must not lose the files it is linking.
+    /// Held while the state is checkpointed or replaced, so that a checkpoint keeps the files it is linking.
     copying: Mutex<()>,
     /// Wakes the flusher; dropping it ends the flusher.
     wake: Mutex<Option<SyncSender<()>>>,
@@ -82,7 +82,7 @@ impl Drop for StateInner {
     }
 }
 
-/// Writes what is committed to the database when it is woken, and at least every [`FLUSH_EVERY`].
+/// Flushes the write buffer when woken, and at least every [`FLUSH_EVERY`].
 fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>) {
     while !matches!(woken.recv_timeout(FLUSH_EVERY), Err(RecvTimeoutError::Disconnected)) {
         let Some(shared) = shared.upgrade() else { return };
@@ -94,7 +94,7 @@ fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>)
     }
 }
 
-/// A database's format level; `None` before the cluster is formed. Fails if this program does not know it.
+/// Returns the format level of `db`, or `None` before the cluster is formed. Fails if it is unsupported.
 fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
     let row = db
         .db
@@ -107,7 +107,6 @@ fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
 }
 
 impl StateHandle {
-    /// Opens the state below `root`, or makes an empty one.
     pub fn open(root: &Path, memory: StateMemory) -> io::Result<Self> {
         std::fs::create_dir_all(root)?;
         sync_parent(root)?;
@@ -141,7 +140,7 @@ impl StateHandle {
         Ok(Self { shared })
     }
 
-    /// Notes a format level in the data directory, before the state has it.
+    /// Records `level` in the data directory's `format` file. Call it before the state reaches that level.
     fn note_level(&self, level: u32) -> io::Result<()> {
         format_file::note(self.shared.root.parent().unwrap_or(&self.shared.root), level)
     }
@@ -150,7 +149,7 @@ impl StateHandle {
         self.shared.current()
     }
 
-    /// Log id of the last applied entry and the membership as of it.
+    /// Returns the log id of the last applied entry, and the membership at that entry.
     #[track_caller]
     pub fn applied(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         may_wait_for_disk();
@@ -172,8 +171,7 @@ impl StateHandle {
         Ok((applied, membership))
     }
 
-    /// Commits the writes of applied entries together with how far they go. An error is of an earlier commit, which
-    /// the database did not take.
+    /// Commits the writes of the entries up to `applied` to the write buffer. Fails if a flush has failed.
     pub fn commit(
         &self,
         writes: Writes,
@@ -201,13 +199,13 @@ impl StateHandle {
         if bytes >= FLUSH_BYTES
             && let Some(wake) = &*self.shared.wake.lock()
         {
-            // Full means that it is woken already.
+            // A full channel means that a wakeup is already pending.
             let _ = wake.try_send(());
         }
         Ok(())
     }
 
-    /// As [`ReadState::scan`], with the last entry that was applied to what it saw.
+    /// Like [`ReadState::scan`], but also returns the last entry that the result reflects.
     #[track_caller]
     pub fn scan_at(
         &self,
@@ -224,7 +222,7 @@ impl StateHandle {
         let cf_of_table = cf(&current.db, table)?;
         let bound = current.bounds.read(table);
         let (above, applied, snapshot) = {
-            // All of one instant, or a row could be seen as it was before another one of the same entry.
+            // Take the layers and the snapshot under one lock, so that no entry is seen half applied.
             let layers = current.layers();
             (layers.range(table, start, end, limit), layers.applied().0, current.db.snapshot())
         };
@@ -253,7 +251,7 @@ impl StateHandle {
                 .map(|row| row.map(|(key, value)| (key.into_vec(), value.into_vec())))
                 .collect::<Result<_, _>>()
                 .map_err(read_error)?;
-            // The scan began at the bound or below it, so there is no row before the first one that it found.
+            // The scan began at or below the bound, so its first row is the table's first: raise the bound.
             if let Some(bound) = bound.filter(|bound| start <= bound.bound())
                 && let Some(first) = rows.first().map(|(key, _)| key.as_slice()).or(end)
             {
@@ -264,24 +262,22 @@ impl StateHandle {
         Ok((rows?, applied))
     }
 
-    /// How long writes to the database take, the one in flight included.
+    /// Returns the timer that measures flushes, including one in progress.
     pub fn timer(&self) -> &IoTimer {
         &self.shared.timer
     }
 
-    /// What this replica counts while it applies entries.
     pub fn activity(&self) -> &Activity {
         &self.shared.activity
     }
 
-    /// How often RocksDB has failed in the background.
     #[track_caller]
     pub fn background_errors(&self) -> u64 {
         may_wait_for_disk();
         background_errors(&self.current().db)
     }
 
-    /// Reads everything, so that every checksum is checked. See `read_through`.
+    /// Reads the whole state from disk to verify every checksum. See `read_through`.
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         for table in Table::ALL {
             let current = self.current();
@@ -292,13 +288,12 @@ impl StateHandle {
         check_tables(&current.db, &current.dir, &mut pause)
     }
 
-    /// Makes everything committed so far durable.
     pub fn make_durable(&self) -> io::Result<()> {
         self.current().flush()
     }
 
-    /// An upper estimate of the disk space that [`Self::checkpoint`] takes. It links the tables that are on disk, but first
-    /// writes what is still in memory: the layers to the WAL, and then those and RocksDB's write buffers to new tables.
+    /// Returns an upper estimate of the disk space that [`Self::checkpoint`] needs. Existing files are only
+    /// linked. The layers are written twice (WAL and tables), and RocksDB's memtables once.
     pub fn checkpoint_bytes(&self) -> u64 {
         may_wait_for_disk();
         let current = self.current();
@@ -312,7 +307,7 @@ impl StateHandle {
         buffers + 2 * layers as u64
     }
 
-    /// Writes a checkpoint of the state to `dir`, which must not exist, and reads back what it holds.
+    /// Writes a checkpoint of the state to `dir`, which must not exist, and returns its metadata.
     pub fn checkpoint(&self, dir: &Path) -> io::Result<SnapshotMeta> {
         {
             let _copying = self.shared.copying.lock();
@@ -323,7 +318,7 @@ impl StateHandle {
         read_meta(dir)
     }
 
-    /// Replaces the whole state by the database in `source`, which is unchanged: builds aside, syncs, swaps.
+    /// Atomically replaces the state with a copy of the database in `source`.
     pub fn replace(&self, source: &Path) -> io::Result<()> {
         let _copying = self.shared.copying.lock();
         let old = self.current();
@@ -348,7 +343,7 @@ impl StateHandle {
     }
 }
 
-/// Whether a table has no row. Returns false after an error, or rather than read many tombstones.
+/// Returns true if `table` is empty. Gives up with false after an error or too many tombstones.
 fn is_certainly_empty(db: &DB, table: &ColumnFamily) -> bool {
     let mut options = ReadOptions::default();
     options.set_max_skippable_internal_keys(PROBED_TOMBSTONES_MAX);
@@ -362,7 +357,7 @@ impl ReadState for StateHandle {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         may_wait_for_disk();
         let current = self.current();
-        // Rows leave the layers only after they are in the database, so this order misses none.
+        // Read the layers before the database: a row leaves them only after it is flushed, so none is missed.
         let (wanted, wanted_probe) = {
             let layers = current.layers();
             if let Some(known) = layers.get(table, key).or_else(|| layers.hot_rows.get(table, key)) {
@@ -401,19 +396,18 @@ impl ReadState for StateHandle {
     }
 }
 
-/// The state, for reads of which one must know how far the state was. It notes that of the last scan.
+/// A view of the state that records which log index its last scan reflects.
 pub struct DatedState<'a> {
     state: &'a StateHandle,
     index: Cell<u64>,
 }
 
 impl<'a> DatedState<'a> {
-    /// Nothing is read yet.
     pub fn new(state: &'a StateHandle) -> Self {
         Self { state, index: Cell::new(0) }
     }
 
-    /// Log index of the last entry that was applied to what the last scan saw.
+    /// Returns the log index that the last scan reflects.
     pub fn index(&self) -> u64 {
         self.index.get()
     }

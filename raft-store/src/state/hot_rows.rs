@@ -1,14 +1,16 @@
-//! Copies of the database's rows that nearly every request reads, such as the format level, an access token or a template.
+//! A cache of the rows that nearly every request reads, such as the format level, access tokens and
+//! templates.
 //!
-//! They lie below the [write buffer](super::write_buffer), which hides any that are out of date. All are dropped when a layer of
-//! it has reached the database, so a hot row costs one read of RocksDB a second, and none needs to be evicted.
+//! The cache is below the [write buffer](super::write_buffer), which shadows stale rows. Every flush clears
+//! it, so a hot row costs one RocksDB read per second, and no eviction is needed.
 //!
-//! Empty tables are noted in the same way. Each acquisition looks into several tables of features that many clusters never use.
+//! Empty tables are cached too, because each acquisition reads tables of features that many clusters never
+//! use.
 
 use holdfast_tables::Table;
 use std::collections::HashMap;
 
-/// The tables whose rows many keys share.
+/// The tables that are cached, because many keys share their rows.
 const TABLES: [Table; 7] = [
     Table::Meta,
     Table::AccessTokens,
@@ -19,20 +21,20 @@ const TABLES: [Table; 7] = [
     Table::FilesStores,
 ];
 const BYTES_MAX: usize = 4 << 20;
-/// Memory that a row takes beside its bytes, about.
+/// The approximate memory overhead of a cached row.
 const ROW_EXTRA_BYTES: usize = 96;
 
-/// Names a version of the database. A row that was read from an earlier one must not be kept.
+/// A version of the database. A row that was read from an earlier version must not be cached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Generation(u64);
 
-/// A value, or `None` for a row that the database does not have.
+/// One table's cached rows. A value of `None` caches that the row does not exist.
 type Rows = HashMap<Vec<u8>, Option<Vec<u8>>, foldhash::fast::RandomState>;
 
 #[derive(Debug, Default)]
 pub struct HotRows {
     tables: [Rows; TABLES.len()],
-    /// Whether the database has no row of a table, for the tables that were probed.
+    /// Whether each probed table is empty in the database.
     is_empty: HashMap<Table, bool, foldhash::fast::RandomState>,
     bytes: usize,
     generation: Generation,
@@ -43,7 +45,7 @@ fn position(table: Table) -> Option<usize> {
 }
 
 impl HotRows {
-    /// What the database has in a row, if that is known.
+    /// Looks up a row. Returns `None` on a cache miss, and `Some(None)` if the row is known to be absent.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
         if self.is_empty.get(&table) == Some(&true) {
             return Some(None);
@@ -51,7 +53,7 @@ impl HotRows {
         self.tables[position(table)?].get(key).cloned()
     }
 
-    /// Call it before probing whether the database has any row of `table`. `None` if that is known.
+    /// Returns the generation to pass to [`Self::keep_probe`], or `None` if `table` was already probed.
     pub fn wants_probe(&self, table: Table) -> Option<Generation> {
         (!self.is_empty.contains_key(&table)).then_some(self.generation)
     }
@@ -62,7 +64,7 @@ impl HotRows {
         }
     }
 
-    /// Call it before reading a row from the database. `None` if the row would not be kept.
+    /// Returns the generation for [`Self::keep`], if `table` can be cached. Call it before reading the row.
     pub fn wants(&self, table: Table) -> Option<Generation> {
         (position(table).is_some() && self.bytes < BYTES_MAX).then_some(self.generation)
     }
@@ -73,7 +75,7 @@ impl HotRows {
         self.tables[at].insert(key.to_vec(), value.map(<[u8]>::to_vec));
     }
 
-    /// Call it after the database has changed.
+    /// Invalidates the cache. Call it after every write to the database.
     pub fn clear(&mut self) {
         *self = Self { generation: Generation(self.generation.0 + 1), ..Self::default() };
     }

@@ -1,4 +1,4 @@
-//! The state that committed entries have made, and the thread that applies them.
+//! The storage of the state that committed entries produce.
 
 pub mod activity;
 pub mod bulk;

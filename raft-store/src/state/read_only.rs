@@ -1,4 +1,4 @@
-//! Reads databases that no one has open.
+//! Read-only access to databases that are not otherwise open.
 
 use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf};
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
@@ -20,8 +20,8 @@ use std::path::Path;
 pub fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
-    // As when it was written. Otherwise RocksDB crashes if the manifest names a WAL file (facebook/rocksdb#13235), as it does in
-    // a checkpoint that was made while a write buffer filled.
+    // Use the writer's setting, or RocksDB crashes if the manifest names a WAL file (facebook/rocksdb#13235).
+    // That happens in a checkpoint that was made while a memtable filled.
     options.set_track_and_verify_wals_in_manifest(true);
     open_files::bound(&mut options);
     DB::open_cf_for_read_only(&options, dir, tables_of(dir)?, false)
@@ -29,7 +29,7 @@ pub fn open_read_only(dir: &Path) -> io::Result<Database> {
         .map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
-/// What the database in `dir` holds.
+/// Reads the last applied log id and the membership of the database in `dir`.
 pub fn read_meta(dir: &Path) -> io::Result<SnapshotMeta> {
     let db = open_read_only(dir)?;
     let meta = cf(&db, Table::Meta).map_err(io_error)?;
@@ -47,8 +47,7 @@ pub fn read_meta(dir: &Path) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta { last_log_id: applied.map(Into::into), last_membership })
 }
 
-/// Reads everything in the database in `dir`, which must not be open elsewhere, so that every checksum is checked.
-/// See [`read_through`].
+/// Reads the whole database in `dir` to verify every checksum. It must not be open elsewhere.
 pub fn scrub_dir(dir: &Path, mut pause: impl FnMut() -> bool) -> io::Result<()> {
     let db = open_read_only(dir)?;
     for table in tables_of(dir)? {

@@ -1,4 +1,4 @@
-//! Lower bounds for scans: up to where each table of the database is known to be empty.
+//! Caches each table's first key, so that scans skip the tombstones before it.
 //!
 //! A time index is a queue: rows are deleted at its beginning and added at its end. RocksDB keeps a tombstone for
 //! each deleted row until compaction drops it, and a scan for the first row reads all of them. After a minute of full
@@ -10,17 +10,16 @@
 //!                            ▲ bound: no row below
 //! ```
 //!
-//! Invariant: a bound that [`LowerBounds::read`] gives, and that is still the same [`Reading`] after a snapshot of
-//! the database was taken, hides no row of that snapshot. A write lowers the bounds to what it brings *before* it
-//! happens, and changes the generation before and after, so that a scan from before or during a write raises no
-//! bound.
+//! Invariant: if a [`Reading`] from [`LowerBounds::read`] still holds after a database snapshot was taken,
+//! its bound hides no row of that snapshot. A write lowers the bounds to its own keys *before* it begins. It
+//! also bumps the generation before and after, so that no earlier or concurrent scan raises a bound.
 
 use holdfast_tables::Table;
 use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug)]
 struct VersionedBounds {
-    /// Odd while something is being written.
+    /// A sequence counter, which is odd while a write is in progress.
     generation: u64,
     bounds: [Vec<u8>; Table::ALL.len()],
 }
@@ -43,14 +42,13 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// No row of the table is below.
+    /// Returns the key below which the table has no rows.
     pub fn bound(&self) -> &[u8] {
         &self.bound
     }
 }
 
-/// A write in flight, until this is dropped. If it is leaked, bounds are never raised again, which is slow but
-/// correct.
+/// A guard for a write in progress. Leaking it stops bounds from being raised, which is slow but correct.
 #[derive(Debug)]
 pub struct Writing<'a>(&'a LowerBounds);
 
@@ -65,18 +63,18 @@ impl LowerBounds {
         self.0.lock()
     }
 
-    /// A table's bound. Take the snapshot next, and use the bound only if [`Self::still_holds`] after that.
+    /// Returns a table's bound. Take the snapshot next, and use the bound only if it [`Self::still_holds`].
     pub fn read(&self, table: Table) -> Reading {
         let known = self.known();
         Reading { table, generation: known.generation, bound: known.bounds[table as usize].clone() }
     }
 
-    /// Whether no write has begun or ended since.
+    /// Returns true if no write has begun or ended since `reading` was taken.
     pub fn still_holds(&self, reading: &Reading) -> bool {
         self.known().generation == reading.generation
     }
 
-    /// A snapshot that was taken while `reading` held has no row between its bound and `first`.
+    /// Raises the bound to `first`, the first key found in a snapshot that was taken while `reading` held.
     pub fn raise(&self, reading: &Reading, first: &[u8]) {
         let mut known = self.known();
         let is_writing = reading.generation % 2 == 1;
@@ -86,7 +84,7 @@ impl LowerBounds {
         }
     }
 
-    /// Begins a write of `rows`, of which the first of each table is enough. Writes must not overlap.
+    /// Begins a write, and lowers the bounds to `rows`: at least each table's first. One write at a time.
     pub fn write<'a>(&self, rows: impl IntoIterator<Item = (Table, &'a [u8])>) -> Writing<'_> {
         let mut known = self.known();
         assert!(known.generation.is_multiple_of(2), "two writes to the state at once");

@@ -1,7 +1,7 @@
 //! Notifies one listener of the effects of applied entries.
 //!
-//! The thread that applies calls it directly. A channel would wake a task for every entry on every replica, which
-//! costs two context switches, and on followers there is hardly ever a waiter.
+//! The state thread calls the listener directly. A channel would cost two context switches per entry on every
+//! replica, although followers hardly ever have a waiter.
 
 use holdfast_state::entry::Wakeup;
 use std::fmt;
@@ -13,11 +13,11 @@ type Listener = Box<dyn Fn(&[Wakeup]) + Send + Sync>;
 #[derive(Default)]
 pub struct Wakeups {
     listener: OnceLock<Listener>,
-    /// How many [`RenewalsWanted`] there are.
+    /// The number of live [`RenewalsWanted`] guards.
     renewals_wanted: Arc<AtomicUsize>,
 }
 
-/// While one exists, the listener is notified of renewals of keys too.
+/// A guard that makes the listener receive key renewals too, until it is dropped.
 #[derive(Debug)]
 pub struct RenewalsWanted(Arc<AtomicUsize>);
 
@@ -34,7 +34,7 @@ impl fmt::Debug for Wakeups {
 }
 
 impl Wakeups {
-    /// Sets the listener. Later entries are applied only after it returns, so it must neither block nor wait.
+    /// Sets the listener. It must not block, because later entries wait until it returns.
     ///
     /// # Panics
     ///
@@ -52,7 +52,6 @@ impl Wakeups {
         self.renewals_wanted.load(Ordering::Relaxed) > 0
     }
 
-    /// Notifies the listener.
     pub fn tell(&self, effects: &[Wakeup]) {
         if let Some(listener) = self.listener.get()
             && !effects.is_empty()

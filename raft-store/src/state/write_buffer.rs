@@ -1,4 +1,4 @@
-//! The write buffer above the state's database: what is committed and not in the database yet.
+//! The write buffer, which holds the commits that are not in the state's database yet.
 //!
 //! ```text
 //!   commit ──▶ fresh ──(full, or a second old)──▶ flushing ──one batch──▶ RocksDB
@@ -6,16 +6,16 @@
 //!                └──────────── reads look here first ─┴──── and here last ───┘
 //! ```
 //!
-//! Most rows of this state are written many times within a second: every entry changes the progress and a drone's
-//! count, and an action is written and deleted within milliseconds. In memory these writes replace each other, and
-//! the database gets only the last ones. A crash loses both layers. Then the Raft log is applied again, which is
-//! never purged past what the database has made durable.
+//! Most rows are written many times per second: every entry changes the progress and a drone's count, and an
+//! action is written and deleted within milliseconds. The buffer coalesces these writes, so the database gets
+//! only the last. A crash loses both layers, and the Raft log is then replayed; it is never purged past the
+//! database's durable state.
 //!
-//! The key of an action holds the index of the entry that made it. So nothing below a layer has the actions that were made within
-//! it: they are deleted without a tombstone, and looked for without a read of the database.
+//! An action's key contains the index of the entry that created it. An action created within a layer thus
+//! cannot exist below it, so it is deleted without a tombstone, and looked up without reading the database.
 //!
-//! Invariant: a layer is a prefix of the log. It goes to the database as one batch together with the log id that it ends
-//! at, so the database is always a state that some entry left behind.
+//! Invariant: a layer covers a contiguous run of entries. It is flushed as one batch with its last log id, so
+//! the database always holds the state as of some entry.
 
 use super::hot_rows::HotRows;
 use crate::raft::types::{LogId, StoredMembership};
@@ -25,21 +25,21 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-/// Memory that a row takes beside its bytes, about.
+/// The approximate memory overhead of a buffered row.
 const ROW_EXTRA_BYTES: usize = 96;
 
-/// Most keys are so short that they need no allocation.
+/// A row key, stored inline if it is short, as most are.
 type Key = SmallVec<u8, 32>;
-/// Where a value is in [`Layer::values`]; `None` for a deletion.
+/// A value's position in [`Layer::values`], or `None` for a deletion.
 type ValueRange = Option<Range<usize>>;
-/// A key, and its value unless it is deleted.
+/// A key with its value, or with `None` for a deletion.
 type RowRef<'a> = (&'a [u8], Option<&'a [u8]>);
 
 #[derive(Debug)]
 enum Rows {
-    /// In order, for tables that are scanned all the time.
+    /// Sorted rows, for tables that are scanned often.
     Ordered(BTreeMap<Key, ValueRange>),
-    /// For large tables of which mostly single rows are read; a scan sorts what it finds.
+    /// Hashed rows, for large tables with mostly point reads. A scan sorts its results.
     Hashed(HashMap<Key, ValueRange, foldhash::fast::RandomState>),
 }
 
@@ -65,7 +65,7 @@ impl Rows {
         }
     }
 
-    /// The range of a row. One that is not there is added as a deletion.
+    /// Returns the value range of `key`, inserting a deletion if the row is absent.
     fn entry(&mut self, key: &[u8]) -> &mut ValueRange {
         match self {
             Self::Ordered(rows) => rows.entry(Key::from(key)).or_default(),
@@ -80,7 +80,7 @@ impl Rows {
         };
     }
 
-    /// The lowest key with a value.
+    /// Returns the lowest key that is not a deletion.
     fn first_written(&self) -> Option<&[u8]> {
         match self {
             Self::Ordered(rows) => {
@@ -92,7 +92,6 @@ impl Rows {
         }
     }
 
-    /// All rows from `start` to before `end`, in order.
     fn range(&self, start: &[u8], end: Option<&[u8]>) -> Box<dyn Iterator<Item = (&Key, &ValueRange)> + '_> {
         match self {
             Self::Ordered(rows) => {
@@ -109,20 +108,21 @@ impl Rows {
     }
 }
 
-/// Committed writes on top of something older.
+/// One layer of buffered writes, which shadows the layer or the database below it.
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    /// All values, and those that were replaced by longer ones or deleted. With an allocation for each, the flusher would
-    /// free them a second later, and the allocations of the state thread would get memory that is in no cache.
+    /// An arena of all values, including overwritten ones. With one allocation per value, the flusher would
+    /// free them a second later, and the state thread would keep getting memory that is cold in the CPU
+    /// cache.
     values: Vec<u8>,
-    /// What the rows take beside their values.
+    /// The memory used by keys and per-row overhead.
     key_bytes: usize,
-    /// Index of the last entry below it. Unknown for the first layer of an opened database.
+    /// The index of the last entry before this layer. `None` for the first layer after opening.
     below: Option<u64>,
-    /// The last entry in it.
+    /// The last entry in this layer.
     pub applied: Option<LogId>,
-    /// Set if an entry in it set it.
+    /// The new membership, if an entry in this layer has changed it.
     pub membership: Option<StoredMembership>,
 }
 
@@ -134,13 +134,13 @@ impl Default for Layer {
 }
 
 impl Layer {
-    /// An empty layer for the entries that follow this one's.
+    /// Returns an empty layer for the entries that follow this one.
     fn next(&self) -> Self {
         let values = Vec::with_capacity(self.values.len() + self.values.len() / 4);
         Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }
     }
 
-    /// Whether that row can only have been made in this layer or above it.
+    /// Returns true if the row is an action that cannot exist below this layer.
     fn is_new(&self, table: Table, key: &[u8]) -> bool {
         let made = || key.get(..row_keys::ACTION_BYTES).and_then(row_keys::split_action);
         table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)
@@ -183,22 +183,20 @@ impl Layer {
         self.key_bytes += (rows.len() - before) * row_bytes;
     }
 
-    /// Memory it takes, about.
+    /// Returns the layer's approximate memory use.
     pub fn bytes(&self) -> usize {
         self.key_bytes + self.values.len()
     }
 
-    /// Whether nothing was committed to it.
     fn is_empty(&self) -> bool {
         self.applied.is_none()
     }
 
-    /// All rows, in order.
     pub fn rows(&self) -> impl Iterator<Item = (Table, RowRef<'_>)> {
         Table::ALL.into_iter().flat_map(|table| self.range(table, &[], None).map(move |row| (table, row)))
     }
 
-    /// The lowest key of a table that it writes a value to, with the table; `None` if it deletes there alone.
+    /// Returns the lowest key of `table` that this layer writes a value to, if any.
     pub fn first(&self, table: Table) -> Option<(Table, &[u8])> {
         self.tables[table as usize].first_written().map(|key| (table, key))
     }
@@ -221,19 +219,18 @@ impl Layer {
     }
 }
 
-/// The layers on top of a database.
 #[derive(Debug, Default)]
 pub struct Layers {
-    /// Takes what is committed.
+    /// The layer that receives new commits.
     pub fresh: Layer,
-    /// On its way to the database.
+    /// The layer that is being written to the database.
     pub flushing: Option<Arc<Layer>>,
-    /// Under the same lock, so that it is cleared at the instant at which `flushing` stops hiding it.
+    /// The row cache. It shares this lock, so that it is cleared exactly when `flushing` stops shadowing it.
     pub hot_rows: HotRows,
 }
 
 impl Layers {
-    /// Makes the fresh layer the one that is flushed, and returns it. `None` if it is empty.
+    /// Moves the fresh layer to `flushing`, and returns it. Returns `None` if it is empty.
     pub fn set_aside(&mut self) -> Option<Arc<Layer>> {
         if self.fresh.is_empty() {
             return None;
@@ -242,13 +239,13 @@ impl Layers {
         Some(self.flushing.insert(Arc::new(std::mem::replace(&mut self.fresh, next))).clone())
     }
 
-    /// Drops the layer that was set aside, which the database has now.
+    /// Drops the flushed layer, and invalidates the row cache.
     pub fn flushed(&mut self) {
         self.flushing = None;
         self.hot_rows.clear();
     }
 
-    /// What the layers say of a row: a value, deleted, or nothing.
+    /// Looks up a row. Returns `Some(None)` if it is deleted, and `None` if the database must be read.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
         let below = || self.flushing.as_ref().and_then(|layer| layer.get(table, key));
         let known = self.fresh.get(table, key).or_else(below).map(|value| value.map(<[u8]>::to_vec));
@@ -259,14 +256,14 @@ impl Layers {
         self.flushing.as_deref().unwrap_or(&self.fresh)
     }
 
-    /// Whether the database can add no row of `start..end` to those of the layers.
+    /// Returns true if the layers hold all rows of `start..end`, so that the database need not be read.
     pub fn have_all(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> bool {
         let drone = || start.get(..size_of::<i32>()).and_then(row_keys::split_drone);
         self.lowest().is_new(table, start)
             && drone().zip(end).is_some_and(|(drone, end)| *end <= *row_keys::after_drone(drone))
     }
 
-    /// Last entry and membership, if the layers know them.
+    /// Returns the last applied entry and the membership, where the layers have them.
     pub fn applied(&self) -> (Option<LogId>, Option<&StoredMembership>) {
         let below = self.flushing.as_ref();
         let applied = self.fresh.applied.or_else(|| below.and_then(|layer| layer.applied));
@@ -274,8 +271,8 @@ impl Layers {
         (applied, membership.or_else(|| below.and_then(|layer| layer.membership.as_ref())))
     }
 
-    /// The rows of `start..end` that the layers know of, in order, until `live_max` of them are not deletions: what comes
-    /// after can't be among the first `live_max` rows of the whole.
+    /// Returns the buffered writes in `start..end` in order, including deletions. Stops after `live_max` live
+    /// rows, since later ones cannot be among the first `live_max` of a scan.
     pub fn range(
         &self,
         table: Table,
@@ -308,13 +305,13 @@ impl Layers {
     }
 }
 
-/// Lays `above` (in order, see [`Layers::range`]) over the rows that `below` gives when asked for so many.
+/// Merges the writes `above` (from [`Layers::range`]) over the rows that `below` reads, up to `limit` rows.
 pub fn lay_over<E>(
     above: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     limit: usize,
     below: impl FnOnce(usize) -> Result<Vec<Row>, E>,
 ) -> Result<Vec<Row>, E> {
-    // Every deletion can hide one row below, so ask for that many more.
+    // Each deletion can hide one row below, so read that many more.
     let hidden = above.iter().filter(|(_, value)| value.is_none()).count();
     let mut lower = below(limit.saturating_add(hidden))?.into_iter().peekable();
     let mut upper = above.into_iter().peekable();

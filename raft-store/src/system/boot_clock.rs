@@ -2,7 +2,7 @@
 
 pub use holdfast_types::boot_clock::boot_ms;
 
-/// The wall clock in milliseconds since the epoch: read once, to anchor a new cluster's time.
+/// Returns the wall clock in milliseconds since the epoch, and at least 1.
 pub fn wall_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -10,7 +10,7 @@ pub fn wall_ms() -> u64 {
         .max(1)
 }
 
-/// Milliseconds since `then`, a [`boot_ms`].
+/// Returns the milliseconds since `then`, which is a reading of [`boot_ms`].
 pub fn since_ms(then: u64) -> u64 {
     boot_ms().saturating_sub(then)
 }

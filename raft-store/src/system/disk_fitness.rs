@@ -1,4 +1,4 @@
-//! Whether the disk of a replica is good enough to lead.
+//! Decides whether a replica's disk is healthy enough to lead.
 
 use crate::system::boot_clock::boot_ms;
 use crate::system::disk_space::ROOM_PERCENT;
@@ -6,36 +6,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A write that has been in flight for this many election time-outs means that the disk is stuck …
+/// A disk is stuck if a write takes this many election timeouts.
 const STUCK_TIMEOUTS: u64 = 4;
-/// … but never less than this, in milliseconds: an ordinary disk may take so long now and then.
+/// The lowest threshold for a stuck disk, since a healthy disk occasionally takes this long.
 const STUCK_MS_MIN: u64 = 1_000;
-/// A disk that was stuck is fit again after this many times the limit without being stuck. More than one, so that a disk
-/// whose every sync takes longer than the limit does not look fit between two of them.
+/// A stuck disk is fit again after this many thresholds without a stuck write. It is more than one, so that a
+/// disk whose every sync is too slow does not appear fit between two syncs.
 const WELL_AGAIN_LIMITS: u64 = 2;
 
-/// Why a replica must not lead.
+/// The reason why a replica must not lead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// Less space is free than the reserve.
     #[error("the disk is full: {free} bytes are free, and {reserve} are reserved")]
     Full {
         free: u64,
-        /// Bytes that should be.
         reserve: u64,
     },
     /// A write has been in flight for too long, or was a moment ago.
     #[error("the disk is stuck: a write of {what} has been waiting for it (the longest: {ms} ms)")]
     Stuck {
-        /// What waits: `the log` or `the state`.
+        /// The database whose write is stuck: `the log` or `the state`.
         what: &'static str,
-        /// For how long it has waited, or did, in milliseconds.
+        /// How long the write has been waiting, or did wait.
         ms: u64,
     },
 }
 
 impl Unfit {
-    /// Without numbers, for the label of a metric.
+    /// Returns the cause without numbers, for use as a metric label.
     pub fn cause(&self) -> &'static str {
         match self {
             Self::Full { .. } => "the disk is full",
@@ -44,44 +42,40 @@ impl Unfit {
     }
 }
 
-/// How long the writes in flight have taken so far, in milliseconds.
+/// The durations so far of the log's and the state's writes in flight.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Waits {
-    /// A write of the log.
     pub log_ms: Option<u64>,
-    /// A write of the state.
     pub state_ms: Option<u64>,
 }
 
-/// What the decision depends on.
+/// One measurement of the disk, as input to [`Judge`].
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSample {
-    /// Now, as `boot_ms`.
+    /// The time of the measurement, from `boot_ms`.
     pub now_ms: u64,
-    /// Unknown until it was first asked, or while it can't be.
+    /// The free bytes, or `None` if they are not known.
     pub free: Option<u64>,
-    /// Writes in flight.
     pub waits: Waits,
 }
 
-/// Decides whether the disk is fit. Pure.
+/// Decides from samples whether the disk is fit, with hysteresis.
 #[derive(Debug, Clone)]
 pub struct Judge {
     reserve: u64,
     stuck_after_ms: u64,
     full: bool,
-    /// What was stuck last, for how long, and when that was seen last.
+    /// The last stuck write: its database, its duration, and when it was last observed.
     stuck: Option<(&'static str, u64, u64)>,
 }
 
 impl Judge {
-    /// For a disk that is fit, with the reserve in bytes.
     pub fn new(reserve: u64, election_timeout_ms: u64) -> Self {
         let stuck_after_ms = (election_timeout_ms * STUCK_TIMEOUTS).max(STUCK_MS_MIN);
         Self { reserve, stuck_after_ms, full: false, stuck: None }
     }
 
-    /// Why the disk is unfit, if it is.
+    /// Takes a new sample, and returns the reason if the disk is unfit.
     pub fn judge(&mut self, sample: DiskSample) -> Option<Unfit> {
         if let Some(free) = sample.free {
             let enough =
@@ -101,7 +95,7 @@ impl Judge {
             }
             _ => {}
         }
-        // A stuck disk says more than a full one: nothing can be written at all.
+        // Report a stuck disk before a full one, since it prevents all writes.
         match (self.stuck, self.full) {
             (Some((what, ms, _)), _) => Some(Unfit::Stuck { what, ms }),
             (None, true) => Some(Unfit::Full { free: sample.free.unwrap_or(0), reserve: self.reserve }),
@@ -110,12 +104,12 @@ impl Judge {
     }
 }
 
-/// The current decision, for the rest of the replica.
+/// The latest verdict on the disk, shared with the rest of the replica.
 pub struct DiskFitness {
-    /// Free bytes; [`u64::MAX`] = not known.
+    /// The free bytes, or [`u64::MAX`] if unknown.
     free: AtomicU64,
     unfit: watch::Sender<Option<Unfit>>,
-    /// Since when it has been unfit, as [`boot_ms`]; 0 = it is fit.
+    /// The [`boot_ms`] at which the disk became unfit, or 0 while it is fit.
     unfit_since_ms: AtomicU64,
 }
 
@@ -130,7 +124,6 @@ impl Default for DiskFitness {
 }
 
 impl DiskFitness {
-    /// Why this replica must not lead, if so.
     pub fn unfit(&self) -> Option<Unfit> {
         self.unfit.borrow().clone()
     }
@@ -139,12 +132,12 @@ impl DiskFitness {
         self.unfit.borrow().is_none()
     }
 
-    /// Whether the disk is stuck: what this replica knows of itself may be old.
+    /// Returns whether the disk is stuck, in which case this replica's view of itself may be stale.
     pub fn is_stuck(&self) -> bool {
         matches!(*self.unfit.borrow(), Some(Unfit::Stuck { .. }))
     }
 
-    /// For how long it has been unfit.
+    /// Returns how long the disk has been unfit, or zero.
     pub fn unfit_for(&self) -> Duration {
         match self.unfit_since_ms.load(Ordering::Acquire) {
             0 => Duration::ZERO,
@@ -156,12 +149,10 @@ impl DiskFitness {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }
 
-    /// Sets how many bytes are free.
     pub fn set_free_bytes(&self, free: u64) {
         self.free.store(free, Ordering::Relaxed);
     }
 
-    /// Wakes when it becomes fit or unfit.
     pub fn changes(&self) -> watch::Receiver<Option<Unfit>> {
         self.unfit.subscribe()
     }

@@ -7,17 +7,16 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Disk space to keep free unless told otherwise, in bytes.
 pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
 /// A full disk has room again once this percentage of the reserve is free, so that its status does not flap.
 pub const ROOM_PERCENT: u64 = 125;
-/// Begins the error of a failed flush or compaction.
+/// The prefix of the error message for a failed flush or compaction.
 pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";
-/// How many files and bytes a disk must accept before a replica starts on it again. A flush needs a file for each table.
+/// The size of the test write in [`check_writable`]. A flush needs a file for each table.
 const TRIAL_FILES: usize = 64;
 const TRIAL_BYTES: usize = 1 << 20;
 
-/// Free bytes of the file system that holds `path`, for processes without privileges.
+/// Returns the bytes that unprivileged processes can still write to the file system of `path`.
 #[track_caller]
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     may_wait_for_disk();
@@ -39,15 +38,15 @@ pub fn is_read_only(error: &str) -> bool {
     error.contains("Read-only file system")
 }
 
-/// Returns true if an error says that the disk refuses writes, which it may accept again later. RocksDB does not
-/// tell why a flush or compaction has failed, so that counts too: the next start reports any damage.
+/// Returns true if `error` means that the disk refuses writes, perhaps temporarily. RocksDB gives no cause
+/// for a failed flush or compaction, so that counts too; the next start reports any corruption.
 pub fn is_write_refused(error: &str) -> bool {
     let causes = ["No space left on device", "Disk quota exceeded", "File too large", BACKGROUND_FAILURE];
     is_read_only(error) || causes.iter().any(|cause| error.contains(cause))
 }
 
-/// Checks that a disk that has refused a write has room again. It writes for real, because `statvfs` shows neither
-/// quotas nor limits of the process. The same cause always gives the same text.
+/// Checks that a disk that refused a write has room again. Does a test write, because `statvfs` shows neither
+/// quotas nor process limits. The same cause always gives the same message.
 pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     let enough = reserve.saturating_mul(ROOM_PERCENT) / 100;
     if free_bytes(dir).map_err(|error| format!("the free space is unknown: {error}"))? < enough {
@@ -65,7 +64,7 @@ pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     written.map_err(|error| format!("{TRIAL_BYTES} bytes cannot be written to a file: {error}"))
 }
 
-/// Refuses to write `needed` bytes more if that would take from the reserve. Pure.
+/// Fails if writing `needed` more bytes would cut into the reserve.
 pub fn check_room(needed: u64, free: u64, reserve: u64) -> Result<(), String> {
     if needed == 0 || needed <= free.saturating_sub(reserve) {
         return Ok(());

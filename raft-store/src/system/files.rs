@@ -6,12 +6,11 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-/// Any error as one of IO, by its text.
 pub fn io_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-/// Turns the error of a missing file into `None`.
+/// Converts a `NotFound` error into `None`.
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -34,8 +33,8 @@ pub fn sync_parent(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Replaces a file, and keeps its mode and owner: writes aside, syncs, renames, syncs the directory. A crash can
-/// leave the file that was written aside, as `.NAME.RANDOM`.
+/// Atomically and durably replaces a file, keeping its mode and owner. A crash can leave the temporary file
+/// `.NAME.RANDOM` behind.
 #[track_caller]
 pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     may_wait_for_disk();
@@ -44,8 +43,8 @@ pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     file.commit()
 }
 
-/// Makes a flat directory whole or not at all: `make` fills one beside it, which gets its name once all of it is durable. What
-/// an earlier attempt left is removed.
+/// Atomically creates the flat directory `dir`: `make` fills a temporary one, which is synced and renamed.
+/// Removes the leftovers of an earlier attempt first.
 pub fn make_dir_whole(dir: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let aside = dir.with_extension("new");
     remove_dir_if_there(&aside)?;
@@ -58,22 +57,20 @@ pub fn make_dir_whole(dir: &Path, make: impl FnOnce(&Path) -> io::Result<()>) ->
     dir.parent().map_or(Ok(()), sync_dir)
 }
 
-/// Removes a directory with all that it holds, if it exists.
 #[track_caller]
 pub fn remove_dir_if_there(dir: &Path) -> io::Result<()> {
     may_wait_for_disk();
     if_there(fs::remove_dir_all(dir)).map(drop)
 }
 
-/// Removes what a directory holds, be it a directory or a file.
+/// Removes a directory entry, recursively if it is a directory.
 #[track_caller]
 pub fn remove_entry(entry: &fs::DirEntry) -> io::Result<()> {
     may_wait_for_disk();
     if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }
 }
 
-/// Makes `to` a copy of the flat directory `from`. Table files (`.sst`), which are never changed once written, are
-/// hard-linked; everything else is copied. All of it is synced.
+/// Copies the flat directory `from` to `to`, and syncs the copy. Immutable `.sst` files are hard-linked.
 #[track_caller]
 pub fn copy_or_link_dir(from: &Path, to: &Path) -> io::Result<()> {
     may_wait_for_disk();

@@ -1,5 +1,4 @@
-//! How long writes to a disk take, the one in flight included. Written by the threads that wait for the disk, read by
-//! those that must not.
+//! Measures disk writes, including the one in flight, so that threads that must not block can monitor them.
 
 use crate::system::boot_clock::boot_ms;
 use prometheus_client::metrics::histogram::Histogram;
@@ -10,7 +9,7 @@ use std::time::Instant;
 const BUCKETS_S: [f64; 16] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// A histogram of times from 0.1 ms to 10 s.
+/// Returns a histogram for durations from 0.1 ms to 10 s.
 pub fn histogram() -> Histogram {
     Histogram::new(BUCKETS_S)
 }
@@ -18,7 +17,7 @@ pub fn histogram() -> Histogram {
 /// Measures the writes of one thread.
 #[derive(Debug)]
 pub struct IoTimer {
-    /// When the write in flight began, as [`boot_ms`]; 0 = there is none.
+    /// The [`boot_ms`] at which the write in flight began, or 0 if there is none.
     since_boot_ms: AtomicU64,
     times: Histogram,
 }
@@ -29,26 +28,25 @@ impl Default for IoTimer {
     }
 }
 
-/// A write in flight; it ends when this is dropped.
+/// A guard that times one write until it is dropped.
 pub struct UnderWay<'a> {
     timer: &'a IoTimer,
     began: Instant,
 }
 
 impl IoTimer {
-    /// A write begins.
     pub fn begin(&self) -> UnderWay<'_> {
         self.since_boot_ms.store(boot_ms().max(1), Ordering::Release);
         UnderWay { timer: self, began: Instant::now() }
     }
 
-    /// How long the write in flight has taken so far, in milliseconds.
+    /// Returns the duration so far of the write in flight, if there is one.
     pub fn under_way_ms(&self) -> Option<u64> {
         let since = self.since_boot_ms.load(Ordering::Acquire);
         (since != 0).then(|| boot_ms().saturating_sub(since))
     }
 
-    /// How long the writes took that have ended, with or without an error.
+    /// Returns the durations of finished writes, including failed ones.
     pub fn times(&self) -> &Histogram {
         &self.times
     }

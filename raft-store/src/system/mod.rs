@@ -1,4 +1,4 @@
-//! What a replica needs of its machine: threads, clocks, durable files.
+//! The operating system's facilities that a replica uses: threads, clocks and durable files.
 
 pub mod background;
 pub mod boot_clock;

@@ -1,9 +1,8 @@
-//! The thread that a replica's Raft runs on: openraft's tasks, the peers' connections and the timers share one
-//! single-threaded runtime.
+//! The raft thread: one single-threaded runtime for openraft's tasks, the peer connections and the timers.
 //!
-//! For one entry a dozen short tasks wake each other in a chain. On one thread that costs no context switches, and
-//! busy HTTP threads can't delay a heartbeat. In return nothing may block here: files and databases belong to other
-//! threads (`log-writer`, `state`, the blocking pool).
+//! Each entry wakes a chain of a dozen short tasks. On one thread that costs no context switches, and busy
+//! HTTP threads cannot delay a heartbeat. In return nothing may block here: files and databases belong to
+//! other threads (`log-writer`, `state`, the blocking pool).
 
 use parking_lot::Mutex;
 use std::backtrace::Backtrace;
@@ -15,15 +14,14 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 thread_local! {
-    /// Whether this is the thread of a replica that is open.
+    /// True on the raft thread of a replica that has finished opening.
     static IS_RAFT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Places in the code that may have waited for a disk on a raft thread of this process.
+/// The call sites that may have blocked on a disk on a raft thread.
 static DISK_WAITS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// Called first by everything that may wait for a disk. On the raft thread of an open replica it notes the caller
-/// and logs it, once for each place in the code.
+/// Marks code that may block on a disk. On a raft thread, logs an error once per call site.
 #[track_caller]
 pub(crate) fn may_wait_for_disk() {
     if IS_RAFT.get() {
@@ -54,7 +52,7 @@ pub(crate) fn without_waiting(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// A running thread. Dropping it ends the thread, and with it every task on it, soon after.
+/// The raft thread's handle. Dropping it ends the thread and all of its tasks soon after.
 pub struct RaftThread {
     handle: Handle,
     end: Option<oneshot::Sender<()>>,
@@ -67,9 +65,8 @@ impl RaftThread {
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel::<()>();
         let thread = std::thread::Builder::new().name("raft".into()).spawn(move || {
-            // It ends either because the sender asked for it or because the sender was dropped.
             let _ = runtime.block_on(ended);
-            // What is dropped together with the runtime may wait for the disk.
+            // Allow disk waits again, since dropping the runtime's tasks may close files.
             IS_RAFT.set(false);
         })?;
         Ok(Self { handle, end: Some(end), thread: Some(thread) })
@@ -79,13 +76,12 @@ impl RaftThread {
         &self.handle
     }
 
-    /// From now on nothing on this thread may wait for a disk. Opening a replica may.
+    /// Enables the check for disk waits on this thread. Call it after opening, which may block.
     pub async fn forbid_disk_waits(&self) {
-        // It fails only if the thread has ended.
         let _ = self.handle.spawn(async { IS_RAFT.set(true) }).await;
     }
 
-    /// Ends the thread and blocks until everything that ran on it is gone. Never call it on that thread.
+    /// Stops the thread and joins it. Must not be called on the raft thread itself.
     pub fn end(mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take()

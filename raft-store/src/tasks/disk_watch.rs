@@ -1,4 +1,4 @@
-//! Watches the disk of a replica: full, slow or broken, it must not lead.
+//! Monitors a replica's disk. A replica whose disk is full, slow or broken must not lead.
 //!
 //! ```text
 //!  "disk-watch" thread: free space ─────────────────────────┐
@@ -6,14 +6,13 @@
 //!                      task on the runtime, every POLL_EVERY ┘
 //! ```
 //!
-//! The thread that decides must not be one that the disk can block. A question to the file system may hang with the
-//! disk, so it is asked on a thread of its own, and its last answer is used meanwhile. Nothing here reads or writes a
-//! file of the replica.
+//! The task that decides must never block on the disk. Querying free space can hang, so a separate thread
+//! does that, and the task uses its last result. Neither reads or writes the replica's files.
 //!
-//! An unfit replica does not stand for election, refuses proposals with a definite "not done here", and if it leads,
-//! gives way as soon as a peer says it is fit ([`crate::election`]). That needs nothing written here. It continues to vote and
-//! to store what the leader sends; the disk reserve is for that. None of this affects keys: expiry and renewal are decided when
-//! their entries are applied.
+//! An unfit replica does not stand for election, and refuses proposals as certainly not done. If it leads, it
+//! steps down as soon as a peer reports being fit ([`crate::election`]), which needs no local write. It still
+//! votes and stores the leader's entries, using the disk reserve. Keys are unaffected, because expiry and
+//! renewal are decided when entries are applied.
 
 use crate::replica::Replica;
 use crate::system::background::Background;
@@ -24,12 +23,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often free space is asked for.
 const SPACE_EVERY: Duration = Duration::from_millis(250);
-/// How often a decision is made.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// Starts the thread and the task; both end with the replica.
+/// Starts the thread that queries free space and the task that judges the disk. Both end with the replica.
 pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     let weak = Arc::downgrade(replica);
     let fitness = replica.disk.clone();
@@ -44,7 +41,7 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
             was_known = asked.is_ok();
             let Some(replica) = weak.upgrade() else { return };
             if let Some(why) = background_errors(&replica) {
-                // RocksDB has stopped writing, or will soon: this is the same as a failed write.
+                // RocksDB stops accepting writes after a background error, so treat it as a failed write.
                 return replica.life.fail(why);
             }
             drop(replica);
@@ -57,7 +54,7 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     Ok(thread)
 }
 
-/// What RocksDB has failed at by itself. May wait for the disk.
+/// Returns an error message if either database has had background errors. May block on the disk.
 fn background_errors(replica: &Replica) -> Option<String> {
     let storage = &replica.storage;
     let log = storage.log.background_errors();

@@ -1,5 +1,4 @@
-//! What the leader does by itself: it forms a new cluster, keeps cluster time moving, sweeps, and
-//! ends backends whose time is over.
+//! The leader's periodic duties: forming a new cluster, advancing cluster time, sweeping, and time limits.
 
 use crate::migration::{due_raise, old_level};
 use crate::replica::{Replica, leads_with_quorum};
@@ -16,30 +15,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often the leader checks whether something is due.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// A leader proposes a tick when no entry was applied for this long. `QUIET_MS_MAX` of the records of successors
-/// relies on it.
+/// The idle time after which a leader proposes a tick. Outage detection (`QUIET_MS_MAX`) relies on it.
 pub const TICK_AFTER_MS: u64 = 1_000;
-/// When no entry was applied for this long, the leader proposes ticks up to the next index at which checksums are published,
-/// so that what was written last is compared too.
+/// The idle time after which a leader ticks up to the next checksum, so that the last writes are compared.
 const COMPARE_AFTER_MS: u64 = 10_000;
-/// Most bytes of log entries between two snapshots. The log keeps at most two such intervals; while a snapshot is
-/// being sent, one more and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`]; and the files that the last purge
-/// has left.
+/// Most bytes of log entries between two snapshots. The log keeps two such intervals, plus files left by the
+/// last purge. During a transfer it keeps one more, and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
-/// Most steps in a row that sweep or end what is due, before everything else is checked again.
+/// Most consecutive sweep or time-limit entries before the other duties are checked again.
 const IN_A_ROW_MAX: usize = 64;
-/// A replica whose disk is not fit to lead stands for election all the same once it has heard of no leader for so many
-/// election time-outs: it may have entries that the others lack, and then no one else can win. It brings them to the others
-/// and gives way ([`crate::tasks::disk_watch`]).
+/// After this many election timeouts without a leader, a replica stands for election even if its disk is
+/// unfit. It may have the newest log, so that no one else can win. It then replicates that log and steps
+/// down.
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
 /// The delay before retrying a request that produced no snapshot, for example while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
-/// Deadline of each proposal; what is still due is proposed again.
+/// The timeout of each proposal. A command that is still due is proposed again at the next poll.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Runs until the replica stops.
 pub async fn run(replica: Arc<Replica>) {
     let began_boot_ms = boot_ms();
     let mut applied = replica.applied.clone();
@@ -59,7 +53,7 @@ pub async fn run(replica: Arc<Replica>) {
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_EVERY) => {}
-            // The entry that forms or raises the cluster is noticed at once.
+            // Until the cluster can serve, wake on every applied entry rather than waiting for the poll.
             changed = applied.changed(), if !replica.formed.load(Ordering::Acquire) => {
                 if changed.is_err() { return }
             }
@@ -68,7 +62,7 @@ pub async fn run(replica: Arc<Replica>) {
     }
 }
 
-/// Whether this replica may stand when openraft's own timer, the backstop of [`crate::election`], runs out.
+/// Returns whether this replica may stand when openraft's backstop election timer fires.
 fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     let heard_boot_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire).max(began_boot_ms);
     let timeout_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;
@@ -113,11 +107,11 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         };
         return Ok(());
     }
-    // Entries of a leader that is cut off could reach the next leader, and hide the outage from it.
+    // Propose nothing without a quorum: such entries could reach the next leader and hide the outage.
     if !leads_with_quorum(&replica.metrics(), &replica.election) {
         return Ok(());
     }
-    // After a restart only the log tells when there was a leader, so idle time would count as an outage.
+    // Tick when idle, or after a restart the gap in the log would count as an outage.
     if boot_ms().saturating_sub(last_applied.1) >= TICK_AFTER_MS {
         propose(replica, Command::Tick, None).await;
     }
@@ -130,7 +124,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
             }
         }
     }
-    // What becomes due meanwhile waits for the next look, and shares an entry there.
+    // Fix the time once, so that work that becomes due meanwhile is batched at the next poll.
     let now_ms = now_ms(replica, term);
     for due in [View::due_sweep, due_ends] {
         for _ in 0..IN_A_ROW_MAX {
@@ -143,16 +137,14 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     Ok(())
 }
 
-/// Asks for a snapshot when the log has grown by many bytes since the last one, because entries can be few and large;
-/// openraft counts only entries. `last` is the last snapshot's index, and the bytes that had been appended when it
-/// was first seen.
+/// Triggers a snapshot when the log has grown by many bytes, since openraft counts only entries. `last` is
+/// the last snapshot's index and the appended bytes when it was first seen.
 async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     let index = replica.storage.snapshots.index();
     let appended = replica.storage.log.appended_bytes();
     replica.storage.snapshots.transfers.set_appended_bytes(appended);
     if index != last.0 {
-        // openraft keeps a number of entries behind a snapshot, whatever their size. This purges those that the
-        // snapshot before holds.
+        // Purge up to the previous snapshot: openraft keeps a fixed number of entries, whatever their size.
         if last.0 > 0 {
             let _ = replica.raft.trigger().purge_log(last.0).await;
         }
@@ -161,20 +153,20 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     replica.storage.snapshots.transfers.set_purged(replica.metrics().purged.map_or(0, |at| at.index));
     if appended - last.1 >= LOG_BYTES_PER_SNAPSHOT {
         last.1 = appended;
-        // A replica that is stopping needs none.
+        // The trigger fails only if the replica is stopping.
         let _ = replica.raft.trigger().snapshot().await;
     }
 }
 
-/// Purges the log up to the entry that raised the format level, once a snapshot holds it. A member that is added later then
-/// applies no entry of an earlier level.
+/// Snapshots and purges the log up to the last raise of the format level, so that new members never apply
+/// entries of an earlier level.
 async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>) -> Result<(), StateError> {
     let since = View(replica.storage.state.clone()).format_since()?;
     let purged = replica.raft.metrics().borrow_watched().purged.map_or(0, |at| at.index);
     if purged >= since {
         return Ok(());
     }
-    // A replica that is stopping needs neither.
+    // The triggers below fail only if the replica is stopping.
     if replica.storage.snapshots.index() >= since {
         let _ = replica.raft.trigger().purge_log(since).await;
     } else if asked_boot_ms.is_none_or(|asked| boot_ms().saturating_sub(asked) >= SNAPSHOT_AGAIN_MS) {
@@ -184,20 +176,20 @@ async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>)
     Ok(())
 }
 
-/// The end of backends that have reached a limit or whose drone's drain is due. Which backends those are is decided when the
-/// entry is applied.
+/// Returns the command that enforces time limits and drain deadlines, if any is due. The affected backends
+/// are chosen when the entry is applied.
 pub fn due_ends<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Option<Command>, StateError> {
     Ok(view.has_time_limits_due(now_ms)?.then_some(Command::EnforceTimeLimits))
 }
 
-/// Cluster time as this leader's clock has it.
+/// Returns the current cluster time by this leader's clock.
 fn now_ms(replica: &Replica, term: u64) -> u64 {
-    // Until this term's first stamped entry there is no live clock, and only applied time is surely past.
+    // Before this term's first stamp there is no live clock, so fall back to the applied time.
     replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms)
 }
 
-/// What forms the cluster. A member without a founding leads an unformed cluster only after a restore, and then lease,
-/// retention and format level are those that the restore has recorded.
+/// Builds the command that forms the cluster. Only a restored member has no `founding`, and then `apply`
+/// takes the lease, retention and format level from the restore's record.
 fn form(replica: &Replica) -> Command {
     let founding = replica.naming.founding.as_ref();
     Command::FormCluster(FormCluster {

@@ -1,4 +1,4 @@
-//! What a running replica does by itself.
+//! The background tasks of a running replica.
 
 pub mod disk_watch;
 pub mod leader_duties;

@@ -1,7 +1,5 @@
-//! Reads everything on disk from end to end, slowly, after the start and once a day. A bit that has flipped in a table is
-//! noticed only when it is read, and it is better found by this than by the entry that needs the row, or by a follower that
-//! gets a snapshot. Damage stops the replica, as a failed write does: its state can't be trusted any more, and the other
-//! members have it.
+//! Slowly reads all data on disk, at startup and once a day, to find corruption before an entry or a snapshot
+//! needs the row. Corruption stops the replica like a failed write; the other members still have the data.
 
 use crate::replica::Replica;
 use crate::state::read_only::scrub_dir;
@@ -10,12 +8,10 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// Time from the end of one scrub to the next.
 const SCRUB_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Pause after each piece ([`crate::rocksdb::health::PIECE_BYTES`]): 20 MB/s at most, which no disk notices.
+/// The pause after each [`crate::rocksdb::health::PIECE_BYTES`], which limits a scrub to 20 MB/s.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Starts the thread.
 pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     let weak = Arc::downgrade(replica);
     Background::start(
@@ -24,7 +20,7 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     )
 }
 
-/// Scrubs once. `None` if the replica has ended.
+/// Scrubs the state, the log and the snapshot once. Returns `None` if the replica has stopped.
 fn scrub(weak: &Weak<Replica>, ended: &Ended) -> Option<()> {
     let replica = weak.upgrade()?;
     let storage = &replica.storage;

@@ -1,5 +1,5 @@
-//! Gathers the facts by which the state machine decides whether this cluster or its restore goes on
-//! ([`holdfast_tables::SuccessorsRecord`]), and passes the decision between the two.
+//! Records outages and restores, from which the state machine decides whether this cluster or its restore
+//! keeps serving ([`holdfast_tables::SuccessorsRecord`]). Also relays the verdict between the two.
 
 use crate::forwarding::{LeaderSearch, propose_at};
 use crate::in_flight::InFlight;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// Deadline of each proposal; what is still due is proposed again.
+/// The timeout of each proposal. A command that is still due is proposed again at the next poll.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// An idle leader ticks every second, so a longer pause between entries may mean that it has no quorum.
@@ -25,7 +25,7 @@ const TELL_AFTER: Duration = Duration::from_secs(4);
 /// A follower judges a restore only if the leader has had this long to record the last outage.
 const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
 
-/// Measures for how long entries have been committed under one leader, which proves that the cluster serves.
+/// Measures how long entries have been committed under one leader, as proof that the cluster is serving.
 struct Serving {
     leadership: Option<(u64, u64)>,
     applied: u64,
@@ -38,7 +38,7 @@ impl Serving {
         Self { leadership: None, applied: 0, applied_at: now, since: now }
     }
 
-    /// Takes the term and the leader, if one is known, and the applied index. Returns the time so far.
+    /// Records the current (term, leader) and applied index. Returns how long the cluster has been serving.
     fn observe(&mut self, leadership: Option<(u64, u64)>, applied: u64, now: Instant) -> Duration {
         if leadership.is_none() || leadership != self.leadership || now - self.applied_at > PAUSE_MAX {
             (self.leadership, self.since) = (leadership, now);
@@ -50,7 +50,6 @@ impl Serving {
     }
 }
 
-/// Runs until the replica stops.
 pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     let watch = async {
         let mut examined_term = None;
@@ -67,14 +66,14 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     replica.life.cancel.run_until_cancelled(watch).await;
 }
 
-/// Does what any member does when it meets the other cluster, which the leader may not reach.
+/// Judges or yields to the other cluster. Every member does this, since the leader may not reach it.
 async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
     let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
     let record = view.successors()?;
     let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // A member that returns alone must not stop the only cluster that is left.
+    // Demand a yield only while serving, so that a lone returning member cannot stop the only live cluster.
     others.set_outlasted(if served >= TELL_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -87,20 +86,20 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let proposal = Proposal { command, idempotency: None };
     let bytes = replica.encode(&proposal);
     if let Some(admitted) = in_flight.enter(Lane::of(&proposal.command), bytes.len()) {
-        // After a failure, the next dial makes the command due again.
+        // Ignore a failure: the other cluster's next connection makes the command due again.
         let _ = propose_at(replica, leader, &proposal.command, &bytes, &admitted, PROPOSE_DEADLINE).await;
     }
     Ok(())
 }
 
-/// Judges one successor at a time, since the ages of the others would be stale after the wait.
+/// Returns the command to judge one new successor. The others' ages would be stale after its commit.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
     Some(SuccessorCommand::Judge { successor, wall_ms: wall_ms() })
 }
 
-/// `examined_term` is the last term that this replica has led, once any outage before it is recorded.
+/// On the leader, records outages and judges successors. `examined_term` is the last term it has checked.
 async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     let endpoint = &replica.endpoint;
@@ -114,11 +113,11 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         return Ok(());
     }
     if replica.awaits_raise().is_some() {
-        // An older release wrote no ticks while idle, so its last entry dates no outage.
+        // Skip this term: older releases wrote no idle ticks, so a gap in their log proves no outage.
         *examined_term = Some(term);
         return Ok(());
     }
-    // A verdict is final, so the outage must be recorded first.
+    // Record any outage before judging, because a verdict is final.
     if *examined_term != Some(term) {
         let Some((at_ms, leaderless_ms)) = replica.stamper.term_start(term) else { return Ok(()) };
         if let Some(outage) = outage_before(replica, &view, term, at_ms, leaderless_ms)?
@@ -129,7 +128,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
     }
     let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
-    // An outage may be under way, which is recorded only at its end.
+    // Do not judge without a recent quorum: an ongoing outage is recorded only at its end.
     if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
         return Ok(());
     }
@@ -163,7 +162,7 @@ fn outage_before<R: ReadState>(
     }))
 }
 
-/// Returns whether the command is known to be applied.
+/// Proposes `command`, and returns whether it is known to be applied.
 async fn propose(replica: &Replica, command: Command) -> bool {
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     replica.write_entry(bytes, None, PROPOSE_DEADLINE).await.is_ok()

@@ -1,31 +1,30 @@
-//! Which certificate belongs to which member, with TLS between controllers.
+//! Matches TLS certificates to members.
 //!
-//! The certificate of a member is issued for `member-ID.CLUSTER`, or for the host of its peer address. The side that connects
-//! knows both. The side that accepts may lag behind the entry that added or moved the member, and then does not know the
-//! address. It must not believe any certificate of the CA, since removed members have those too. So members tell each other
-//! the addresses in their greetings ([`MemberAddrs`]): a member that hears of no leader greets all that it knows, and
-//! accepts the new one soon afterwards.
+//! A member's certificate is issued for `member-ID.CLUSTER`, or for the host of its peer address. The
+//! dialling side knows both. The accepting side may not have applied the entry that added or moved the
+//! member, and so may not know the address. It must not accept just any certificate of the CA, since removed
+//! members have those too. Members therefore gossip addresses in their greetings ([`MemberAddrs`]): a member
+//! without a leader greets all that it knows, and soon accepts the new one.
 
 use super::wire::{Greeting, Refusal};
 use crate::identity::address::{MemberAddrs, host};
 use holdfast_tables::codec::{decode_small, encode};
 use holdfast_tls::CertificateDer;
 
-/// Number of the greeting's extension with the addresses.
+/// The number of the greeting extension that carries the members' addresses.
 const MEMBER_ADDRS: u16 = 1;
 
-/// Adds the addresses to a greeting.
 pub fn tell<T>(greeting: &mut Greeting<T>, addrs: &MemberAddrs) {
     greeting.extensions.push((MEMBER_ADDRS, encode(addrs)));
 }
 
-/// The addresses in a greeting. An unreadable extension counts as absent.
+/// Returns the members' addresses from a greeting. An unreadable extension counts as absent.
 pub fn told<T>(greeting: &Greeting<T>) -> Option<MemberAddrs> {
     let (_, bytes) = greeting.extensions.iter().find(|(number, _)| *number == MEMBER_ADDRS)?;
     decode_small(bytes).ok()
 }
 
-/// Names of a member, one of which its certificate must have.
+/// Returns the names of member `id`, one of which its certificate must have.
 pub fn names<'a>(cluster_id: &str, id: u64, addrs: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut names = vec![format!("member-{id}.{cluster_id}")];
     names.extend(addrs.into_iter().map(host));
@@ -33,7 +32,7 @@ pub fn names<'a>(cluster_id: &str, id: u64, addrs: impl IntoIterator<Item = &'a 
     names
 }
 
-/// Checks the certificate of a process that has connected.
+/// Checks that the certificate of the connecting process `who` has one of `names`.
 pub fn check(certificate: &CertificateDer<'_>, who: &str, names: &[String]) -> Result<(), Refusal> {
     holdfast_tls::check_names(certificate, names).map_err(|issued_for| {
         Refusal::Other(format!(
