@@ -138,8 +138,7 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Poll `until_refuted` first: it records the greeting, which is all that some connections are
-            // for.
+            // Poll `until_refuted` first: it records the greeting, the only purpose of some connections.
             biased;
             refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))

@@ -51,8 +51,7 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Renewals later than halfway between `renew` and `soft_terminate`. Each is counted on at most one
-    /// replica.
+    /// Renewals later than halfway between `renew` and `soft_terminate`. No two replicas count the same.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.
@@ -263,8 +262,7 @@ impl Store {
         }
     }
 
-    /// Returns the controllers of other clusters that this replica has met in the last seconds after a
-    /// restore.
+    /// Returns the controllers of other clusters that this replica has recently met because of a restore.
     pub fn other_clusters(&self) -> Vec<OtherCluster> {
         self.replica.endpoint.other_clusters.recent()
     }

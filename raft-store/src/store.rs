@@ -164,8 +164,7 @@ impl Store {
         }
     }
 
-    /// Sets the listener for applied entries' effects. It runs in order on the state thread, so it must not
-    /// block.
+    /// Sets the listener for entries' effects. The state thread calls it in order, so it must not block.
     ///
     /// # Panics
     ///

@@ -1,12 +1,10 @@
-//! Reads what a backup knows of the keys' files.
-
 use crate::{BackupError, Reader};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{Table, row_keys};
 use holdfast_types::files::FilesRecord;
 use std::io::Read;
 
-/// Calls `visit` with each key's namespace, name and record. Templates' code is among them.
+/// Calls `visit` with the namespace, name and record of each key's files, including templates' code.
 pub fn each_files_record(
     source: impl Read,
     mut visit: impl FnMut(&str, &str, FilesRecord),

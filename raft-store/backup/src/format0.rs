@@ -1,7 +1,7 @@
-//! The layouts of format 0, which commit 8c4fa31 wrote. No other module knows them: a [`crate::Reader`] returns the rows of
-//! such a backup as format level 1 has them.
+//! The layouts of format 0, which commit 8c4fa31 wrote. No other module knows them, because a
+//! [`crate::Reader`] converts the rows of such a backup to format level 1.
 //!
-//! Converts only what a summary counts or a restore keeps. Fields that begin with `_` are read and dropped.
+//! Converts only the rows that a summary counts or a restore keeps. Fields beginning with `_` are dropped.
 
 use crate::{Header, Row};
 use bincode::Decode;
@@ -17,19 +17,20 @@ use holdfast_types::{
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// What [`Header::format_level`] says of it.
+/// The [`Header::format_level`] of a backup of format 0.
 pub const LEVEL: u32 = 0;
-/// The row of the log's meta table that has the member's id. No later log has it.
+/// The row of the log's meta table with the member's id. It exists only in format 0.
 pub const MEMBER: &[u8] = b"member";
-/// The tables of its state have the numbers and names of the first ones of today.
+/// The tables of format 0, which have the same numbers and names as the first 13 current ones.
 pub const TABLES: &[Table] = Table::ALL.split_at(13).0;
 
-/// The header of a backup, if these bytes are one of format 0.
+/// Decodes `bytes` as a backup header of format 0, if they are one.
 pub(crate) fn header(bytes: &[u8]) -> Option<Header> {
     decode::<OldHeader>(bytes).ok().map(Into::into)
 }
 
-/// The header for a backup of a data directory. `member` is the row [`MEMBER`], and `meta` reads the meta table of the state.
+/// Builds the backup header for a data directory. `member` is the row [`MEMBER`], and `meta` reads the
+/// state's meta table.
 pub fn header_of_state(
     member: &[u8],
     meta: impl Fn(&[u8]) -> Result<Vec<u8>, StateError>,
@@ -56,12 +57,12 @@ pub fn header_of_state(
     }))
 }
 
-/// Whether a restore can do without this log entry. The last leader of a cluster that is stopped appends a few such
-/// entries that it can no longer commit.
+/// Returns whether a restore may skip this log entry. The last leader of a stopping cluster appends a few
+/// such entries that it cannot commit.
 pub fn is_dispensable(entry: &[u8]) -> bool {
     const COMMAND_AT: usize = 20;
-    // Registrations, heartbeats, sweeps, ticks, what sessions propose, and ends that are due. A backend whose last
-    // report is missing counts as lost.
+    // Registrations, heartbeats, sweeps, ticks, drones' batches, and time limits. If a backend's last report
+    // is skipped, it counts as lost.
     const COMMANDS: [u8; 6] = [6, 7, 13, 14, 15, 16];
     match entry {
         [1, 1, ..] => entry.get(COMMAND_AT).is_some_and(|it| COMMANDS.contains(it)),
@@ -70,7 +71,7 @@ pub fn is_dispensable(entry: &[u8]) -> bool {
     }
 }
 
-/// Adds what becomes of a row to `rows`. `now_ms` is the cluster time of the backup.
+/// Converts a row to format level 1, and appends the result to `rows`. `now_ms` is the backup's time.
 pub(crate) fn convert(row: Row, now_ms: u64, rows: &mut Vec<Row>) -> Result<(), StateError> {
     let Row { table, key, value } = row;
     let value = match table {

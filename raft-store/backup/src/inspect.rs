@@ -21,36 +21,34 @@ pub struct Summary {
     /// Log index of the state. No token in it is larger.
     pub index: u64,
     pub term: u64,
-    /// In milliseconds.
+    /// The cluster time of the state, in milliseconds.
     pub cluster_time: u64,
-    /// Wall clock of that member, in milliseconds since the epoch.
+    /// When the backup was made, by that member's wall clock, in milliseconds since the epoch.
     pub made_at: u64,
-    /// The leader's wall clock at `index`. An export of a stopped controller is made long after that.
+    /// The leader's wall clock at `index`. An export of a stopped controller may be made much later.
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The cluster time at which a restored cluster was formed. It continues that of `restored_from`.
+    /// The cluster time at which a restored cluster was formed, which continues that of `restored_from`.
     #[serde(skip)]
     pub formed_at_ms: Option<u64>,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,
     pub voters: Vec<u64>,
     pub lease: LeaseConfig,
-    /// The longest ttl of any key, in milliseconds.
+    /// The cluster's ceiling on ttls.
     pub max_ttl_ms: u64,
-    /// What was left of the wait after the cluster's own restore, in milliseconds.
+    /// The remaining quarantine, if the backed-up cluster was itself recently restored.
     pub quarantine_left_ms: u64,
-    /// Running checksum at `index`, the same on every replica. In JSON sixteen hexadecimal digits, since numbers are exact only
-    /// up to 2^53 there.
+    /// The running checksum at `index`. In JSON it is hexadecimal text, since a number would lose precision.
     #[serde(serialize_with = "hexadecimal")]
     pub state_checksum: u64,
-    /// Version of the program that made the backup.
     pub program: String,
-    /// The format level in force in the cluster. A restored cluster begins at it, or at 1 if it is 0.
+    /// The cluster's format level. A restored cluster begins at this level, or at 1 if it is 0.
     pub format_level: u32,
     pub keys_held: u64,
     pub backends_live: u64,
-    /// Includes those that terminated shortly before.
+    /// The number of backends, including recently terminated ones.
     pub backends: u64,
     pub drones: u64,
     /// The role of each access token, by name.
@@ -58,7 +56,7 @@ pub struct Summary {
     pub access_tokens: BTreeMap<String, AccessRole>,
     pub rows: u64,
     pub bytes: u64,
-    /// Of the content, in hexadecimal.
+    /// The SHA-256 of the backup's content, in hexadecimal.
     pub sha256: String,
 }
 

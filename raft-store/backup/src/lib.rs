@@ -19,7 +19,7 @@
 //!    checksum; the trailer has the SHA-256 of everything before it and the number of rows.
 //! 2. Reading needs memory for one frame, never for the file.
 //! 3. A header that contradicts the rows is refused.
-//! 4. A program that is too old for a backup says so. One that lacks a table is complete.
+//! 4. A program that is too old for a backup reports that. A backup that lacks a table is still complete.
 //! 5. Backups of [`format0`] are read too.
 
 mod files;
@@ -43,9 +43,9 @@ use std::collections::BTreeMap;
 
 pub const MAGIC: [u8; 8] = *b"HFBACKUP";
 pub const FORMAT: u32 = 1;
-/// Bytes of rows after which a frame is closed. A single larger row makes a larger frame.
+/// The size at which a frame is closed. A single larger row makes a larger frame.
 pub const FRAME_BYTES: usize = 256 << 10;
-/// Longest payload of a frame: more than the largest record needs. A longer one is damaged.
+/// The size limit of a frame's payload. It exceeds the largest record, so a longer frame is corrupt.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 
 const FRAME_HEADER_BYTES: usize = 8;
@@ -71,7 +71,7 @@ pub struct Header {
     pub index: u64,
     pub term: u64,
     pub cluster_time_ms: u64,
-    /// Wall clock of that member, in milliseconds since the epoch. Only shown.
+    /// When the backup was made, by that member's wall clock. For display only.
     pub made_at_ms: u64,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,
@@ -80,11 +80,10 @@ pub struct Header {
     pub keys_held: u64,
     /// Running checksum at `index`, the same on every replica.
     pub state_checksum: u64,
-    /// Version of the program that made the backup.
     pub program: String,
     /// Format level of the state ([`holdfast_tables::codec`]).
     pub format_level: u32,
-    /// Names of the tables by number, so that a program can name those that it does not know.
+    /// The tables' names by number, so that a program can report tables that it does not know.
     pub tables: BTreeMap<u8, String>,
 }
 

@@ -9,7 +9,6 @@ use holdfast_tables::codec::{check_level, decode};
 use sha2::{Digest, Sha256};
 use std::io::{self, Read};
 
-/// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("reading failed: {0}")]
@@ -18,7 +17,7 @@ pub enum BackupError {
     NotABackup,
     #[error("the backup has format {0}, this program reads format {FORMAT} only")]
     Format(u32),
-    /// This program is too old for it.
+    /// This program is too old to read the backup.
     #[error("{0}")]
     Newer(String),
     #[error("the backup is truncated: it ends at byte {at}, in the middle of {what}")]
@@ -38,7 +37,7 @@ pub enum BackupError {
 struct Frames<R> {
     source: R,
     at: u64,
-    /// Of everything read so far.
+    /// The hash of all bytes read so far.
     hash: Sha256,
 }
 
@@ -83,7 +82,7 @@ impl<R: Read> Frames<R> {
         if length == 0 || length > FRAME_BYTES_MAX {
             return Err(BackupError::Frame { at: begins, problem: format!("claims to have {length} bytes") });
         }
-        // In steps, so that a damaged length does not allocate memory that the file cannot fill.
+        // Read in steps, so that a corrupt length does not allocate more memory than the file can fill.
         let mut payload = Vec::new();
         while payload.len() < length {
             let from = payload.len();
@@ -144,22 +143,21 @@ impl<R: Read> Reader<R> {
         &self.header
     }
 
-    /// Bytes read so far.
     pub fn bytes(&self) -> u64 {
         self.frames.at
     }
 
-    /// Rows read so far, as the file has them.
+    /// Returns how many rows were read so far, counted before any conversion.
     pub fn rows_read(&self) -> u64 {
         self.rows
     }
 
-    /// SHA-256 of the content, once all of it was read and checked.
+    /// Returns the SHA-256 of the content, once all of it was read and verified.
     pub fn sha256(&self) -> Option<[u8; 32]> {
         self.trailer.as_ref().map(|trailer| trailer.sha256)
     }
 
-    /// The next rows, ordered by table and key unless converted. `None` at the end of an intact backup.
+    /// Returns the next rows, or `None` at the end of an intact backup. They are sorted unless converted.
     pub fn next_rows(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
         if self.trailer.is_some() {
             return Ok(None);
@@ -189,7 +187,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// `None` if they are unreadable.
+    /// Parses a frame's rows. Returns `None` if they are malformed.
     fn rows(&mut self, mut bytes: &[u8]) -> Result<Option<Vec<Row>>, BackupError> {
         let mut rows = Vec::new();
         while !bytes.is_empty() {
@@ -207,7 +205,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(rows))
     }
 
-    /// The first row and the bytes after it.
+    /// Parses one row, and returns it with the remaining bytes. Returns `None` if it is malformed.
     fn row<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<(Row, &'a [u8])>, BackupError> {
         let Some((head, rest)) = bytes.split_first_chunk::<ROW_HEADER_BYTES>() else { return Ok(None) };
         let Some(table) = table(head[0]) else {
@@ -221,7 +219,7 @@ impl<R: Read> Reader<R> {
         let value_bytes = u32::from_le_bytes([head[5], head[6], head[7], head[8]]) as usize;
         let Some((key, rest)) = rest.split_at_checked(key_bytes) else { return Ok(None) };
         let Some((value, rest)) = rest.split_at_checked(value_bytes) else { return Ok(None) };
-        // Strictly ascending, so that no row can come twice.
+        // Require strictly ascending keys, so that no row can appear twice.
         if self.last.as_ref().is_some_and(|(t, k)| (*t, k.as_slice()) >= (table, key)) {
             return Ok(None);
         }

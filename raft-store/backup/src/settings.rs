@@ -1,4 +1,4 @@
-//! Compares what users have set in two backups, and ignores what a cluster changes by itself or in a restore.
+//! Compares the users' settings in two backups, ignoring changes that a cluster or a restore makes itself.
 
 use crate::{BackupError, Reader, Row};
 use holdfast_state::alarms::AlarmRecord;
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-/// Names the kinds of settings in which two backups differ, for people. Saves of files are not compared.
+/// Returns the names of the kinds of settings in which two backups differ. Saves of files are not compared.
 pub fn differing_settings(one: impl Read, other: impl Read) -> Result<BTreeSet<&'static str>, BackupError> {
     Ok(digests(one)?.symmetric_difference(&digests(other)?).map(|(kind, _)| *kind).collect())
 }

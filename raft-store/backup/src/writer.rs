@@ -1,4 +1,4 @@
-//! Makes the bytes of a backup, which the caller writes to a file or a connection.
+//! Encodes a backup as bytes, which the caller writes to a file or a connection.
 
 use crate::{
     FORMAT, FRAME_BYTES, FRAME_BYTES_MAX, Header, KIND_HEADER, KIND_ROWS, KIND_TRAILER, MAGIC,
@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 pub struct Writer {
     hash: Sha256,
     rows: u64,
-    /// Payload of the next frame.
+    /// The payload of the frame that is being filled.
     payload: Vec<u8>,
 }
 
@@ -33,7 +33,7 @@ fn record(kind: u8, value: &impl OneVersion) -> Vec<u8> {
 }
 
 impl Writer {
-    /// Returns the first bytes of the backup too.
+    /// Creates a writer, and returns it with the backup's first bytes.
     pub fn new(header: &Header) -> (Self, Vec<u8>) {
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&FORMAT.to_le_bytes());

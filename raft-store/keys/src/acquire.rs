@@ -14,8 +14,7 @@ use holdfast_types::planted::{Bug, planted};
 
 /// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
 ///
-/// The caller must have checked [`acquisition_blocker`]. Fails with a fatal error if `expired` is still
-/// valid.
+/// The caller must have checked [`acquisition_blocker`]. An unexpired `expired` is a fatal error.
 pub fn hold(
     cx: &mut EntryContext<impl Platform>,
     key: &KeyConfig,

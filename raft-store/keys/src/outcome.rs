@@ -4,8 +4,7 @@ use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
 use holdfast_types::LeaseConfig;
 
-/// The outer error is fatal to the replica. The inner error refuses the request and leaves the state
-/// unchanged.
+/// The outer error is fatal to the replica. The inner error refuses the request, and changes nothing.
 pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
 
 /// A granted lock. The lease counts from the moment when the program sent its request.

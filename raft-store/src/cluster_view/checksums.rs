@@ -123,8 +123,7 @@ impl Checksums {
         self.awaited.load(Ordering::Acquire) > published
     }
 
-    /// Waits, with a timeout, for a majority to confirm the snapshot at `index`. Fails if it must not be
-    /// sent.
+    /// Waits a while for a majority to confirm the snapshot at `index`. Fails if it must not be sent.
     pub async fn confirm(&self, index: u64) -> Result<(), String> {
         self.confirm_within(index, CONFIRM_WAIT).await
     }

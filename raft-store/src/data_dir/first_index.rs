@@ -1,13 +1,11 @@
-//! Picks a restored cluster's first log index, above every token that an earlier cluster issued (invariant
-//! 2).
+//! Picks a restored cluster's first log index, above every token issued before (invariant 2).
 //!
 //! No cluster writes a million entries a second. So a log that begins at the wall clock in microseconds stays behind the clock,
 //! and the next restore begins above it, whichever backup it takes. That number stays below 2^53 until the year 2255.
 
 use holdfast_keys::TOKEN_MAX;
 
-/// How far the log skips ahead if the clock is wrong: more entries than can have been written since the
-/// backup.
+/// How far the log skips ahead if the clock is wrong: more entries than can follow any backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
 /// Returns the first log index. `known` is the largest known token, and both times are wall-clock times.

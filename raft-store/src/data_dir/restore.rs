@@ -235,8 +235,7 @@ impl Plan {
         })
     }
 
-    /// Writes the state. Returns the carried-over access tokens' names, the kept key count and the stores'
-    /// URLs.
+    /// Writes the state. Returns the access tokens' names, the number of kept keys and the stores' URLs.
     fn write_state(
         &self,
         options: &RestoreOptions,
@@ -365,8 +364,7 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the backup status, or the next backup could start afresh on a disk that is not mounted
-            // yet.
+            // Keep the backup status, or the next backup could start afresh on an unmounted disk.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -465,8 +463,7 @@ impl<'a> Carry<'a> {
                 // Backdate the registration, so that the drone is not refused as an impostor when it rejoins.
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
-                // Index the drone as last heard at the backup's time, so that it is swept if it never
-                // rejoins.
+                // Index the drone as silent since the backup, so that it is swept if it never rejoins.
                 drone.heard_indexed_at_ms = Some(self.now_ms);
                 kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));

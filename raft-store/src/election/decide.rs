@@ -123,8 +123,7 @@ pub struct Decider {
     outranked: Option<(Duration, u64)>,
     /// The term and the start time of this member's last hand-over.
     handed_over: Option<(u64, Duration)>,
-    /// The time and quorum latency of a hand-over for slowness. Cleared if this member stayed slow
-    /// afterwards.
+    /// The time and quorum latency of a hand-over for slowness. Cleared if this member stays slow.
     was_slow: Option<(Duration, Duration)>,
 }
 
@@ -259,8 +258,7 @@ impl Decider {
         (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, TIMEOUT_FACTOR_MAX)
     }
 
-    /// Returns whether to stand now: a quorum would vote for this member, and better candidates had their
-    /// turn.
+    /// Returns whether to stand now: this member would win, and better candidates have had their turn.
     fn stands(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> bool {
         let would_vote = |link: &Link| link.pulse.role == Role::Free && link.pulse.log() <= mine.log();
         let would_win = own.voters.is_quorum(|id| id == own.id || links.get(&id).is_some_and(would_vote));

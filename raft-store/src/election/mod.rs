@@ -17,8 +17,7 @@
 //!   quorum of free members with no newer log. This replaces the pre-vote: a minority never raises the term.
 //! - A leader hands over to a voter that has been much faster, or linked to more voters, for a while.
 //!
-//! Safety does not depend on this module: Raft allows an election at any time, and a quorum confirms every
-//! read.
+//! Safety does not depend on this: Raft allows an election at any time, and a quorum confirms every read.
 
 pub mod decide;
 #[cfg(test)]

@@ -24,8 +24,7 @@ impl Timing {
         self.0.min(Duration::from_secs(1))
     }
 
-    /// Returns the time without a pulse after which a member is silent. Pulses overlap, so latency adds
-    /// nothing.
+    /// Returns how long a member may send no pulse. Pulses overlap, so a steady latency adds nothing.
     pub fn silence(self) -> Duration {
         self.0 * 9 / 5
     }
@@ -50,8 +49,7 @@ impl Timing {
         self.response() * 4 / 3
     }
 
-    /// Returns the timeout for replicating entries. TCP's slow start needs nine round trips for the largest
-    /// append.
+    /// Returns the replication timeout. TCP's slow start needs nine round trips for the largest append.
     pub fn transfer(self, round_trip: Duration) -> Duration {
         self.lease() + round_trip * 10
     }

@@ -1,5 +1,4 @@
-//! A member's identity. It is stored on disk, not configured, because an id belongs to the disk with the
-//! votes.
+//! A member's identity. It is stored, not configured, because an id belongs to the disk with the votes.
 //!
 //! ```text
 //!   new data directory ──first start──▶ waiting ──Bind, synced──▶ named ──▶ a member while the disk lives

@@ -207,8 +207,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.first = tail.first.max(log_id.index + 1);
             }
             if !continues {
-                // Overwrite `last` even if it compares greater: it may be an uncommitted entry of a later
-                // term.
+                // Overwrite `last` even if it is greater: it may be an uncommitted entry of a later term.
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {

@@ -46,8 +46,7 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
         let mut options = column_family_options(BlockBasedOptions::default());
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-        // Compact at once, as only files below level 0 can be deleted. Log files rarely overlap, so they just
-        // move.
+        // Compact at once: only files below level 0 can be deleted. They rarely overlap, so this is cheap.
         options.set_level_zero_file_num_compaction_trigger(1);
         ColumnFamilyDescriptor::new(name, options)
     });

@@ -21,8 +21,7 @@ pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }
 
-/// Returns the command that raises an old format level, if needed. It must be retried if a member joins
-/// first.
+/// Returns the command that raises an old format level. It must be retried if a member joins first.
 pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
     if old_level(view)?.is_none() {
         return Ok(None);

@@ -1,5 +1,4 @@
-//! Sends [probes](crate::election::probe) on dedicated connections, so that a stuck probe blocks nothing
-//! else.
+//! Sends [probes](crate::election::probe) on dedicated connections, so that they block no other traffic.
 
 use crate::raft::types::Member;
 use crate::transport::client::{Connection, connect};

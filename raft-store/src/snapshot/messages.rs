@@ -41,8 +41,7 @@ pub struct SnapshotBegin {
 pub enum SnapshotReply {
     Installed(WireVote),
     Failed(String),
-    /// The resume point: the receiver has `file` whole files and `offset` bytes of the next, with this
-    /// CRC-32.
+    /// The receiver has `file` whole files and `offset` bytes of the next, whose CRC-32 is `crc`.
     Go {
         file: u64,
         offset: u64,

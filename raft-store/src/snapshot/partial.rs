@@ -76,8 +76,7 @@ pub fn checksum_before(dir: &Path, files: &[(String, u64)], file: usize, offset:
 }
 
 impl Partial {
-    /// Resumes this snapshot's transfer from `sender`, or starts a new one. Deletes every other partial
-    /// snapshot.
+    /// Resumes or starts this snapshot's transfer from `sender`. Deletes every other partial snapshot.
     pub fn open(root: &Path, sender: u64, header: &SnapshotHeader) -> io::Result<(Self, ResumePoint)> {
         let name = format!("incoming-{sender}");
         let this = Self {

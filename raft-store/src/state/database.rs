@@ -26,8 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The Bloom filters' bits per row.
 const BLOOM_BITS: f64 = 10.0;
-/// The allocation step of a memtable. With RocksDB's 1 MiB, a few rows per table would fill the smallest
-/// budget.
+/// A memtable's allocation step. With RocksDB's 1 MiB, a few rows per table would fill the smallest budget.
 const ARENA_BLOCK_BYTES: usize = 128 << 10;
 
 /// The row of `meta` with the log id of the last applied entry.

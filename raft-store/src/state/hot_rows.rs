@@ -1,11 +1,9 @@
-//! A cache of the rows that nearly every request reads, such as the format level, access tokens and
-//! templates.
+//! A cache of rows that nearly every request reads, such as the format level and access tokens.
 //!
 //! The cache is below the [write buffer](super::write_buffer), which shadows stale rows. Every flush clears
 //! it, so a hot row costs one RocksDB read per second, and no eviction is needed.
 //!
-//! Empty tables are cached too, because each acquisition reads tables of features that many clusters never
-//! use.
+//! Empty tables are cached too, because each acquisition reads tables that many clusters never use.
 
 use holdfast_tables::Table;
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! Connecting to a peer, and requests on an rpc connection.
+//! Dials peers, and sends requests over RPC connections.
 
 use super::certificates;
 use super::contacts::Problem;
@@ -27,13 +27,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Requests waiting to be written to one connection.
+/// Most requests that are queued for writing on one connection.
 const WRITE_QUEUE_MAX: usize = 1024;
 
-/// Silence after which a connection with a request that was given up is closed, in milliseconds.
+/// When a request is abandoned, its connection is closed if it has been silent for this long.
 const SILENCE_MS_MAX: u64 = 1_500;
 
-/// A request without a response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     /// The request never left this node.
@@ -44,23 +43,22 @@ pub enum RpcError {
     NoAnswer(String),
 }
 
-/// An accepted connection to a member.
+/// A connection to a member that has accepted the hello.
 pub struct Connection {
     pub frames: Frames,
-    /// What the member has said of itself.
     pub versions: Versions,
 }
 
-/// Who a process says it is.
+/// A process's response to a request for its identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identified {
     pub identity: DiskIdentity,
-    /// `None` if it waits to be named.
+    /// `None` if the process has no member id yet.
     pub naming: Option<Naming>,
     pub versions: Versions,
 }
 
-/// Connects to a member, where `node` says it is or where it was seen, and says hello.
+/// Connects to a member at its recorded address or an address it was seen at, and does the handshake.
 pub async fn connect(
     endpoint: &Endpoint,
     target: u64,
@@ -70,7 +68,7 @@ pub async fn connect(
     dial_with(endpoint, target, node, &endpoint.sightings.hints(target, &node.peer_addr), mode).await
 }
 
-/// Connects to exactly that address and says hello to that disk.
+/// Like [`connect`], but tries only the address in `node`.
 pub async fn dial(endpoint: &Endpoint, target: u64, node: &Member, mode: Mode) -> Result<Connection, String> {
     dial_with(endpoint, target, node, &[], mode).await
 }
@@ -118,7 +116,7 @@ async fn dial_with(
     .await
 }
 
-/// Asks a process for its identity, or names it. Returns its identity and name as they are now.
+/// Sends an `Identify` or a `Bind` to the process at `addr`, and returns its current identity.
 pub async fn ask(addr: &str, tls: Option<&PeerTls>, question: Opening) -> Result<Identified, String> {
     within_time(addr, async {
         let opened = open(addr, tls, vec![host(addr)], &Greeting::new(question)).await;
@@ -152,22 +150,21 @@ impl Drop for Live {
     }
 }
 
-/// Requests to one peer over one connection, which is opened when it is needed and again after it broke.
+/// Multiplexes requests to one peer over one connection, which is opened lazily and reopened if it breaks.
 pub struct RpcClient {
     endpoint: Arc<Endpoint>,
     target: u64,
     node: Member,
-    /// Locked while it connects.
+    /// The current connection. The lock is held while connecting.
     live: Arc<tokio::sync::Mutex<Option<Arc<Live>>>>,
 }
 
 impl RpcClient {
-    /// A client that connects when it is first used.
     pub fn new(endpoint: Arc<Endpoint>, target: u64, node: Member) -> Self {
         Self { endpoint, target, node, live: Arc::default() }
     }
 
-    /// Sends a request and waits for its response, together at most `timeout`.
+    /// Sends a request and waits for its response. `timeout` includes the time to connect.
     pub async fn request(&self, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
         let began = tokio::time::Instant::now();
         let live = tokio::time::timeout(timeout, self.live())
@@ -194,7 +191,6 @@ impl RpcClient {
         }
     }
 
-    /// Sends a pulse and returns the response.
     pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
         match self.request(&Request::Pulse(pulse), timeout).await.ok()? {
             Reply::Pulse(pulse) => Some(pulse),
@@ -202,7 +198,7 @@ impl RpcClient {
         }
     }
 
-    /// Whether the connection is closed and a new one is refused, by a firewall or because nothing listens.
+    /// Returns true if the connection is closed and the peer's host refuses a new one.
     pub async fn is_refused(&self) -> bool {
         if self.live.lock().await.as_ref().is_some_and(|live| !live.closed.load(Ordering::Acquire)) {
             return false;
@@ -222,7 +218,7 @@ impl RpcClient {
         let endpoint = self.endpoint.clone();
         let target = self.target;
         let node = self.node.clone();
-        // Spawned, so that the next request gets the connection even if this caller gives up.
+        // Connect in a task, so that the next request gets the connection even if this caller gives up.
         let connecting = tokio::spawn(async move {
             let live = Arc::new(start(connect(&endpoint, target, &node, Mode::Rpc).await?));
             *slot = Some(live.clone());
@@ -232,19 +228,18 @@ impl RpcClient {
     }
 }
 
-/// The clients for requests to members.
+/// A pool with one RPC client per member.
 pub struct RpcClients {
     endpoint: Arc<Endpoint>,
     clients: Mutex<HashMap<u64, Arc<RpcClient>>>,
 }
 
 impl RpcClients {
-    /// Opens no connection.
     pub fn new(endpoint: Arc<Endpoint>) -> Self {
         Self { endpoint, clients: Mutex::default() }
     }
 
-    /// The client for a member, which is `node` by the membership in force.
+    /// Returns the client for `target`, replacing it if the member's address or disk has changed.
     pub fn get(&self, target: u64, node: Member) -> Arc<RpcClient> {
         let mut clients = self.clients.lock();
         match clients.get(&target) {
@@ -268,7 +263,7 @@ impl Live {
     }
 }
 
-/// Forgets a request when its caller has its response or has given up.
+/// A guard that unregisters a pending request when its caller finishes or is cancelled.
 struct Forget<'a> {
     live: &'a Live,
     id: u64,
@@ -316,7 +311,7 @@ fn start(Connection { frames, .. }: Connection) -> Live {
             () = cancel.cancelled() => {}
         }
         closed.store(true, Ordering::Release);
-        // Dropping the senders ends all waiting requests.
+        // Dropping the senders fails all pending requests.
         pending.lock().clear();
     });
     live

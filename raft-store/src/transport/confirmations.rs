@@ -1,7 +1,7 @@
-//! Proof that this member still led after a read began: a quorum has accepted appends that were sent later.
+//! Proves that this member still led after a read began, because a quorum accepted appends sent later.
 //!
-//! openraft's ReadIndex does not prove that here, because it also counts the responses that [`super::known_prefix`] gives in place
-//! of a follower. Only real responses are recorded here.
+//! openraft's ReadIndex is not enough, because it also counts the responses that [`super::known_prefix`]
+//! synthesizes for a follower. This module records only real responses.
 
 use crate::raft::types::LogId;
 use parking_lot::Mutex;
@@ -9,47 +9,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// A moment of a leadership. A later one is greater.
+/// A logical timestamp within a leader's term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
     pub term: u64,
-    /// From `Confirmations::next_number`.
+    /// A sequence number from `Confirmations::next_number`.
     pub number: u64,
 }
 
-/// The newest append that each member has accepted as one of its leader.
+/// Tracks the newest append that each member has accepted from this leader.
 #[derive(Debug, Default)]
 pub struct Confirmations {
     numbers: AtomicU64,
     accepted: Mutex<BTreeMap<u64, Moment>>,
     changed: Notify,
-    /// The last term in which each member has voted for this one, and where its log ended then.
+    /// For each member, the last term in which it voted for this one, and its last log id at that time.
     votes: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
 }
 
 impl Confirmations {
-    /// A number above all earlier ones. Take it before sending an append or requesting a read index.
+    /// Returns the next sequence number. Take it before sending an append or requesting a read index.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Records that `member` knew no higher vote on getting the append `sent`. Its log need not have matched.
+    /// Records that `member` accepted this leader's vote in the append `sent`, even if its log did not match.
     pub fn record(&self, member: u64, sent: Moment) {
         self.accepted.lock().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
         self.changed.notify_waiters();
     }
 
-    /// Whether `member` has accepted any append of `term`. openraft also counts those that [`super::known_prefix`] answers.
+    /// Returns whether `member` has really accepted an append of `term`, ignoring synthesized responses.
     pub fn has_accepted(&self, member: u64, term: u64) -> bool {
         self.accepted.lock().get(&member).is_some_and(|sent| sent.term == term)
     }
 
-    /// `member` has granted its vote in `term`.
     pub fn record_vote(&self, member: u64, term: u64, last_log_id: Option<LogId>) {
         self.votes.lock().insert(member, (term, last_log_id));
     }
 
-    /// The end of that member's log when it granted its vote in `term`.
+    /// Returns the last log id that `member` had when it granted its vote in `term`.
     pub fn log_of_voter(&self, member: u64, term: u64) -> Option<LogId> {
         self.votes.lock().get(&member).filter(|(voted_in, _)| *voted_in == term).and_then(|(_, end)| *end)
     }
@@ -62,8 +61,8 @@ impl Confirmations {
         voter_sets.iter().all(|voters| 2 * voters.iter().filter(confirms).count() > voters.len())
     }
 
-    /// Waits until a majority of each set has accepted an append of the same term that was sent after `since`. The caller knows
-    /// that `me` led after `since`, and bounds the wait.
+    /// Waits until a majority of each voter set has accepted an append of the same term sent after `since`.
+    /// The caller must know that `me` led after `since`, and must apply a timeout.
     pub async fn quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) {
         loop {
             let changed = self.changed.notified();

@@ -1,43 +1,42 @@
-//! The condition of each peer: whether it is reachable, and what it has acknowledged to this leader.
+//! Tracks whether each peer is reachable, and which entries it has acknowledged to this leader.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Why this node can't reach a member.
+/// The reason why this node cannot reach a member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// What answers at the member's address has a new disk.
+    /// The process at the member's address has a new disk.
     #[error("lost disk: remove this member, then add the new one")]
     LostDisk,
-    /// A newer process of it was seen.
+    /// The member's disk lacks a start that was seen before, so it is a copy or was rolled back.
     #[error(
         "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it"
     )]
     SetBack,
-    /// The member lacks what it had acknowledged to this leader.
     #[error(
         "it lacks entries that it had acknowledged: remove this member, empty its directory, then add it"
     )]
     LostAcknowledged,
-    /// The member is running, and the network fails new connections to it.
+    /// The member is running, but new connections to it fail.
     #[error(
         "member {from} cannot open a new connection to it ({why}), so a restart would cut them off: check the \
          firewall, the address and its limit of open files"
     )]
     NoNewConnection { from: u64, why: String },
-    /// Something else answers there, or it refuses us.
+    /// Another process listens at the member's address, or the member refuses this node.
     #[error("{0}")]
     Refuses(String),
 }
 
-/// One dial to a member: a later one is larger.
+/// The sequence number of a connection attempt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Dial(u64);
 
 #[derive(Default)]
 struct Contact {
-    /// The newest dial that was answered.
+    /// The newest dial that got a response.
     newest: Dial,
     problem: Option<Problem>,
 }
@@ -53,28 +52,26 @@ impl Contact {
     }
 }
 
-/// What this node has found out by dialling other members and replicating to them.
+/// The results of dialling other members and replicating to them.
 #[derive(Default)]
 pub struct Contacts {
-    /// How the newest answered dial to each member ended.
     contacts: Mutex<BTreeMap<u64, Contact>>,
-    /// Dials that this node has begun.
+    /// The counter that numbers dials.
     dials: AtomicU64,
-    /// Why members take no snapshot of this leader.
+    /// For each member that refuses this leader's snapshots, the reason.
     snapshot_refusals: Mutex<BTreeMap<u64, String>>,
-    /// For each member that this node appends to: the last term led by this node in which it acknowledged entries,
-    /// and up to which index.
+    /// For each follower, the term and the highest index that it last acknowledged to this leader.
     acknowledged: Mutex<BTreeMap<u64, (u64, u64)>>,
 }
 
 impl Contacts {
-    /// Begins a dial to a member. Dials overlap, and their responses can be handled out of order.
+    /// Returns a new dial's sequence number, which orders responses that are handled out of order.
     pub fn begin_dial(&self) -> Dial {
         Dial(self.dials.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// How a dial to a member ended: `None` if the member was reached. An answer that comes after that of a newer dial is
-    /// ignored: it can be that of a process that has ended since.
+    /// Records a dial's result; `None` means that the member was reached. Ignores a result older than the
+    /// last recorded one, since it may come from a process that has ended.
     pub fn dialled(&self, id: u64, dial: Dial, problem: Option<Problem>) {
         let mut contacts = self.contacts.lock();
         let contact = contacts.entry(id).or_default();
@@ -82,13 +79,13 @@ impl Contacts {
             return;
         }
         contact.newest = dial;
-        // A member that is reached still lacks what it has lost.
+        // A successful dial does not clear `LostAcknowledged`: the entries are still missing.
         if problem.is_some() || contact.problem != Some(Problem::LostAcknowledged) {
             contact.set(id, problem);
         }
     }
 
-    /// Called while this node does not lead: what it found as a leader does not hold in the next term.
+    /// Clears the problems found while leading, which do not carry over to the next term.
     pub fn forget_losses(&self) {
         self.snapshot_refusals.lock().clear();
         for contact in self.contacts.lock().values_mut() {
@@ -96,14 +93,14 @@ impl Contacts {
         }
     }
 
-    /// Records why a member refuses a snapshot; `None` once it accepts one.
+    /// Records why a member refuses a snapshot, or clears the refusal if `why` is `None`.
     pub fn set_snapshot_refusal(&self, id: u64, why: Option<String>) {
         let mut refusals = self.snapshot_refusals.lock();
         let Some(why) = why else {
             refusals.remove(&id);
             return;
         };
-        // Logged once: the numbers in it change all the time.
+        // Log only the first refusal, because the numbers in its text keep changing.
         if refusals.insert(id, format!("it does not accept a snapshot: {why:.1024}")).is_none() {
             tracing::error!(member = id, %why, "a member takes no snapshot");
         }
@@ -113,12 +110,11 @@ impl Contacts {
         self.snapshot_refusals.lock().get(&id).cloned()
     }
 
-    /// What keeps this node from talking to a member, as far as it knows.
     pub fn problem(&self, id: u64) -> Option<Problem> {
         self.contacts.lock().get(&id)?.problem.clone()
     }
 
-    /// A follower has acknowledged everything up to `index` while this node led `term`.
+    /// Records that follower `id` has acknowledged all entries up to `index` in this leader's `term`.
     pub fn acknowledged(&self, id: u64, term: u64, index: u64) {
         let mut acknowledged = self.acknowledged.lock();
         let known = acknowledged.entry(id).or_insert((term, index));
@@ -133,14 +129,12 @@ impl Contacts {
         }
     }
 
-    /// Whether a follower has acknowledged `index` while this node led `term`.
     pub fn has_acknowledged(&self, id: u64, term: u64, index: u64) -> bool {
         self.acknowledged.lock().get(&id).is_some_and(|(in_term, upto)| *in_term == term && *upto >= index)
     }
 
-    /// Whether a follower that lacks `index` has acknowledged it in this same term. No other leader can have had it
-    /// removed in between, so the follower has lost it and does not count in this term. The next leader starts afresh
-    /// with it.
+    /// Checks whether a follower that lacks `index` had acknowledged it in this `term`. No other leader can
+    /// have truncated it, so the follower has lost data, and is flagged until the next term.
     pub fn has_lost(&self, id: u64, term: u64, index: u64) -> bool {
         let lost = self.has_acknowledged(id, term, index);
         if lost {

@@ -1,14 +1,13 @@
-//! Whether a leader contradicts what this replica has committed. Pure.
+//! Detects a leader whose log contradicts the entries that this replica has committed.
 //!
-//! openraft compares nothing at or below its own commit index: it would keep its applied entries, append the tail of
-//! a different log, and acknowledge a log that it does not have. Only a leader that was elected by members that had
-//! lost acknowledged entries sends such entries, which is outside the fault model.
+//! openraft compares nothing at or below its own commit index: it would keep its applied entries, append the
+//! tail of a different log, and acknowledge a log that it does not have. This happens only if the leader's
+//! voters had lost acknowledged entries, which is outside the fault model.
 
 use crate::raft::types::LogId;
 
-/// Whether a log that holds these ids (an append's previous one and its entries, in order) is another log than that of which
-/// `committed` is the last committed entry here. By Raft's log matching one comparison at its index is enough; what ends
-/// before it must not be of a later term.
+/// Returns whether an append's `ids` (its previous entry, then its entries) conflict with `committed`. By
+/// Raft's log matching, comparing at that index is enough; earlier ids must not have a later term.
 pub fn contradicts(committed: Option<LogId>, ids: impl IntoIterator<Item = LogId>) -> bool {
     let Some(committed) = committed else { return false };
     let mut ids = ids.into_iter().take_while(|id| id.index <= committed.index);
@@ -18,7 +17,7 @@ pub fn contradicts(committed: Option<LogId>, ids: impl IntoIterator<Item = LogId
     })
 }
 
-/// Whether a snapshot that ends there is of another log.
+/// Returns whether a snapshot that ends at `last` conflicts with `committed`.
 pub fn snapshot_contradicts(committed: Option<LogId>, last: Option<LogId>) -> bool {
     match (committed, last) {
         (Some(committed), Some(last)) if last.index >= committed.index => last < committed,

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// Longest URL and version of a peer, in bytes. Every response has the leader's URL in a header.
+/// The length limit of a peer's URL and version. Every response has the leader's URL in a header.
 const TEXT_BYTES_MAX: usize = 512;
 
 #[derive(Default)]
@@ -30,17 +30,15 @@ impl Directory {
         }
     }
 
-    /// URL of a member, once known.
     pub fn url_of(&self, id: u64) -> Option<String> {
         self.introduced.lock().get(&id).map(|(url, _)| url.clone())
     }
 
-    /// Versions of a member, once known.
     pub fn versions_of(&self, id: u64) -> Option<Versions> {
         self.introduced.lock().get(&id).map(|(_, versions)| versions.clone())
     }
 
-    /// Changes whenever something new is learnt of a member.
+    /// Subscribes to changes of any member's URL or versions.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -1,10 +1,10 @@
-//! Notices that the leader's process has ended, so that the election does not wait for its silence.
+//! Detects that the leader's process has ended, so that an election need not wait for the timeout.
 //!
-//! When a process ends, its kernel closes its connections and refuses new ones. A follower that sees both is a *witness*
-//! ([`super::leader_link`]), and free to elect another ([`crate::election`]).
+//! When a process ends, its kernel closes its connections and refuses new ones. A follower that observes both
+//! ([`super::leader_link`]) is free to elect another leader at once ([`crate::election`]).
 //!
-//! A firewall can forge the evidence. A minority that it keeps from the leader disturbs no one. If it rejects a majority, the
-//! leader could commit nothing anyway, and is replaced once.
+//! A firewall can cause the same symptoms. If it cuts off a minority, no one is disturbed. If it cuts off a
+//! majority, the leader could commit nothing anyway, and is replaced once.
 
 use super::leader_link::{LeaderLink, Leadership};
 use crate::election::run::Elector;
@@ -12,18 +12,18 @@ use holdfast_types::backoff::Backoff;
 use openraft::type_config::TypeConfigExt;
 use std::time::Duration;
 
-/// Pauses between attempts to connect: the kernel closes the sockets of a process one by one. The election timeout bounds them.
+/// The backoff between attempts to connect, since the kernel closes a process's sockets one by one.
 const BACKOFF: Backoff = Backoff::from_ms(1, u64::MAX);
 
-/// What a witness needs of a replica, or of a controller of the simulation.
+/// The interface that early elections need, implemented by a replica and by a simulated controller.
 pub trait Follower: Elector {
     fn link(&self) -> &LeaderLink;
 
-    /// Whether this member's connection to `member` is closed, and the host of `member` refuses a new one.
+    /// Returns true if the connection to `member` is closed, and its host refuses a new one.
     fn is_refused_by(&self, member: u64, within: Duration) -> impl Future<Output = bool> + Send;
 }
 
-/// Looks for the evidence whenever the last connection from the leader is closed. Never returns.
+/// Checks whether the leader's process has ended each time its last connection closes. Never returns.
 pub async fn run(follower: &impl Follower) {
     loop {
         let (leader, changed) = follower.link().disconnected();
@@ -34,7 +34,7 @@ pub async fn run(follower: &impl Follower) {
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            // What was found out before the leader connected again must not be used.
+            // Check for a reconnect first, which invalidates the result of the check.
             biased;
             () = changed => {}
             () = work => {}
@@ -42,7 +42,7 @@ pub async fn run(follower: &impl Follower) {
     }
 }
 
-/// Tries until the leader's host refuses a connection, or until the leader's silence says as much.
+/// Retries connecting until the leader's host refuses, or until the normal failure timeout takes over.
 async fn await_refusal<F: Follower>(follower: &F, leader: Leadership) {
     let (timing, mut backoff) = (follower.election().timing, BACKOFF);
     while let pause = backoff.next_pause()

@@ -1,12 +1,11 @@
-//! Delays appends without entries.
+//! Delays appends that carry only a commit index, so that the next entry can carry it instead.
 //!
-//! openraft sends an append without entries whenever the commit index moves and no entry is there to carry it: for a
-//! lone entry as many messages as for two. Such an append is held for [`EMPTY_APPEND_DELAY`], because the next entry
-//! usually comes within that time and carries the commit index; the held append is then dropped. Its answer is not
-//! missed, because the answer to the entry says more. If a caller on the follower waits for the commit index, the
-//! append is sent at once ([`Hurries`]).
+//! openraft sends an empty append whenever the commit index moves and no entry is pending, which doubles the
+//! messages for a lone entry. Such an append is held for [`EMPTY_APPEND_DELAY`], and dropped if an entry
+//! follows in that time. The response to that entry supersedes its response. If a caller on the follower
+//! waits for the commit index, the append is sent at once ([`Hurries`]).
 //!
-//! Nothing else waits: not an entry, not a probe, not the first message of a connection.
+//! Entries, probes and a connection's first message are never delayed.
 
 use crate::raft::types::{LogId, TypeConfig};
 use openraft::raft::AppendEntriesRequest;
@@ -26,25 +25,25 @@ type Request = AppendEntriesRequest<TypeConfig>;
 pub struct Hurries(Mutex<BTreeMap<u64, Arc<Notify>>>);
 
 impl Hurries {
-    /// Notified when the connection that appends to a member must send the commit index at once. Call it for members
-    /// only: they are few, and no entry is ever removed.
+    /// Returns the signal that flushes the delayed append to member `id`. Call it only for actual members,
+    /// because entries are never removed.
     pub fn of(&self, id: u64) -> Arc<Notify> {
         self.0.lock().entry(id).or_default().clone()
     }
 }
 
-/// What was sent on one connection, and what is held back.
+/// The delay state of one append connection.
 #[derive(Default)]
 pub struct EmptyAppendDelay {
-    /// Last entry and commit index that the follower was told of.
+    /// The last entry and the commit index that were sent to the follower.
     sent: Option<(Option<LogId>, Option<LogId>)>,
     held: Option<Request>,
 }
 
 impl EmptyAppendDelay {
-    /// Takes the next request. Gives what is to be sent now, in this order.
+    /// Takes the next request, and returns the requests to send now, in order.
     pub fn offer(&mut self, request: Request) -> impl Iterator<Item = Request> + use<> {
-        // A request supersedes the held one if it begins at the same position and knows no less.
+        // Drop the held request if the new one has the same position and no older commit index.
         let before = self.held.take().filter(|held| {
             request.prev_log_id != held.prev_log_id || request.leader_commit < held.leader_commit
         });
@@ -64,7 +63,6 @@ impl EmptyAppendDelay {
         before.into_iter().chain(now)
     }
 
-    /// As [`EmptyAppendDelay::offer`], for several.
     pub fn offer_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<Request> {
         let mut now = Vec::new();
         for request in requests {
@@ -73,7 +71,7 @@ impl EmptyAppendDelay {
         now
     }
 
-    /// Gives what is held, to be sent now.
+    /// Takes the held request, so that it can be sent now.
     pub fn release(&mut self) -> Option<Request> {
         let held = self.held.take();
         if let Some(held) = &held {
@@ -82,7 +80,6 @@ impl EmptyAppendDelay {
         held
     }
 
-    /// Whether something is held.
     pub fn is_holding(&self) -> bool {
         self.held.is_some()
     }

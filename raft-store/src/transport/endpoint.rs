@@ -18,33 +18,30 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// Introduces this member to its peers, and checks who they are.
+/// Introduces this member to its peers, and verifies their identities.
 pub struct Endpoint {
     pub me: Me,
     pub url: String,
-    /// Who belongs to the cluster, and where.
     pub membership: MembershipView,
-    /// For connections to other members; none if they are plain.
+    /// The TLS configuration for peer connections, or `None` if they are plain.
     pub tls: Option<PeerTls>,
-    /// Where members are, as each of the others has told: by it certificates are checked of members that this one does not know
+    /// The members' addresses as each peer has reported them, to check certificates of members not known here
     /// yet.
     told_addrs: Mutex<BTreeMap<u64, MemberAddrs>>,
-    /// Whether this member knows who has added it, and so by which names to check certificates.
+    /// True once this member has applied its own addition, and so can check peers' certificates by name.
     knows_members: watch::Sender<bool>,
     pub directory: Directory,
     pub sightings: Sightings,
     pub other_clusters: OtherClusters,
     pub contacts: Contacts,
-    /// Who has accepted this member as its leader, and when.
     pub confirmations: Confirmations,
     /// The newest start of each disk that was seen.
     seen: watch::Sender<BTreeMap<DiskIdentity, Start>>,
-    /// Why the last hello in the name of each id was refused.
+    /// The last refusal for each sender id, so that repeats are not logged.
     refused: Mutex<BTreeMap<u64, Refusal>>,
 }
 
 impl Endpoint {
-    /// An endpoint that knows this member only.
     pub fn new(me: Me, url: String, membership: MembershipView) -> Self {
         let directory = Directory::default();
         directory.learn(me.id, &url, &Versions::own());
@@ -65,23 +62,22 @@ impl Endpoint {
         }
     }
 
-    /// With certificates, if there are any.
     pub fn with_tls(self, tls: Option<PeerTls>) -> Self {
         Self { tls, ..self }
     }
 
-    /// What this node knows of a member that connects.
+    /// Returns this node's knowledge of the member that connects as `id` from disk `identity`.
     pub fn sender(&self, id: u64, identity: DiskIdentity) -> KnownSender {
         KnownSender {
-            // The membership in force could come from an entry that is never committed. It may name another disk for
-            // this id, and would keep away the leader that can remove that entry (found by the model).
+            // Use the committed membership. An uncommitted one may name another disk for this id, and would
+            // lock out the very leader that can truncate it.
             recorded: self.membership.committed_identity(id),
             removed: self.membership.is_gone(id),
             seen: self.seen.borrow().get(&identity).copied(),
         }
     }
 
-    /// What this member says at the start of a connection to another one.
+    /// Builds the hello that opens a connection to member `to`.
     pub fn hello(&self, to: u64, node: &Member, mode: Mode) -> Hello {
         Hello {
             cluster_id: self.me.cluster_id.clone(),
@@ -95,7 +91,7 @@ impl Endpoint {
         }
     }
 
-    /// Greets a peer, and tells it where members were seen. With TLS it also tells who the members are.
+    /// Builds a greeting with this member's sightings and, with TLS, the members' addresses.
     pub fn greeting<T>(&self, content: T) -> Greeting<T> {
         let mut greeting = Greeting::new(content);
         self.sightings.report(&mut greeting);
@@ -105,7 +101,7 @@ impl Endpoint {
         greeting
     }
 
-    /// Learns who and where the members are from the greeting of a member whose certificate was checked.
+    /// Records the addresses in a greeting from member `by`, whose certificate must have been checked.
     pub fn greeted<T>(&self, by: u64, greeting: &Greeting<T>) {
         self.sightings.learn(by, greeting);
         if self.tls.is_some()
@@ -115,12 +111,11 @@ impl Endpoint {
         }
     }
 
-    /// Checks the certificate of a member that connects; none without TLS.
+    /// Checks the certificate of connecting member `id`. Without TLS there is none to check.
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
         if !self.membership.has_joined(self.me.id) {
-            // A new member gets the log from a leader that it can't know, as it got its name: see `membership::waiting`. It
-            // checks later: see `until_refuted`.
+            // A new member does not know its leader yet, so defer the check to `until_refuted`.
             return Ok(());
         }
         let here = self.membership.member(id).map(|member| member.peer_addr);
@@ -132,8 +127,8 @@ impl Endpoint {
         certificates::check(certificate, &format!("member {id}, which connects,"), &names)
     }
 
-    /// Resolves if the certificate of a member that has connected turns out to be that of another. While this member knew no
-    /// one, any certificate was accepted. What the other tells about members is believed only once it was checked.
+    /// Does the deferred certificate check once this member knows the membership, and resolves only if it
+    /// fails. The addresses in `greeting` are trusted only after the check passes.
     pub async fn until_refuted<T>(
         &self,
         hello: &Hello,
@@ -150,8 +145,7 @@ impl Endpoint {
         std::future::pending().await
     }
 
-    /// Answers the hello of a member that connects, with this certificate if there is TLS. After a refusal the connection is
-    /// closed.
+    /// Accepts or refuses the hello of a connecting member. After a refusal the connection is closed.
     pub fn welcome(
         &self,
         versions: &Versions,
@@ -173,7 +167,7 @@ impl Endpoint {
         Ok(OpeningReply::Welcome { identity, starts, url: self.url.clone() })
     }
 
-    /// Whether the member that answered a hello with this is the one that was meant.
+    /// Checks that a welcome comes from the intended member, and that its version is compatible.
     pub fn welcomed(
         &self,
         (target, node): (u64, &Member),
@@ -200,9 +194,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// What answers at a member's address has no name. If it is the disk that the *committed* membership records, it is a
-    /// new member that was not named yet, and this is its name. An uncommitted entry could still be removed, and its id
-    /// given to another process.
+    /// Returns the naming for an unnamed process at a member's address, if the *committed* membership records
+    /// its disk. An uncommitted entry could still be truncated, and its id given to another process.
     pub fn name_for(
         &self,
         (target, node): (u64, &Member),
@@ -219,7 +212,7 @@ impl Endpoint {
             ));
         }
         if !self.membership.leads() {
-            // A follower that lags may still know the process by an id that was removed since.
+            // Only a leader assigns names: a lagging follower may know the process by a removed id.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
         if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {
@@ -230,7 +223,7 @@ impl Endpoint {
         Ok(Naming { cluster_id: self.me.cluster_id.clone(), member_id: target, founding: None })
     }
 
-    /// A member refuses the connection.
+    /// Records that member `target` has refused the connection, and returns the error message.
     pub fn was_refused(&self, (target, node): (u64, &Member), dial: Dial, refusal: &Refusal) -> String {
         if *refusal == Refusal::Removed {
             self.membership.dismiss();
@@ -240,7 +233,7 @@ impl Endpoint {
         why
     }
 
-    /// Records the starts of a process on that disk. Returns false if it lacks a start that was seen before.
+    /// Records the starts of disk `identity`. Returns false if they lack a start that was seen before.
     pub fn saw(&self, identity: DiskIdentity, starts: &Starts) -> bool {
         let mut may = true;
         self.seen.send_if_modified(|seen| {
@@ -254,11 +247,11 @@ impl Endpoint {
         may
     }
 
-    /// Resolves when a newer start of that disk is seen than this one.
+    /// Resolves when a start of disk `identity` newer than `than` is seen.
     pub async fn until_newer(&self, identity: DiskIdentity, than: Start) {
         let mut seen = self.seen.subscribe();
         if seen.wait_for(|seen| seen.get(&identity).is_some_and(|now| *now != than)).await.is_err() {
-            // The sender lives as long as this.
+            // Unreachable, because `self` owns the sender.
             std::future::pending::<()>().await;
         }
     }
@@ -270,14 +263,14 @@ impl Endpoint {
             tracing::debug!(from = id, %refusal, "refused a peer again");
         } else {
             tracing::warn!(from = id, disk = %identity, %refusal, "refused a peer");
-            // An id that is made up must not make this grow.
+            // Bound the map, since senders can make up ids.
             if refused.len() < PEERS_KNOWN_MAX || refused.contains_key(&id) {
                 refused.insert(id, refusal.clone());
             }
         }
     }
 
-    /// Takes over the membership in force, and whether this member leads. Shared with the simulation.
+    /// Updates the cached effective membership, and whether this member leads.
     pub fn keep_current(&self, in_force: &StoredMembership, leads: bool) {
         self.membership.set_in_force(in_force);
         if self.membership.has_joined(self.me.id) {

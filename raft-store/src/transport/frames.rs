@@ -13,21 +13,19 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-/// Longest frame in bytes: an append of the largest batch, with room.
+/// The frame size limit, which fits an append of the largest batch with room to spare.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Longest first frame in each direction, in bytes. Its sender is not known yet.
+/// The size limit of the first frame in each direction, whose sender is not authenticated yet.
 pub const OPENING_BYTES_MAX: usize = 64 << 10;
-/// Connecting involves only the peer's kernel. The timeout is short, so that a restored link is noticed soon.
+/// The TCP connect timeout. It is short, so that a restored link is noticed soon.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
-/// Time to connect and say hello, which takes three round trips with TLS, also between overloaded machines.
+/// The timeout for connecting and the handshake: three round trips with TLS, even on overloaded machines.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// AppendEntries in flight on one append connection.
+/// Most AppendEntries requests in flight on one connection.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// A framed connection.
 pub type Frames = Framed<Stream<TcpStream>, LengthDelimitedCodec>;
 
-/// Frames a connected stream.
 pub fn frames(stream: Stream<TcpStream>) -> Frames {
     Framed::new(
         stream,
@@ -35,7 +33,7 @@ pub fn frames(stream: Stream<TcpStream>) -> Frames {
     )
 }
 
-/// A request or a reply on an rpc connection, which begins with the request's id.
+/// Builds an RPC request or reply frame: the request's id, then `body`.
 pub fn rpc_frame(id: u64, body: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(8 + body.len());
     frame.put_u64_le(id);
@@ -43,7 +41,7 @@ pub fn rpc_frame(id: u64, body: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Writes frames until the queue is closed. Those that wait together share one flush.
+/// Writes frames until the queue is closed. Frames that are queued together share one flush.
 pub async fn write_queued(
     mut sink: SplitSink<Frames, Bytes>,
     mut queue: mpsc::Receiver<Bytes>,
@@ -60,13 +58,12 @@ pub async fn write_queued(
 
 /// Sets the options of a socket that has just connected or was accepted.
 pub fn set_options(stream: &TcpStream) {
-    // Small messages must not wait for others. A failed setsockopt only costs speed.
+    // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
     keep_alive(stream);
 }
 
-/// Has the kernel probe idle connections and give up on unacknowledged data, so that a peer that has vanished does
-/// not hold a connection forever.
+/// Enables TCP keepalive and a send timeout, so that a vanished peer does not hold a connection forever.
 fn keep_alive(stream: &TcpStream) {
     let set = |level: libc::c_int, name: libc::c_int, value: libc::c_int| {
         // SAFETY: the descriptor is open, and the option's value is a c_int that outlives the call.
@@ -90,7 +87,7 @@ fn keep_alive(stream: &TcpStream) {
     set(libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 15_000);
 }
 
-/// What the kernel knows of a TCP connection; none if it does not say.
+/// Returns the kernel's `TCP_INFO` for `socket`, or `None` on failure.
 pub fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
     let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: the structure holds only integers, and the kernel writes at most `bytes` of it.
@@ -107,13 +104,12 @@ pub fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
     }
 }
 
-/// Whether data is in flight on a connection, and the peer's kernel has acknowledged some within that time.
+/// Returns true if `socket` has data in flight, and the peer has acknowledged some `within` this time.
 pub fn is_sending(socket: RawFd, within: Duration) -> bool {
     tcp_info(socket)
         .is_some_and(|info| info.tcpi_unacked > 0 && u128::from(info.tcpi_last_ack_recv) < within.as_millis())
 }
 
-/// Answers an opening.
 pub async fn reply(frames: &mut Frames, reply: Greeting<OpeningReply>) -> io::Result<()> {
     frames.send(Bytes::from(encode(&reply))).await
 }

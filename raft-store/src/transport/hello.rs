@@ -1,27 +1,24 @@
-//! Decides whether a connection between two members is accepted: once, before any message on it is handled, and
-//! whatever term that message names. Pure.
+//! Decides whether to accept a connection from a member, before any of its messages is handled.
 //!
-//! A receiver that is named wrongly refuses the connection and does nothing else: a wrong hello must not stop a
-//! member.
+//! A hello that names the wrong receiver is refused and has no other effect: it must never stop a member.
 
 use super::wire::{Hello, Refusal, Versions};
 use crate::identity::naming::{DiskIdentity, Me, Start};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 
-/// What a receiver knows of the member that connects.
+/// The receiver's knowledge of a connecting member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KnownSender {
-    /// Its disk by the committed membership; none if the receiver does not know it (yet).
+    /// The sender's disk in the committed membership, or `None` if the receiver does not know the sender.
     pub recorded: Option<DiskIdentity>,
-    /// Whether its removal is committed and applied here.
+    /// Whether the sender's removal has been applied here.
     pub removed: bool,
-    /// The newest start of its disk that was seen here.
+    /// The newest start of the sender's disk that was seen here.
     pub seen: Option<Start>,
 }
 
-/// Whether the receiver takes the connection. A sender that it does not know yet is welcome if it names the receiver
-/// rightly: the receiver may lag behind the entry that added the sender.
-/// `format_level` is the one in force here. It may be higher elsewhere, so a sender that is too new for it is welcome too.
+/// Accepts or refuses a hello. The receiver may lag, so it accepts an unknown sender that names it correctly,
+/// and a sender that is too new for the local `format_level`.
 pub fn judge(
     me: &Me,
     versions: &Versions,
@@ -49,7 +46,7 @@ pub fn judge(
     if !hello.starts.are_plausible() {
         return Err(Refusal::SetBack(hello.starts.last().number));
     }
-    // The leader of an older cluster raises it without asking the members.
+    // Require at least the minimum level, to which a leader raises an old cluster without asking.
     let needed = format_level.max(FORMAT_LEVEL_MIN);
     if versions.format_level_max < needed {
         return Err(Refusal::Other(lacks_level("the member that connects", versions, needed)));
@@ -60,7 +57,7 @@ pub fn judge(
     }
 }
 
-/// Says that a program can't be a member at that format level.
+/// Returns the error message for a program that does not support `format_level`.
 pub fn lacks_level(who: &str, versions: &Versions, format_level: u32) -> String {
     let remedy = if versions.format_level_max < format_level {
         "start a newer version there"

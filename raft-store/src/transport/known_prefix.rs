@@ -1,13 +1,15 @@
 //! Spares a new leader the round trips in which openraft searches for the end of a follower's log.
 //!
-//! openraft sends a follower no stream of entries before a probe has succeeded. The first probe costs one round trip, and if it
-//! fails a binary search follows, which takes seconds on a slow link. But the leader knows most of the responses:
+//! openraft streams no entries to a follower until a probe has succeeded. The first probe costs a round trip,
+//! and if it fails a binary search follows, which takes seconds on a slow link. But the leader can predict
+//! most of the responses:
 //!
-//! - A follower's pulse says how far its log is committed and durable, and about where it ends.
-//! - Its vote says where its log ends. The log is durable by then, and no earlier leader can change it any more.
+//! - A follower's pulse says how far its log is committed and durable, and roughly where it ends.
+//! - A follower's vote says where its log ends. That log is durable, and no earlier leader can change it.
 //!
-//! Only entries of earlier terms are taken as known. Raft commits none by counting who has them, so no commit rests on this.
-//! openraft also takes these responses as proof that it still leads, so reads need [`super::confirmations`].
+//! Only entries of earlier terms are assumed to match. Raft never commits those by counting replicas, so no
+//! commit depends on this. openraft also takes these responses as proof of leadership, so reads need
+//! [`super::confirmations`].
 
 use super::endpoint::Endpoint;
 use crate::election::pulse::Pulse;
@@ -16,7 +18,7 @@ use crate::raft::types::{LeaderId, LogEntry, LogId, Vote};
 use openraft::RaftTypeConfig;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
-/// The response of `target`, or a part of it, if that is known, so that the request need not be sent. Shared with the simulation.
+/// Returns the full or partial response of `target` if it is predictable, so the request need not be sent.
 pub fn skip_known<C>(
     request: &AppendEntriesRequest<C>,
     target: u64,
@@ -31,7 +33,7 @@ where
     let end = endpoint.confirmations.log_of_voter(target, term);
     let has_acknowledged = |index: u64| endpoint.contacts.has_acknowledged(target, term, index);
     let prev: Option<LogId> = request.prev_log_id.filter(|prev| !has_acknowledged(prev.index));
-    // The pulse may be out of date, but a conflict that is none only makes the leader send entries again.
+    // The pulse may be stale, but a false conflict only makes the leader resend entries.
     if let Some(end) = end.or(last_log.map(Into::into))
         && let Some(log_id) = prev.filter(|prev| *prev > end || prev.index > end.index)
         && !has_acknowledged(end.index + 1)
@@ -44,7 +46,7 @@ where
     };
     let last =
         prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
-    // If it lacks them after all, it has lost them.
+    // Record them as acknowledged, so that a later conflict is detected as data loss.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }

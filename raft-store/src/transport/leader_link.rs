@@ -1,9 +1,9 @@
-//! What the connections from its leader show a follower. [`super::early_election`] acts on it.
+//! Tracks a follower's connections from its leader, for [`super::early_election`].
 
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// A member as the leader of one term. A later one is larger.
+/// A leader and its term, ordered by term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
 pub struct Leadership {
     pub term: u64,
@@ -16,7 +16,7 @@ enum Link {
     Open,
     /// The last connection from the leader was closed.
     Closed,
-    /// After that its host has refused a connection.
+    /// The last connection was closed, and the leader's host has since refused a new one.
     Refused,
 }
 
@@ -24,7 +24,7 @@ enum Link {
 struct PeerConnections {
     /// The number of open connections from each member that has any.
     open: BTreeMap<u64, usize>,
-    /// The newest leader that has sent anything.
+    /// The newest leader that has sent a message, and the state of its connection.
     leader: Option<(Leadership, Link)>,
 }
 
@@ -38,7 +38,7 @@ impl PeerConnections {
     }
 }
 
-/// Follows the newest leader, and whether it is connected to this member.
+/// Tracks the newest leader, and whether it is connected to this member.
 #[derive(Default)]
 pub struct LeaderLink(watch::Sender<PeerConnections>);
 
@@ -64,7 +64,7 @@ impl Drop for Incoming {
 }
 
 impl LeaderLink {
-    /// Records a connection from a member, which voids all evidence that this member is gone.
+    /// Records a new connection from member `from`, which clears any evidence that it has died.
     pub fn opened(&self, from: u64) -> Incoming {
         self.0.send_if_modified(|known| {
             *known.open.entry(from).or_default() += 1;
@@ -73,7 +73,7 @@ impl LeaderLink {
         Incoming { from, known: self.0.clone() }
     }
 
-    /// Records a message of a leader.
+    /// Records a message from `leader`.
     pub fn heard(&self, leader: Leadership) {
         self.0.send_if_modified(|known| {
             let is_newer = known.leader.is_none_or(|(newest, _)| newest < leader);
@@ -90,22 +90,21 @@ impl LeaderLink {
             if known.leader == Some((leader, Link::Closed)) {
                 known.set(leader.id, Link::Refused);
             }
-            // The only task that waits for changes is the caller.
+            // Do not notify: the only task that waits for changes is the caller.
             false
         });
     }
 
-    /// The newest leader that has sent anything.
     pub fn newest(&self) -> Option<Leadership> {
         self.0.borrow().leader.map(|(leader, _)| leader)
     }
 
-    /// Whether this member has evidence of its own that the process of that leader has ended.
+    /// Returns whether this member has observed that the process of `leader` has ended.
     pub fn is_gone(&self, leader: Leadership) -> bool {
         self.0.borrow().leader == Some((leader, Link::Refused))
     }
 
-    /// The newest leader if its last connection was closed, and a future that resolves when that may change.
+    /// Returns the newest leader if it is disconnected, and a future that resolves when that may change.
     pub fn disconnected(&self) -> (Option<Leadership>, impl Future<Output = ()> + use<'_>) {
         let mut known = self.0.subscribe();
         let leader = known.borrow_and_update().leader.filter(|(_, link)| *link != Link::Open);

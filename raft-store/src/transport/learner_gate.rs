@@ -1,19 +1,18 @@
-//! Keeps entries that are not committed yet from a learner.
+//! Withholds uncommitted entries from a learner.
 //!
-//! A learner's log does not count until it is made a voter. But if its log were longer than those of the voters, it
-//! could refuse its vote to each of them while it may not stand for election itself. With one disk lost at that
-//! moment, a majority of good disks could never elect a leader again (found by the model). Every later leader has the
-//! committed entries, so a learner that has only those is never ahead of one.
+//! A learner whose log is longer than the voters' could refuse its vote to each of them, yet may not stand
+//! for election itself. With one disk lost at that moment, a majority of good disks could never elect a
+//! leader again. A learner with only committed entries is never ahead of a later leader.
 //!
-//! Entries wait here, in their order, until a later request brings the commit index, which openraft sends for every commit; or
-//! until the target is a voter, whose acknowledgement of the very entry that makes it one is needed. What still waits when
-//! the requests end (a probe is a single one) is left out: it was not acknowledged, so openraft sends it again.
+//! Entries wait here in order until a later request brings their commit index, or until the target is a
+//! voter, which must acknowledge the very entry that promotes it. Entries still held when the requests end
+//! are dropped; they were not acknowledged, so openraft resends them.
 
 use crate::raft::types::{LogId, TypeConfig};
 use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 
-/// How soon a learner that was made a voter gets what waited for it, if no request comes.
+/// How often a gate that holds entries checks whether its learner has become a voter.
 pub const PROMOTION_POLL: Duration = Duration::from_millis(5);
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -22,12 +21,12 @@ type Request = AppendEntriesRequest<TypeConfig>;
 #[derive(Default)]
 pub struct LearnerGate {
     held: Option<Request>,
-    /// Previous entry and commit index of the last request without entries that was made here.
+    /// The previous entry and commit index of the last empty request that this gate produced.
     told: Option<(Option<LogId>, Option<LogId>)>,
 }
 
 impl LearnerGate {
-    /// Takes the next request. Gives what may be sent now, in this order.
+    /// Takes the next request, and returns the requests that may be sent now, in order.
     pub fn offer(&mut self, request: Request, to_voter: bool) -> Vec<Request> {
         match self.held.take() {
             Some(mut held) if held.last_log_id() == request.prev_log_id => {
@@ -41,12 +40,11 @@ impl LearnerGate {
         }
     }
 
-    /// Gives what waits, if the target has become a voter.
+    /// Takes the held entries if the target has become a voter.
     pub fn release(&mut self, to_voter: bool) -> Option<Request> {
         self.held.take_if(|_| to_voter)
     }
 
-    /// Whether something waits.
     pub fn is_holding(&self) -> bool {
         self.held.is_some()
     }

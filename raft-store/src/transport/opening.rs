@@ -1,4 +1,4 @@
-//! How a connection between two processes begins, with and without TLS.
+//! The handshake that opens a connection between two processes, with or without TLS.
 //!
 //! ```text
 //!   connects                         accepts
@@ -7,7 +7,7 @@
 //!                     ◀──────────────── Greeting<OpeningReply>
 //! ```
 //!
-//! If only one side has certificates, the other is refused in a way that it understands, and both say why.
+//! If only one side uses TLS, the refusal is sent in a form that the other understands, and both log why.
 
 use super::frames::{
     CONNECT_TIMEOUT, FRAME_BYTES_MAX, Frames, HELLO_TIMEOUT, OPENING_BYTES_MAX, frames, reply, set_options,
@@ -28,14 +28,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
 
-/// A refused process tries again many times a second. The same reason is logged again after this time.
+/// How long a logged refusal is suppressed, since a refused process retries many times a second.
 const LOG_AGAIN: Duration = Duration::from_secs(60);
 /// Timeout for all hints of a dial. Below [`HELLO_TIMEOUT`], so a silent hint cannot hide the name's result.
 const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
-/// Reasons that are remembered.
+/// Most refusal reasons that are remembered to suppress duplicate log lines.
 const REASONS_MAX: usize = 64;
 
-/// Why a connection was not opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}")]
@@ -45,7 +44,7 @@ pub enum OpenError {
     Tls(String),
 }
 
-/// Connects, greets, and receives the answer. With TLS the certificate must be issued for one of `names`.
+/// Connects, sends `greeting` and reads the reply. With TLS, the peer's certificate must match `names`.
 pub async fn open(
     addr: &str,
     tls: Option<&PeerTls>,
@@ -67,7 +66,7 @@ pub async fn open(
     };
     let mut frames = frames(stream);
     let sent = frames.send(Bytes::from(encode(greeting))).await;
-    // A peer that refuses our certificate says so only now, and closes. That says more than a failed write.
+    // Read even if the write failed: a peer that rejects our certificate gives the reason only now.
     let answer = match (next_greeting(&mut frames).await, sent) {
         (Some(answer), _) => answer.map_err(|error| failed("greeting", &error))?,
         (None, Err(error)) => return Err(failed("greeting", &error)),
@@ -77,7 +76,7 @@ pub async fn open(
     Ok((frames, answer))
 }
 
-/// Adds to the error of a connection that the name in `addr` resolves to loopback, if it does.
+/// Adds a hint to a connection error if the name in `addr` resolves to loopback.
 fn with_loopback_hint(addr: &str, error: io::Error) -> io::Error {
     let name = host(addr);
     match holdfast_resolver::cached(&name).first().map(SocketAddr::ip) {
@@ -97,8 +96,8 @@ fn timed_out(addr: &str) -> io::Error {
     io::ErrorKind::TimedOut.into()
 }
 
-/// As [`open`] with a hello to the member on `disk`, which is also tried at `hints` if `addr` fails or is slow. A hint counts
-/// only if that member welcomes the hello there; otherwise the result is that of `addr`.
+/// Like [`open`], but also tries `hints` if `addr` fails or is slow. A hint counts only if the member on
+/// `disk` welcomes the hello there; otherwise the result is that of `addr`.
 pub async fn open_member(
     (addr, hints): (&str, &[SocketAddr]),
     disk: DiskIdentity,
@@ -125,7 +124,6 @@ pub async fn open_member(
     })
 }
 
-/// Why no opening was received.
 #[derive(Debug, thiserror::Error)]
 enum ReceiveError {
     #[error("{0}")]
@@ -134,14 +132,14 @@ enum ReceiveError {
     Refused(&'static str),
 }
 
-/// Receives what connections open with.
+/// The accepting side of the handshake.
 #[derive(Default)]
 pub struct Openings {
-    /// With it, only connections by TLS are accepted.
+    /// If set, only TLS connections are accepted.
     tls: Option<PeerTls>,
-    /// Whether the connections of other users are refused.
+    /// If true, connections from other users are refused.
     owner_only: bool,
-    /// Why connections from an address were refused, and when that was logged.
+    /// When each refusal was last logged, by source address and reason.
     logged: Mutex<BTreeMap<(IpAddr, String), Instant>>,
 }
 
@@ -150,7 +148,7 @@ impl Openings {
         Self { tls, owner_only, logged: Mutex::default() }
     }
 
-    /// Frames a connection and receives what it opens with.
+    /// Does the TLS handshake, if any, and reads the connection's greeting.
     pub async fn receive(
         &self,
         socket: TcpStream,
@@ -195,7 +193,7 @@ impl Openings {
         };
         let mut frames = frames(stream);
         match first(&mut frames).await {
-            // Its first bytes are read as the length of a frame that would be too long.
+            // A TLS handshake fails here, because its first bytes parse as an oversized frame length.
             Err(_) if self.tls.is_none() && is_tls(frames.read_buffer()) => {
                 frames.get_mut().write_all(b"This controller has no certificate.\n").await?;
                 Err(ReceiveError::Refused(
@@ -217,8 +215,7 @@ impl Openings {
     }
 }
 
-/// Whether a connection that begins with these bytes uses TLS. The length of a plain opening begins otherwise, since it is at
-/// most [`OPENING_BYTES_MAX`].
+/// Returns whether `begin` starts a TLS handshake. As a frame length it would exceed [`OPENING_BYTES_MAX`].
 fn is_tls(begin: &[u8]) -> bool {
     match begin {
         [0x16, 0x03, minor, ..] => *minor > 0,
@@ -239,7 +236,7 @@ async fn first(frames: &mut Frames) -> io::Result<BytesMut> {
     next_greeting(frames).await.ok_or(io::ErrorKind::UnexpectedEof)?
 }
 
-/// Tells a process without certificates why it is refused.
+/// Sends a plain-text refusal to a peer that connects without TLS.
 async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
     let mut frames = frames(Stream::Plain(socket));
     // Read and discard the frame. Otherwise the kernel may drop our response when the socket is closed.

@@ -1,8 +1,8 @@
-//! The clusters that a restore has left running beside this one, as refused hellos show them.
+//! Detects, through refused hellos, a cluster that a restore has left running beside this one.
 //!
-//! The old cluster keeps dialling its member whose address the restored one has taken. That tells the
-//! restored cluster of the old one, and the refusal carries a [`RestoreOrigin`], which tells the old cluster.
-//! If the old cluster decides to go on, its next hellos tell the restored one to yield.
+//! The old cluster keeps dialling the address of a member, which the restored cluster has taken. The hello
+//! reveals the old cluster, and the refusal's [`RestoreOrigin`] reveals the restored one. If the old cluster
+//! decides to keep serving, its next hellos tell the restored one to yield.
 
 use super::wire::{Greeting, Hello};
 use crate::api::OtherCluster;
@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Number of the greeting's extension with the origin.
+/// The number of the greeting extension that carries the [`RestoreOrigin`].
 const RESTORE_ORIGIN: u16 = 3;
-/// Number of the greeting's extension with the id of the restored cluster that must yield.
+/// The number of the greeting extension that names a restored cluster that must yield.
 const MUST_YIELD: u16 = 4;
-/// A controller that runs dials a silent member every second, and a dial takes up to 2.5 s.
+/// How long another cluster is remembered. A live one redials every second, and a dial takes up to 2.5 s.
 const FORGET_AFTER: Duration = Duration::from_secs(8);
 /// Longer ids and URLs are ignored.
 const TEXT_BYTES_MAX: usize = 512;
@@ -32,13 +32,13 @@ struct Responder {
 
 #[derive(Default)]
 pub struct OtherClusters {
-    /// `None` unless this cluster was restored. The raft thread must not read it from the state.
+    /// This cluster's origin if it was restored, cached because the raft thread must not read the state.
     own: Mutex<Option<RestoreOrigin>>,
     /// When each controller of another cluster has last connected, by its cluster's id and its URL.
     callers: Mutex<BTreeMap<(String, String), Instant>>,
-    /// By member id.
+    /// The successors, by the id of the member at whose address they responded.
     responders: Mutex<BTreeMap<u64, Responder>>,
-    /// See [`holdfast_tables::SuccessorsRecord::outlasted`].
+    /// The successors that must yield ([`holdfast_tables::SuccessorsRecord::outlasted`]).
     outlasted: Mutex<Vec<String>>,
     /// The cluster that has told this one to yield since the last [`Self::take_order_to_yield`].
     told_by: Mutex<Option<String>>,
@@ -53,7 +53,7 @@ impl OtherClusters {
         cluster_ids.clone_into(&mut self.outlasted.lock());
     }
 
-    /// Adds the order to yield to a hello, if a successor that must yield has responded at this member's address.
+    /// Adds the order to yield to `hello`, if a successor that must yield is at the address of `member`.
     pub fn tell<T>(&self, member: u64, hello: &mut Greeting<T>) {
         let responder = self.responders.lock().get(&member).map(|it| it.origin.cluster_id.clone());
         if let Some(id) = responder.filter(|id| self.outlasted.lock().contains(id)) {
@@ -61,7 +61,7 @@ impl OtherClusters {
         }
     }
 
-    /// Returns the cluster that has told this one to yield, and forgets it. The order is repeated with every dial.
+    /// Takes the id of the cluster that has told this one to yield. Every dial repeats that order.
     pub fn take_order_to_yield(&self) -> Option<String> {
         self.told_by.lock().take()
     }
@@ -84,8 +84,7 @@ impl OtherClusters {
         }
     }
 
-    /// Records whether a successor of `cluster_id` has sent this response from a member's address. An
-    /// unreadable extension counts as absent.
+    /// Records whether `response`, from the address of `member`, came from a successor of `cluster_id`.
     pub fn learn<T>(&self, cluster_id: &str, member: u64, peer_addr: &str, response: &Greeting<T>) {
         let extension = response.extensions.iter().find(|(number, _)| *number == RESTORE_ORIGIN);
         let origin = extension.and_then(|(_, bytes)| decode_small::<RestoreOrigin>(bytes).ok());
@@ -100,7 +99,7 @@ impl OtherClusters {
         }
     }
 
-    /// The successors that have responded lately.
+    /// Returns the successors that have responded recently, with their ages updated.
     pub fn successors(&self) -> Vec<RestoreOrigin> {
         let aged = |Responder { mut origin, seen, .. }: Responder| {
             origin.ran_ms = origin.ran_ms.saturating_add(seen.elapsed().as_millis() as u64);
@@ -109,7 +108,7 @@ impl OtherClusters {
         self.recent_responders().map(aged).collect()
     }
 
-    /// The controllers of other clusters that have connected or responded lately.
+    /// Returns the controllers of other clusters that have connected or responded recently.
     pub fn recent(&self) -> Vec<OtherCluster> {
         let callers = self.callers.lock().clone();
         let callers = callers.into_iter().filter(|(_, seen)| seen.elapsed() < FORGET_AFTER);

@@ -1,11 +1,12 @@
 //! The IP addresses from which members have connected, here and at the other members.
 //!
-//! A member that is recorded by name may restart at a new address long before the name follows, as a pod does behind a DNS cache.
-//! Its connections show where it is. Members pass on what they have seen in their greetings, so that two that have both moved
-//! find each other through a third.
+//! A member that is recorded by name may restart at a new address long before DNS follows, as a pod does. Its
+//! connections show where it is. Members gossip these sightings in their greetings, so that two that have
+//! both moved find each other through a third.
 //!
-//! A sighting is only a hint: it may be old, or the address of a NAT gateway, a relay or another interface. So it is dialled in
-//! addition to the name, with the same hello and certificate check, and any response but the member's welcome is ignored.
+//! A sighting is only a hint: it may be stale, or belong to a NAT gateway, a relay or another interface. It
+//! is dialled in addition to the name, with the same checks, and any response but the member's welcome is
+//! ignored.
 
 use super::wire::Greeting;
 use crate::identity::address::host;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// Number of the greeting's extension with the sightings.
+/// The number of the greeting extension that carries the sightings.
 const SIGHTINGS: u16 = 2;
 
 /// The source address of the latest accepted hello of each member.
@@ -28,11 +29,11 @@ impl OneVersion for Sources {}
 #[derive(Default)]
 pub struct Sightings {
     own: Mutex<Sources>,
-    /// By the member that has reported them.
+    /// The sightings that peers have reported, by the reporting member.
     reported: Mutex<BTreeMap<u64, Sources>>,
 }
 
-/// Inserts unless that would exceed the bound: ids may be made up.
+/// Inserts unless the map is full. The bound is needed because senders can make up ids.
 fn insert_bounded<T>(map: &mut BTreeMap<u64, T>, id: u64, value: T) {
     if map.len() < PEERS_KNOWN_MAX || map.contains_key(&id) {
         map.insert(id, value);
@@ -40,7 +41,7 @@ fn insert_bounded<T>(map: &mut BTreeMap<u64, T>, id: u64, value: T) {
 }
 
 impl Sightings {
-    /// Records an accepted hello's source. A loopback address is a local relay's, and would lead back here.
+    /// Records an accepted hello's source. Ignores loopback, which is a local relay and would lead back here.
     pub fn saw(&self, id: u64, source: IpAddr) {
         let source = source.to_canonical();
         if !source.is_loopback() {
@@ -65,7 +66,8 @@ impl Sightings {
         }
     }
 
-    /// Where else to dial a member, own sighting first. None if `peer_addr` is an IP address, which only an operator changes.
+    /// Returns other addresses to try for member `id`, own sighting first. Empty if `peer_addr` is an IP
+    /// address, which only an operator changes.
     pub fn hints(&self, id: u64, peer_addr: &str) -> Vec<SocketAddr> {
         let name = host(peer_addr);
         let port = peer_addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());

@@ -1,4 +1,4 @@
-//! One idle append connection per voter. A new leader can't afford up to three round trips to open one.
+//! A pool of one idle append connection per voter, which saves a new leader up to three round trips.
 
 use super::client::connect;
 use super::endpoint::Endpoint;
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 pub struct Spares(Mutex<BTreeMap<u64, (Member, Frames)>>);
 
 impl Spares {
-    /// Without the connections that the peer has closed: it sends nothing unless it is asked.
+    /// Locks the pool, and drops closed connections. An idle connection is readable only once it is closed.
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, (Member, Frames)>> {
         let mut spares = self.0.lock();
         spares.retain(|_, (_, frames)| frames.next().now_or_never().is_none());
         spares
     }
 
-    /// The idle connection to that member, or else a new one.
+    /// Takes the idle connection to `target`, or opens a new one.
     pub async fn take(&self, endpoint: &Endpoint, target: u64, node: &Member) -> Result<Frames, String> {
         let spare = self.open().remove(&target).filter(|(to, _)| to == node);
         match spare {
@@ -29,17 +29,17 @@ impl Spares {
         }
     }
 
-    /// Keeps a connection on which every request has succeeded.
+    /// Returns a connection to the pool. Every request on it must have succeeded.
     pub fn put(&self, target: u64, node: Member, frames: Frames) {
         self.open().insert(target, (node, frames));
     }
 
-    /// Keeps one for each of these members, and no others.
+    /// Reconciles the pool, so that it has one connection to each of `members` and no others.
     pub async fn keep(&self, endpoint: &Endpoint, members: BTreeMap<u64, Member>) {
         self.open().retain(|id, (node, _)| members.get(id) == Some(node));
         let lacking = members.into_iter().filter(|(id, _)| !self.open().contains_key(id));
         let dials = lacking.map(|(id, node)| async move {
-            // The pulses show what keeps a member from being reached.
+            // Ignore failures, which the pulses report anyway.
             if let Ok(connection) = connect(endpoint, id, &node, Mode::Append).await {
                 self.put(id, node, connection.frames);
             }

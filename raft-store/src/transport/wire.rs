@@ -1,13 +1,13 @@
 //! Messages between peers: bincode behind a version byte ([`holdfast_tables::codec`]).
 //!
-//! The first frame in each direction is a [`Greeting`], whose layout never changes, with all that is in it: [`Opening`],
-//! [`OpeningReply`] and what they hold. What a later version adds to it is an extension. What follows depends on the
-//! protocol of the connection, the newest that both sides speak:
+//! The first frame in each direction is a [`Greeting`]. Its layout never changes, including [`Opening`],
+//! [`OpeningReply`] and their parts; later versions add extensions instead. Later frames use the newest
+//! protocol that both sides speak:
 //!
 //! - A new request or reply is appended to its enum, and is sent only to a peer whose [`Versions`] have its protocol.
-//! - A message with a new field gets a version of its own ([`holdfast_tables::codec::Format`]), with the protocol in place of
-//!   the level. So does one of whose parts gets a field or a variant, such as [`MemberError`]. What only entries of a later
-//!   format level can cause, such as a new refusal, needs no new protocol.
+//! - A message that gains a field gets a new version ([`holdfast_tables::codec::Format`]), keyed by protocol
+//!   instead of level. So does a message whose part, such as [`MemberError`], gains a field or a variant. An
+//!   addition that only a later format level can cause, such as a new refusal, needs no new protocol.
 
 use crate::api::{Answer, MemberChange, MemberChanged, MemberError};
 use crate::election::pulse::Pulse;
@@ -24,15 +24,13 @@ use openraft::raft::{
 };
 use std::{fmt, io};
 
-/// Oldest protocol that this program speaks.
 pub const PROTOCOL_MIN: u32 = 3;
-/// Newest protocol that this program speaks.
 pub const PROTOCOL: u32 = 3;
 
-/// What a program says of itself at the start of every connection, in each direction.
+/// The versions that a program announces at the start of every connection.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Versions {
-    /// Version of the program. Only shown.
+    /// The program's version, for display only.
     pub program: String,
     pub protocol_min: u32,
     pub protocol_max: u32,
@@ -41,7 +39,6 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Those of this program.
     pub fn own() -> Self {
         Self {
             program: PROGRAM.to_owned(),
@@ -52,13 +49,13 @@ impl Versions {
         }
     }
 
-    /// The newest protocol that both speak.
+    /// Returns the newest protocol that both sides speak, if there is one.
     pub fn common_protocol(&self, other: &Self) -> Option<u32> {
         let newest = self.protocol_max.min(other.protocol_max);
         (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
     }
 
-    /// Whether the program can be a member at that format level.
+    /// Returns whether the program supports format `level`.
     pub fn has_level(&self, level: u32) -> bool {
         (self.format_level_min..=self.format_level_max).contains(&level)
     }
@@ -76,7 +73,7 @@ impl fmt::Display for Versions {
 pub struct Greeting<T> {
     pub versions: Versions,
     pub content: T,
-    /// What later versions add, by number. One that is unknown is ignored.
+    /// Optional additions by later versions, by number. Unknown ones are ignored.
     pub extensions: Vec<(u16, Vec<u8>)>,
 }
 
@@ -92,7 +89,7 @@ impl OneVersion for Reply {}
 impl OneVersion for Append {}
 impl OneVersion for StreamReply {}
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Mode {
     Rpc,
@@ -101,24 +98,23 @@ pub enum Mode {
     Channel,
 }
 
-/// What a connection is opened with.
+/// The first message from the connecting side.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Opening {
     /// A member connects to a member.
     Hello(Hello),
     /// Asks a process for its identity. Any process may ask.
     Identify,
-    /// Names a waiting process.
+    /// Assigns a member id to a waiting process.
     Bind(Bind),
 }
 
-/// The sender and the receiver, by the membership that the sender has.
+/// Identifies a connection's sender and intended receiver, according to the sender's membership.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Hello {
     pub cluster_id: String,
     pub from: u64,
     pub from_identity: DiskIdentity,
-    /// Starts of the sender's disk.
     pub starts: Starts,
     pub to: u64,
     pub to_identity: DiskIdentity,
@@ -126,7 +122,7 @@ pub struct Hello {
     pub mode: Mode,
 }
 
-/// The name that a waiting process gets, if it has this identity.
+/// Assigns `naming` to the waiting process, provided that its disk has `identity`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Bind {
     pub identity: DiskIdentity,
@@ -134,7 +130,7 @@ pub struct Bind {
 }
 
 /// The answer to an [`Opening`].
-// One lives for a moment on its way to a socket: boxing the larger variant would only add an allocation.
+// A reply lives only briefly, so boxing the larger variant would only add an allocation.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OpeningReply {
@@ -142,15 +138,14 @@ pub enum OpeningReply {
     Welcome { identity: DiskIdentity, starts: Starts, url: String },
     /// The hello is refused, and nothing else happens.
     Refused(Refusal),
-    /// The answer to [`Opening::Identify`] and [`Opening::Bind`]: who this is, now.
+    /// The process's current identity, in response to [`Opening::Identify`] or [`Opening::Bind`].
     Identified { identity: DiskIdentity, naming: Option<Naming> },
 }
 
-/// Why a hello is refused. No variant can be added: what an earlier version need not tell from others is
-/// [`Refusal::Other`].
+/// The reason why a hello is refused. No variant may be added; use [`Refusal::Other`] for new reasons.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 pub enum Refusal {
-    /// The receiver is no member: its disk is new.
+    /// The receiver has a new disk, and is not a member.
     #[error("it is waiting to be named by \"holdfast cluster init\" or \"holdfast cluster add\" (disk {0})")]
     Waiting(DiskIdentity),
     #[error("it belongs to cluster {0:.64}")]
@@ -159,7 +154,6 @@ pub enum Refusal {
     OtherReceiver { id: u64, identity: DiskIdentity },
     #[error("the membership records disk {0} for the connecting member")]
     OtherSender(DiskIdentity),
-    /// The sender's removal is committed.
     #[error("the connecting member was removed from the cluster")]
     Removed,
     #[error(
@@ -171,7 +165,6 @@ pub enum Refusal {
     Other(String),
 }
 
-/// A request on an rpc connection.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Request {
     Append(Append),
@@ -188,32 +181,30 @@ pub enum Request {
     },
     ReadIndex,
     ChangeMembers(MemberChange),
-    /// Has no side effect, so it also tests a connection.
+    /// Asks whether the peer is fit to lead. It has no side effect, so it also tests a connection.
     MayLead,
-    /// The sender's published checksums; asks for the receiver's.
+    /// Sends the sender's published checksums, and asks for the receiver's.
     Checksums {
         from: u64,
         published: Vec<(u64, u64)>,
     },
-    /// An operator's decision which checksum is right at an index.
+    /// An operator's choice of the correct checksum at `index`.
     AcceptChecksum {
         index: u64,
         value: u64,
     },
-    /// An operator's order to raise the format level.
     RaiseFormatLevel {
         level: u32,
     },
     /// Never sent. It keeps the positions of the later variants.
     Unused,
     Pulse(Pulse),
-    /// Bytes without a meaning, which show whether the link carries that many.
+    /// Padding that tests whether the link can carry a message of this size.
     Probe(Vec<u8>),
-    /// A message to the controller around the receiving replica.
+    /// A message to the controller that embeds the receiving replica.
     Relay(Vec<u8>),
 }
 
-/// The answer to a [`Request`].
 // A reply lives only briefly in a channel, so boxing the larger variant would only add an allocation.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -226,19 +217,19 @@ pub enum Reply {
     /// The peer could not handle the request.
     Failed(String),
     MembersChanged(Result<MemberChanged, MemberError>),
-    /// Whether the peer would be a good leader.
+    /// Whether the peer is fit to lead.
     MayLead(bool),
     /// The peer's published checksums: log index and value.
     Checksums(Vec<(u64, u64)>),
     /// Whether the decision changed anything.
     ChecksumAccepted(Result<bool, MemberError>),
-    /// Whether the level was lower before.
+    /// Whether the format level has changed.
     FormatLevelRaised(Result<bool, MemberError>),
     /// Never sent. It keeps the positions of the later variants.
     Unused,
     Pulse(Pulse),
     Probe,
-    /// None if no controller serves there yet.
+    /// The handler's response, or `None` if the peer has no handler yet.
     Relayed(Option<Vec<u8>>),
 }
 
@@ -270,7 +261,7 @@ pub enum StreamReply {
 pub struct VoteAsk {
     pub vote: WireVote,
     pub last_log_id: Option<WireLogId>,
-    /// Asks the voter to disregard the lease of its leader.
+    /// Asks the voter to ignore its leader's lease.
     pub leadership_transfer: bool,
 }
 
@@ -283,11 +274,11 @@ pub struct VoteReply {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum ProposeRefusal {
-    /// Certainly not done.
+    /// The receiver does not lead. The proposal was certainly not appended.
     NotLeader,
-    /// Certainly not done.
+    /// Too many proposals are in flight. The proposal was certainly not appended.
     Overloaded,
-    /// Done or not done.
+    /// The proposal may or may not have been applied.
     Unknown(String),
 }
 
@@ -342,7 +333,7 @@ impl From<AppendResult<TypeConfig>> for AppendReply {
 }
 
 impl AppendReply {
-    /// The result for `request`. `None` for a conflict if the request has no previous entry to conflict with.
+    /// Converts this reply to openraft's result. Returns `None` for a conflict without a previous entry.
     pub fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
         let streamed = match self {
             Self::Success => StreamReply::Matching(request.last_log_id().map(Into::into)),
@@ -358,7 +349,7 @@ impl From<AppendResult<TypeConfig>> for StreamReply {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Into::into)),
-            // The leader makes its own hint from the follower's pulses and vote (`super::known_prefix`).
+            // Drop the hint: the leader derives its own from pulses and votes (`super::known_prefix`).
             Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }

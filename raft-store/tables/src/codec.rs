@@ -78,8 +78,7 @@ thread_local! {
 pub trait Format: Sized {
     /// Appends the version byte and the layout for format `level`, usually with [`write_version`].
     fn write(&self, level: u32, to: &mut Vec<u8>);
-    /// Decodes layout `version`, and returns the count of unread bytes. Fails with [`newer`] if it is
-    /// unknown.
+    /// Decodes layout `version`, and counts the unread bytes. An unknown version fails with [`newer`].
     fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError>;
 }
 

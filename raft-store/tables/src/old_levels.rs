@@ -81,8 +81,7 @@ pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// From this level on, a cluster records its outages, and stops when a restore has superseded it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
-/// From this level on, each key with files tracks its template version, and a change of version can be
-/// undone.
+/// From this level on, each key with files tracks its template version, and version changes can be undone.
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// From this level on, host names' DNS is monitored, and certificate orders are retried and limited by
 /// failures.

@@ -18,8 +18,7 @@ pub const WALL_CLOCK: &[u8] = b"wall_clock";
 pub const SUCCESSORS: &[u8] = b"successors";
 /// The number of access tokens, as a `u64`. Absent until `access_token_names` is filled.
 pub const ACCESS_TOKEN_COUNT: &[u8] = b"access_token_count";
-/// The cursor of the backfill of `namespace_backends` with backends of format level 1. Absent once it is
-/// done.
+/// The cursor for indexing backends of format level 1 in `namespace_backends`. Absent once that is done.
 pub const BACKFILL: &[u8] = b"backfill";
 
 /// Returns a backend's host name as browsers compare it for cookies: lower case, without a port. It cannot
