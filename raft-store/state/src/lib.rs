@@ -1,6 +1,6 @@
-//! The state machine of Holdfast: the platform that is built on [keys](holdfast_keys), and the log entries of both.
+//! Holdfast's state machine: the log entries, and every feature that is built on [keys](holdfast_keys).
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! This crate is internal to the programs. It is not published, and its API is not stable.
 //!
 //! Every controller applies the same entries in the same order with this code. It has no IO, no clock, no randomness and no async.
 //!
@@ -13,9 +13,10 @@
 //!
 //! # Features
 //!
-//! Each feature has one folder, with its commands, records, reads, rules and limits. A rule is a function that takes the entry as `cx`.
-//! Reads are extension traits of [`View`](holdfast_tables::View). So every call between features is an import, and a folder imports
-//! only those below it in this table, which `make tidy` checks.
+//! Each feature has one folder, with its commands, records, reads, rules and limits. A rule is a function
+//! that applies a command, and takes the entry's context as `cx`. Reads are extension traits of
+//! [`View`](holdfast_tables::View), so every call between features needs an import. A folder may import only
+//! the folders below it in this table, which `make tidy` checks.
 //!
 //! | folder | holds |
 //! | --- | --- |
@@ -23,7 +24,7 @@
 //! | [`cluster`] | forming the cluster, its format level, checksums and successors |
 //! | [`proxies`] | connected proxies and their addresses |
 //! | [`machines`] | join tokens and machines |
-//! | [`drones`] | drones' sessions, lists and reports, and the ends of backends; it implements [`holdfast_keys::Platform`] |
+//! | [`drones`] | drones' sessions, backend lists and reports, and backend termination; it implements [`holdfast_keys::Platform`] |
 //! | [`deploys`] | storing, trying, rolling back and deleting templates, and judging a key's first start with a version |
 //! | [`starts`] | starting a backend for a free key |
 //! | [`key_settings`] | a key's variables and host names |
@@ -34,24 +35,24 @@
 //! | [`access`] | access tokens and revocations |
 //! | [`kept`] | kept and suspended keys |
 //! | [`templates`] | the records of templates, of their versions, and of the version that each key has |
-//! | [`backends`] | the records of backends and drones, and orders for drones |
-//! | [`entry`] | what all share: the entry, its outcome, and idempotency |
+//! | [`backends`] | the records of backends and drones, and the actions queued for drones |
+//! | [`entry`] | the parts that all features share: the entry, its outcome, and idempotency |
 //!
 //! # The invariants
 //!
-//! 1 to 4 are in the head of [`holdfast_keys`]. This crate keeps 6 to 8 for the replicated state, and the replica and the programs keep the
-//! rest.
+//! Invariants 1 to 4 are in the crate documentation of [`holdfast_keys`]. This crate upholds 6 to 8 for the
+//! replicated state. The replica and the programs uphold the rest.
 //!
-//! 5. **Acknowledged means durable.** What was acknowledged survives `kill -9` of all controllers at once, power
-//!    loss, and the permanent loss of any minority of disks. A member that lost its disk has also forgotten its votes
-//!    and promises: under its old id it never again votes, accepts entries or snapshots, or counts in any quorum,
-//!    whichever controller leads.
-//! 6. **Replicas agree.** `apply` is a function of state and entry alone: no clock, randomness, map order or local
-//!    configuration. Replicas compare their checksums at fixed log indexes. A replica whose value differs from that
-//!    of a majority of the voters, the leader included, hands over leadership, stops for good and sends no snapshots.
-//!    If values differ and no majority has the same, every replica that learns of it refuses acquisitions until an
-//!    operator decides. A value that is only missing changes nothing. Log, metrics and `cluster status` show
-//!    each case.
+//! 5. **Acknowledged means durable.** An acknowledged write survives `kill -9` of all controllers at once,
+//!    power loss, and the permanent loss of any minority of disks. A member that lost its disk has also
+//!    forgotten its votes and promises: under its old id it never again votes, accepts entries or snapshots,
+//!    or counts in any quorum, whichever controller leads.
+//! 6. **Replicas agree.** `apply` is a function of state and entry alone: no clock, randomness, map order or
+//!    local configuration. Replicas compare checksums at fixed log indexes. A replica, even the leader, whose
+//!    checksum differs from the majority's hands over leadership, stops permanently and sends no snapshots.
+//!    If checksums differ and none has a majority of the voters, every replica that learns of it refuses
+//!    acquisitions until an operator decides. A missing checksum changes nothing. The log, the metrics and
+//!    `cluster status` show each case.
 //! 7. **Everything is bounded,** in bytes as well as in number: names, bodies, queues, batches, histories, retries,
 //!    logs of backends, records of drones that no longer exist. Exceeding a limit gives a clear error.
 //! 8. **An unknown outcome is reported as unknown.** A request whose outcome is not known is never reported as failed

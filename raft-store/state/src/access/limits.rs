@@ -1,14 +1,14 @@
-//! Bounds of access tokens and revocations. Times are cluster time.
+//! Limits on access tokens and revocations. Durations are in cluster time.
 
 use holdfast_tables::DAY_MS;
 
-/// Most access tokens. A cluster of thousands of drones needs one for each.
+/// Maximum number of access tokens. Each of a cluster's drones, possibly thousands, needs one.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
-/// Most revocations of keys' tokens by administrators that are remembered.
+/// Maximum number of stored revocations of keys' tokens that administrators have made.
 pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
-/// Most revocations that are remembered for one access token, which revokes only what it has issued.
+/// Maximum number of stored revocations per access token, which can revoke only tokens that it issued.
 pub const REVOCATIONS_PER_ISSUER_MAX: u64 = 10_000;
-/// Most such revocations of all access tokens together.
+/// Maximum number of stored revocations of all non-administrator access tokens together.
 pub const ISSUER_REVOCATIONS_MAX: u64 = 10_000_000;
 /// How long a revocation is remembered: a day longer than a key URL can be valid.
 pub const KEY_REVOCATION_KEEP_MS: u64 = 31 * DAY_MS;

@@ -1,4 +1,4 @@
-//! Access tokens, and the revocation of what they have issued.
+//! Access tokens, and the revocation of the key URLs and connection tokens that they have issued.
 
 mod limits;
 mod reads;

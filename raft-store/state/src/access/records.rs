@@ -1,5 +1,3 @@
-//! The records of access tokens and revocations.
-
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
 use holdfast_types::AccessGrant;
@@ -9,16 +7,16 @@ pub const FIRST_ACCESS_TOKEN: &str = "bootstrap";
 
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
 
-/// `access_tokens/{SHA-256 of the secret, hexadecimal}`: what the holder of the secret may do. The secret is random and long,
-/// so no one finds it by its hash.
+/// `access_tokens/{SHA-256 of the secret, hexadecimal}`: the permissions of an access token. The secret is
+/// long and random, so it cannot be recovered from its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct AccessTokenRecord {
-    /// Unique. For people and for the audit log.
+    /// The token's unique name, shown to operators and in the audit log.
     pub name: String,
     pub grant: AccessGrant,
     pub created_at_ms: u64,
     pub expires_at_ms: Option<u64>,
-    /// The only templates that it may use. It may then start nothing else.
+    /// If set, the token may start backends only from these templates.
     pub templates: Option<Vec<String>>,
 }
 
@@ -28,17 +26,17 @@ appended_field!(KeyRevocation, closes_below: u64, issuer: Option<String>, delete
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRevocation {
     pub index: u64,
-    /// The time under which `key_revocation_ends` has it.
+    /// When the revocation is swept. This is its time in the index `key_revocation_ends`.
     pub forget_at_ms: u64,
-    /// Controllers of 0.7 close only the connections of tokens that were issued before this log index. It is at most `index`.
+    /// Controllers of 0.7 close only connections whose token was issued before this index. At most `index`.
     pub closes_below: u64,
-    /// The [`issuer_id`] against whose quota it counts. `None` for an administrator's.
+    /// The [`issuer_id`] whose quota the revocation counts against. `None` if an administrator made it.
     pub issuer: Option<String>,
-    /// The log index of the key's last deletion, or 0. Only the row without a user and an issuer has it.
+    /// The log index of the key's last deletion, or 0. Set only in the row that has no user and no issuer.
     pub deleted_at_index: u64,
 }
 
-/// Identifies an access token as issuer of key URLs and connection tokens: its digest's first 16 hex digits.
+/// Returns the id of an access token in the key URLs and tokens that it issues: its digest's first 16 digits.
 pub fn issuer_id(digest: &str) -> &str {
     digest.get(..16).unwrap_or(digest)
 }

@@ -12,20 +12,20 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::KeyRevocations, row)
     }
 
-    /// The log index of the key's last deletion while its revocation is remembered, and otherwise 0. Backends
-    /// with a lower fencing token were the deleted key's.
+    /// Returns the log index of the key's last deletion, or 0 once that revocation is swept. Backends with a
+    /// lower fencing token belonged to the deleted key.
     fn deleted_at_index(&self, key: &KeyConfig) -> Result<u64, StateError> {
         let row = row_keys::key_revocation(&key.namespace, &key.name, None, None);
         Ok(self.key_revocation(&row)?.map_or(0, |revocation| revocation.deleted_at_index))
     }
 
-    /// How many revocations count against an issuer's quota.
+    /// Returns the number of revocations that count against the quota of `issuer`.
     fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
         let what = "an issuer's number of revocations";
         Ok(self.number(Table::IssuerRevocations, issuer.as_bytes(), what)?.unwrap_or(0))
     }
 
-    /// Whether a revocation has voided the tokens that a user got for a key from an issuer at this log index.
+    /// Returns true if a token for `key` that `issuer` gave to `user` at `issued_index` has been revoked.
     fn is_revoked(
         &self,
         key: &KeyConfig,
@@ -37,7 +37,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// The up to four revocations that cover a token. While there are none at all, reads only the counts.
+/// Returns the revocations that cover a token, at most four. Reads only the counts if the cluster has none.
 fn revocations_of(
     view: &View<impl ReadState>,
     key: &KeyConfig,

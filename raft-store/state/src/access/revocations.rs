@@ -36,7 +36,7 @@ pub(crate) fn revoke_key_tokens(
     Ok(Outcome::Updated(true))
 }
 
-/// Marks the revocation that this entry has written as that of a deletion, which hides the key's output.
+/// Marks the revocation that this entry wrote as a key deletion, which hides the key's earlier output.
 pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     let row = row_keys::key_revocation(namespace, name, None, None);
     let revocation = cx.view().key_revocation(&row)?;
@@ -49,7 +49,7 @@ pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -
     Ok(())
 }
 
-/// Counts a new revocation, or returns why there is no room for it.
+/// Counts a new revocation against its quota, or returns a refusal if the quota is used up.
 fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<Option<Refusal>, StateError> {
     let full = |whose: &str, max: u64| {
         Ok(Some(Refusal::Full(format!("the number of revocations{whose} in 31 days ({max})"))))
@@ -95,7 +95,7 @@ fn put_issuer_revocations(cx: &mut Context, issuer: &str, count: u64) {
     }
 }
 
-/// Stores a revocation, and remembers it for the full time from now on.
+/// Stores a revocation and restarts its retention period.
 fn put_key_revocation(cx: &mut Context, row: Vec<u8>, revocation: KeyRevocation) {
     let forget_at_ms = cx.now_ms.saturating_add(KEY_REVOCATION_KEEP_MS);
     cx.txn.put(Table::KeyRevocationEnds, row_keys::timed(forget_at_ms, &row), Vec::new());
@@ -110,8 +110,9 @@ pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> 
         else {
             return Err(damaged("an entry of key_revocation_ends"));
         };
-        // A connection token can be valid for a year, and a connection can stay open for any time. Neither outlasts its
-        // backend, and no revoked token leads to a backend that was started after the revocation.
+        // Keep the revocation while a backend that predates it holds the key: a connection token can be valid
+        // for a year, and a connection can stay open indefinitely. Neither outlives its backend, and a
+        // revoked token cannot reach a backend that started after the revocation.
         if cx.view().key_row(namespace, name)?.is_some_and(|key| key.token < revocation.index) {
             put_key_revocation(cx, row.into_bytes(), revocation);
         } else {

@@ -1,4 +1,4 @@
-//! Access tokens, which say who may use a controller's API.
+//! Creates, revokes and expires the access tokens for the controllers' API.
 
 use super::limits::ACCESS_TOKENS_MAX;
 use super::reads::AccessReads;
@@ -37,7 +37,8 @@ pub(crate) fn create_access_token(
     Ok(Outcome::Done)
 }
 
-/// Adds a token whose name and digest are unused. The first one after the level was raised, or after a restore, indexes all.
+/// Stores a token whose name and digest are unused. If the index by name is missing, as after a raise of the
+/// format level or a restore, builds it for all tokens.
 pub(crate) fn put_access_token(
     cx: &mut Context,
     digest: &str,
@@ -84,7 +85,7 @@ pub(crate) fn revoke_access_token(cx: &mut Context, name: &str) -> Result<Outcom
     let Some((digest, token)) = cx.view().access_token_named(name)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
     };
-    // Only an administrator's revocation depends on the other tokens.
+    // Only an administrator's token needs the check that another administrator remains.
     if !is_admin(&token) {
         delete_access_token(cx, &digest, &token)?;
     } else if let Err(refusal) = revoke_access_tokens(cx, |token| token.name == name)? {
@@ -93,14 +94,14 @@ pub(crate) fn revoke_access_token(cx: &mut Context, name: &str) -> Result<Outcom
     Ok(Outcome::Updated(true))
 }
 
-/// Revokes all tokens that match, or none.
+/// Revokes all matching tokens, or none if that would leave no permanent administrator.
 pub(crate) fn revoke_access_tokens(
     cx: &mut Context,
     matches: impl Fn(&AccessTokenRecord) -> bool,
 ) -> Result<Result<(), Refusal>, StateError> {
     let known = cx.view().access_tokens()?.into_iter();
     let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
-    // One that expires would leave the cluster without an administrator later.
+    // An expiring token does not count: the cluster would be left without an administrator later.
     if revoked.iter().any(|(_, token)| is_admin(token))
         && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
     {

@@ -1,4 +1,4 @@
-//! The commands for alarms, and `unkeep`, which also ends an alarm that would restart its key.
+//! Applies the alarm commands, and `unkeep`, which also deletes an alarm that would restart its key.
 
 use super::commands::AlarmCommand;
 use super::reads::AlarmReads;
@@ -51,7 +51,7 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
     }
 }
 
-/// Also deletes an alarm that has rung or may ring again, which would go on restarting the key.
+/// Stops keeping a key. Also deletes a rung or unsaved alarm, which would keep restarting the key.
 pub(crate) fn unkeep_key(
     cx: &mut Context,
     KeyConfig { namespace, name, .. }: &KeyConfig,

@@ -5,13 +5,13 @@ use holdfast_types::KeyConfig;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum AlarmCommand {
-    /// Sets a key's alarm from outside, in place of any other.
+    /// Sets a key's alarm on an API request, replacing any existing alarm.
     Wake { key: KeyConfig, template: String, at_ms: u64 },
-    /// Deletes a key's alarm from outside.
+    /// Deletes a key's alarm on an API request.
     Cancel {
         namespace: String,
         name: String,
-        /// If given, an alarm of another template is left alone.
+        /// If set, the alarm is deleted only if it uses one of these templates.
         templates: Option<Vec<String>>,
     },
     /// A backend sets the alarm of the key that it holds, or deletes it.
@@ -19,20 +19,20 @@ pub enum AlarmCommand {
         drone_id: i32,
         backend_id: String,
         token: u64,
-        /// The command is ignored after one of that backend with the same or a higher number.
+        /// Orders the backend's requests. The command is ignored unless this exceeds its last number.
         sequence: u64,
         at_ms: Option<u64>,
     },
-    /// Rings alarms that are due by the leader's wall clock, and deletes void ones, a bounded number of them.
+    /// Rings a bounded batch of the alarms that are due at `wall_ms`, and deletes those of deleted templates.
     Ring { wall_ms: u64 },
-    /// The key's backend is about to read the alarm that was set at this log index, and may then change it.
+    /// Records that the key's backend is reading the alarm set at log index `index`, and so may change it.
     MarkRead { namespace: String, name: String, index: u64 },
-    /// Forgets a key's [`crate::alarms::UnsavedAlarm`] if its run's files are saved, and sets it again if
-    /// they count as lost.
+    /// Drops a key's [`crate::alarms::UnsavedAlarm`] if the files are saved, or sets it again if they are
+    /// lost.
     Settle {
         namespace: String,
         name: String,
-        /// A committed save has all that the key's files had at this log index.
+        /// A log index up to which all writes to the key's files are in a committed save.
         saved_index: Option<u64>,
     },
 }

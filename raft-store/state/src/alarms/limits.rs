@@ -1,11 +1,8 @@
-//! Bounds of alarms.
-
-/// Most alarms.
+/// Maximum number of alarms in the cluster.
 pub const ALARMS_MAX: u64 = 10_000_000;
-/// Most alarms in one namespace.
 pub const ALARMS_PER_NAMESPACE_MAX: u64 = 2_000_000;
-/// Most alarms that one entry rings or deletes, unless more templates than that have one due.
+/// Maximum number of alarms that one entry rings or deletes, but each template gets at least one.
 pub const ALARMS_PER_ENTRY_MAX: usize = 256;
-/// Most alarms that wait behind a key's first one; the latest are dropped. Its backend and an operator cause
-/// one each, and only repeated losses of its files cause more.
+/// Maximum number of alarms queued behind a key's first; the latest are dropped. The backend and an operator
+/// add one each, and only repeated losses of the key's files add more.
 pub const LATER_ALARMS_MAX: usize = 4;

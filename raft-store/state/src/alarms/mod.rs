@@ -1,4 +1,4 @@
-//! Alarms, which start a key at a time of the wall clock.
+//! Alarms, which start a key at a given wall-clock time.
 
 mod apply;
 mod commands;

@@ -1,5 +1,3 @@
-//! Reads of alarms.
-
 use super::records::{AlarmCounts, AlarmRecord, UnsavedAlarm};
 use crate::backends::{BackendReads, BackendRecord};
 use crate::files::{FileReads, key_of};
@@ -11,16 +9,16 @@ use holdfast_tables::{ReadState, StateError, Table, View, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 
-/// What has become of the files that an [`UnsavedAlarm`] waits for.
+/// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlarmResults {
-    /// They are saved or were deleted by an operator, or the alarm's template is gone.
+    /// The writes are saved, an operator deleted the files, or the alarm's template was deleted.
     Settled,
-    /// The backend with this token runs on the working copy that has them.
+    /// The backend with fencing token `token` is running on the working copy that has the writes.
     InUse { token: u64 },
-    /// The key waits for its home to save them.
+    /// The writes are on the key's home drone, which has yet to save them.
     AtHome,
-    /// The key has gone on without them, or its next start would.
+    /// The key has restarted without the writes, or its next start would.
     Lost,
 }
 
@@ -30,7 +28,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::Meta, row_keys::ALARM_COUNTS)?.unwrap_or_default())
     }
 
-    /// The alarm of a key. One whose template was deleted does not count.
+    /// Returns a key's alarm, unless its template was deleted.
     fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
         let Some(alarm) = self.stored_alarm(namespace, name)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
@@ -40,7 +38,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Alarms, &row_keys::pair(namespace, name))
     }
 
-    /// The alarm of a key that has ended and waits for a save. One whose template was deleted does not count.
+    /// Returns a key's ended alarm that is waiting for a save, unless its template was deleted.
     fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
         let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
@@ -50,7 +48,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
     }
 
-    /// Up to `limit` rows of `unsaved_alarms`, after the [`holdfast_tables::row_keys::pair`] `after`.
+    /// Returns up to `limit` rows of `unsaved_alarms` after the [`holdfast_tables::row_keys::pair`] `after`.
     fn unsaved_alarms(
         &self,
         after: &[u8],
@@ -60,7 +58,7 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, alarm)| Ok((key_of(row)?, decode(alarm)?))).collect()
     }
 
-    /// `apply` decides by this, and the leader finds by it what to propose.
+    /// Returns the state of the writes that `alarm` waits for. Both `apply` and the proposing leader use it.
     fn alarm_results(
         &self,
         namespace: &str,
@@ -82,7 +80,7 @@ pub impl<R: ReadState> View<R> {
         if self.key(namespace, name)?.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
             return Ok(AlarmResults::InUse { token });
         }
-        // A home that lives and cannot save is waited for: the store may be away for every drone.
+        // Keep waiting for a live home that cannot save: the store may be unreachable for every drone.
         let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
             HomeState::Declared => true,
             _ if alarm.on_loss != OnLoss::Resume => false,
@@ -96,13 +94,13 @@ pub impl<R: ReadState> View<R> {
         Ok(self.template(name)?.is_some_and(|template| template.first_version == template_id))
     }
 
-    /// The number of a namespace's rows in `alarms`.
+    /// Returns the number of a namespace's rows in `alarms`.
     fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
         let row = row_keys::pair(namespace, "");
         Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
     }
 
-    /// The record of a backend, if it holds its key at `now_ms`, on this drone and with this token.
+    /// Returns a backend's record if, at `now_ms`, it holds its key on drone `drone_id` with `token`.
     fn holding_backend(
         &self,
         drone_id: i32,

@@ -1,4 +1,4 @@
-//! Alarms. They use wall-clock milliseconds since 1970, because cluster time stands still during an outage.
+//! Alarm records. Alarms use Unix milliseconds, because cluster time stands still during an outage.
 
 use super::limits::LATER_ALARMS_MAX;
 use bincode::{Decode, Encode};
@@ -11,7 +11,7 @@ appended_field!(AlarmRecord, unread_since: Option<u64>, is_passed_over: bool, la
 appended_field!(AlarmCounts, unsaved: u64);
 impl OneVersion for UnsavedAlarm {}
 
-/// `alarms/{namespace}\0{name}`.
+/// `alarms/{namespace}\0{name}`: a key's alarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AlarmRecord {
     pub template: String,
@@ -19,45 +19,47 @@ pub struct AlarmRecord {
     pub template_id: u64,
     pub tag: String,
     pub at_ms: u64,
-    /// The log index at which the leader found the alarm due, or at which it was set again while due. A
-    /// backend with a larger token started after that.
+    /// The log index at which the alarm rang, or was set again while due. A backend with a larger fencing
+    /// token started after that.
     pub rung_index: Option<u64>,
-    /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token
-    /// cannot change it.
+    /// The log index at which the alarm was set, until a backend sets or reads it. A backend with a smaller
+    /// fencing token cannot change the alarm.
     pub unread_since: Option<u64>,
-    /// Such a backend has tried to change it, and so is not kept from idling out.
+    /// A backend tried to change the alarm without having read it. The alarm does not keep that backend
+    /// awake.
     pub is_passed_over: bool,
-    /// The alarms that take its place in turn when it ends, the earliest first.
+    /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
 }
 
-/// An alarm that waits behind another, because whoever set the second could not know of the first.
+/// An alarm that is queued behind another, because it was set without knowledge of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LaterAlarm {
     pub at_ms: u64,
-    /// No backend has set or read it, so none can change it.
+    /// No backend has set or read this alarm, so no backend can change it.
     pub is_unread: bool,
 }
 
 impl AlarmRecord {
-    /// The entry in `alarm_times`, where rung alarms come first, at time 0. `key` is the alarm's row key.
+    /// Returns the alarm's entry in `alarm_times`, where rung alarms sort first. `key` is its row key.
     pub fn time_entry(&self, key: &[u8]) -> Vec<u8> {
         let at_ms = if self.rung_index.is_some() { 0 } else { self.at_ms.max(1) };
         row_keys::due_start(&self.template, self.template_id, at_ms, key)
     }
 
-    /// Whether both start the same template with the same tag at the same time.
+    /// Returns true if both alarms have the same template, tag and time.
     pub fn is_same(&self, other: &Self) -> bool {
         (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
     }
 
-    /// Whether it was set during the run of the backend with this token, which has not read it.
+    /// Returns true if the alarm was set while the backend with `token` ran, and that backend has not read
+    /// it.
     pub fn is_unread_by(&self, token: u64) -> bool {
         self.unread_since.is_some_and(|index| index > token)
     }
 
-    /// The alarms that remain after the backend with this token requests `wanted`, or no alarm, at log index
-    /// `index`. The request replaces only alarms that the backend can know of.
+    /// Returns the alarms that remain after the backend with `token` sets `wanted` (`None` deletes) at log
+    /// index `index`. The request replaces only alarms that the backend can know of.
     pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
         let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
         let is_unread = self.is_unread_by(token);
@@ -72,17 +74,17 @@ impl AlarmRecord {
         left.map(|left| Self { is_passed_over: left.unread_since.is_some(), ..left })
     }
 
-    /// What is left when its work is done.
+    /// Returns the next queued alarm, which replaces this alarm once its work is done.
     pub(crate) fn finished(&self, index: u64) -> Option<Self> {
         self.replaced_by(self.later.clone(), index)
     }
 
-    /// Adds an alarm that no backend knows of.
+    /// Adds an alarm at `at_ms` that no backend has read.
     pub(crate) fn with_unread(&self, at_ms: u64, index: u64) -> Option<Self> {
         self.beside([&self.later[..], &[LaterAlarm { at_ms, is_unread: true }]].concat(), index)
     }
 
-    /// This alarm and the others. It stays the first if it is due already.
+    /// Merges `others` with this alarm, earliest first. An alarm that has rung stays first.
     fn beside(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
         if self.rung_index.is_none() && others.iter().any(|other| other.at_ms < self.at_ms) {
             others.push(LaterAlarm { at_ms: self.at_ms, is_unread: self.unread_since.is_some() });
@@ -110,12 +112,12 @@ impl AlarmRecord {
 /// `unsaved_alarms/{namespace}\0{name}`: an ended alarm, until its backend's writes up to then are saved.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnsavedAlarm {
-    /// These four are those of its [`AlarmRecord`].
+    /// This field and the next three are copied from the ended [`AlarmRecord`].
     pub template: String,
     pub template_id: u64,
     pub tag: String,
     pub at_ms: u64,
-    /// The backend's token, `on_loss` and ttl. Its own record may be swept first.
+    /// The backend's fencing token, `on_loss` and ttl, copied because its record may be swept first.
     pub token: u64,
     pub on_loss: OnLoss,
     pub ttl_ms: u64,
@@ -127,18 +129,18 @@ pub struct UnsavedAlarm {
 /// `meta/alarm_counts`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AlarmCounts {
-    /// The rows of `alarms`, including void ones that are not deleted yet.
+    /// The number of rows in `alarms`, including alarms of deleted templates that await deletion.
     pub alarms: u64,
-    /// Those that have rung.
+    /// The number of alarms that have rung.
     pub rung: u64,
-    /// Before this time no alarm must ring or be deleted, so the leader does not search. `None` means never.
+    /// The earliest time at which an alarm may need ringing or deleting. `None` means never.
     pub next_at_ms: Option<u64>,
-    /// The rows of `unsaved_alarms`.
+    /// The number of rows in `unsaved_alarms`.
     pub unsaved: u64,
 }
 
 impl AlarmCounts {
-    /// Whether the leader should propose [`crate::alarms::AlarmCommand::Ring`].
+    /// Returns true if the leader should propose [`crate::alarms::AlarmCommand::Ring`].
     pub fn should_ring(&self, wall_ms: u64) -> bool {
         self.next_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
     }

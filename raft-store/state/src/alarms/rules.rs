@@ -1,18 +1,18 @@
-//! Alarms: a key that becomes a kept key at a time of day.
+//! Sets, rings and ends alarms. An alarm turns its key into a kept key at a wall-clock time.
 //!
 //! ```text
 //!   set ──▶ waiting ──Ring──▶ rung: the key is kept ──▶ moved, deleted, or done
 //! ```
 //!
-//! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
-//! of any kept key ([`crate::kept`]). A key that an operator keeps stays as it is.
+//! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so it is started,
+//! backed off and listed like any kept key ([`crate::kept`]). An operator's own `Keep` is left unchanged.
 //!
-//! From [`holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one
-//! that was due before its start and has not been set since, and by a request also one that it has set or
-//! read. `unsaved.rs` brings an alarm back if the backend's files are lost.
+//! From [`holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only alarms that it
+//! can know of. Its exit ends an alarm that rang before its start and has not been set since. Its requests
+//! also end an alarm that it has set or read. `unsaved.rs` restores an alarm if the backend's files are lost.
 //!
-//! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
-//! would read the tombstone of every alarm that has rung since the last compaction.
+//! Each template has a cursor into `alarm_times`, at or before its first waiting alarm. Without the cursor, a
+//! scan would read the tombstone of every alarm that has rung since the last compaction.
 
 use super::limits::{ALARMS_MAX, ALARMS_PER_ENTRY_MAX, ALARMS_PER_NAMESPACE_MAX};
 use super::reads::AlarmReads;
@@ -28,7 +28,7 @@ use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Most cursors that one entry reads. Only deleted templates can exceed it, and each entry removes some.
+/// Maximum number of cursors that one entry reads. Only deleted templates add more, and entries remove those.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 pub(super) fn wake_key(
@@ -42,7 +42,7 @@ pub(super) fn wake_key(
         Ok(alarm) => alarm,
         Err(refusal) => return Ok(Outcome::Refused(refusal)),
     };
-    // Set to the same time, an alarm that is due stays due.
+    // An alarm that has rung stays rung if it is set to the same time again.
     let same = cx.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
     alarm.rung_index = same.and_then(|old| old.rung_index);
     if has_lasting_alarms(cx) && !planted(Bug::RunEndsANewerAlarm) {
@@ -52,7 +52,7 @@ pub(super) fn wake_key(
     replace_alarm(cx, &key.namespace, &key.name, Some(alarm))
 }
 
-/// Sets or deletes the alarm for the backend that holds the key.
+/// Sets or deletes a key's alarm at the request of the backend that holds the key.
 pub(super) fn change_alarm(
     cx: &mut Context,
     id: &str,
@@ -66,7 +66,7 @@ pub(super) fn change_alarm(
     }
     let key = &backend.key;
     let old = cx.view().alarm(&key.namespace, &key.name)?;
-    // The backend may be that of a tenant who may not use the other template.
+    // Protect another template's alarm: the backend's tenant may not be allowed to use that template.
     let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
     let wanted = match at_ms {
         Some(_) if is_foreign => return Ok(Outcome::Refused(Refusal::AlarmOfOtherTemplate)),
@@ -94,7 +94,7 @@ pub(super) fn change_alarm(
     {
         let is_due = old.rung_index.is_some();
         if old.is_unread_by(backend.token) {
-            // As after a change that ends a due alarm, the idle limit counts from now.
+            // Restart the idle timer, as a change that ends a rung alarm does.
             if is_due
                 && !old.is_passed_over
                 && let Some(activity) = backend.activity.as_mut()
@@ -112,8 +112,8 @@ pub(super) fn change_alarm(
     Ok(outcome)
 }
 
-/// Builds a waiting alarm, unless the key may not have one. `known_at` is a log index at which the caller
-/// knew the template; one created later is a different template with the same name.
+/// Builds a waiting alarm, or refuses if the template is missing or a limit is reached. `known_at` is a log
+/// index at which the caller saw the template. A template created later only shares its name.
 fn new_alarm(
     cx: &Context,
     key: &KeyConfig,
@@ -143,7 +143,7 @@ fn new_alarm(
     }
 }
 
-/// Templates get equal shares of the entry, so that one with a burst of alarms delays no other.
+/// Rings a batch of due alarms. Templates share the batch equally, so one's burst cannot delay the others.
 pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
     let mut due = Vec::new();
     let mut next_at_ms = Vec::new();
@@ -195,7 +195,7 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
     let held = cx.view().key(&key.namespace, &key.name)?;
     let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
     let mut due = Due { version: 0, at_ms: cx.now_ms };
-    // Keep the back-off, or a backend that moves its alarm to now and crashes would never back off.
+    // Carry over the back-off. Otherwise a backend that sets an immediate alarm and crashes would evade it.
     if let Some((id, last)) = cx.view().last_backend(&key)?
         && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
     {
@@ -216,20 +216,20 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
             (rules.keep, rules.is_by_alarm) = (Some(keep), true);
         }
     })?;
-    // For a backend that waits for its alarm.
+    // Notify the key's backend, which may be waiting for its alarm.
     if let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) {
         backend_changed(cx, id);
     }
     Ok(())
 }
 
-/// Whether a key has an alarm of this template that has rung.
+/// Returns true if `key` has a rung alarm that uses `template`.
 pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&key.namespace, &key.name)?;
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
-/// Whether a due alarm keeps this backend from idling out. One that it has passed over needs a successor.
+/// Returns true if a rung alarm keeps `backend` from idling out. A passed-over alarm needs a new backend.
 pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
     Ok(alarm.is_some_and(|alarm| {
@@ -239,14 +239,14 @@ pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Resul
     }))
 }
 
-/// Ends the alarm of an ended backend that started after it rang and exited with 0 of its own accord.
+/// Ends the key's alarm if the backend `ended` started after it rang, and exited with 0 unprompted.
 pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
     let KeyConfig { namespace, name, .. } = &ended.key;
     let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
     if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
         return Ok(());
     }
-    // A job may have moved its alarm first, and worked afterwards.
+    // A job may have moved its alarm before doing its work, so that alarm also waits for the exit's save.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(namespace, name)?
         && alarm.rung_index.is_some_and(|index| index < ended.token)

@@ -5,9 +5,9 @@
 //!                                          └─ lost ───▶ set again, at its old time
 //! ```
 //!
-//! An unsaved alarm starts nothing, so a slow save repeats no work. Each change of the key's files settles
-//! it. The leader proposes [`crate::alarms::AlarmCommand::Settle`] for what the log cannot see: that the
-//! home has fallen silent, or that a save began after the alarm had ended while its backend keeps running.
+//! An unsaved alarm starts no backend, so a slow save repeats no work. Each change of the key's files record
+//! re-evaluates the alarm. The leader proposes [`crate::alarms::AlarmCommand::Settle`] for two events that
+//! the log does not show: the home falls silent, or a running backend begins a save after the alarm ended.
 
 use super::reads::{AlarmReads, AlarmResults};
 use super::records::{AlarmRecord, UnsavedAlarm};
@@ -19,7 +19,7 @@ use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// Remembers that a backend has ended its alarm for `at_ms`. Returns false if no save must be awaited.
+/// Records that `backend` ended its alarm for `at_ms`. Returns false if there is no save to wait for.
 pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
     if !has_lasting_alarms(cx) || planted(Bug::AlarmEndsUnsaved) {
         return Ok(false);
@@ -30,7 +30,8 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         return Ok(false);
     };
     let key = &backend.key;
-    // An earlier one waits for the same working copy, since a loss would have settled it.
+    // Merge with an earlier unsaved alarm. It waits for the same working copy, or a loss would have settled
+    // it.
     let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
     let unsaved = UnsavedAlarm {
         template: from.name.clone(),
@@ -44,11 +45,11 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         since_ms: cx.now_ms,
     };
     put_unsaved_alarm(cx, &key.namespace, &key.name, Some(&unsaved))?;
-    // The final save may have overtaken the report of the exit.
+    // Settle at once, because the final save may have been committed before the exit was reported.
     Ok(!settle_unsaved_alarm(cx, &key.namespace, &key.name, None)?)
 }
 
-/// Does [`crate::alarms::AlarmCommand::Settle`]. Returns whether an unsaved alarm has stopped waiting.
+/// Applies [`crate::alarms::AlarmCommand::Settle`]. Returns true if it removed an unsaved alarm.
 pub(crate) fn settle_unsaved_alarm(
     cx: &mut Context,
     namespace: &str,
@@ -66,12 +67,12 @@ pub(crate) fn settle_unsaved_alarm(
     Ok(true)
 }
 
-/// The limits of alarms do not apply, since this one was accepted before.
+/// Restores an alarm whose writes were lost. The alarm limits are skipped, since it was accepted before.
 fn set_again(cx: &mut Context, namespace: &str, name: &str, unsaved: UnsavedAlarm) -> Result<(), StateError> {
     let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
     let index = cx.at.index;
     let alarm = match cx.view().alarm(namespace, name)? {
-        // The key has been given to another template.
+        // Drop the old alarm if the key's current alarm uses another template.
         Some(other) if other.template != template => return Ok(()),
         Some(next) => next.with_unread(at_ms, index),
         None => {

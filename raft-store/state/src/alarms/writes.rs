@@ -1,5 +1,3 @@
-//! Writes of alarms, with their indexes and counts.
-
 use super::reads::AlarmReads;
 use super::records::{AlarmCounts, AlarmRecord};
 use crate::backends::{BackendReads, put_backend};
@@ -9,7 +7,7 @@ use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
-/// The parts of an entry of `alarm_times`.
+/// A parsed entry of the index `alarm_times`.
 pub(super) struct TimeEntry<'a> {
     pub(super) template: &'a str,
     pub(super) template_id: u64,
@@ -33,8 +31,7 @@ pub(super) fn has_lasting_alarms(cx: &Context) -> bool {
     cx.format_level >= FORMAT_LEVEL_LASTING_ALARMS
 }
 
-/// Writes or deletes an alarm, with its index and counts. Unless the new one is due too, the key stops
-/// being kept by the old one.
+/// Writes or deletes an alarm, with its index and counts. Drops the old alarm's `Keep` unless `new` has rung.
 pub(crate) fn replace_alarm(
     cx: &mut Context,
     namespace: &str,
@@ -85,7 +82,7 @@ pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
     cx.txn.put(Table::Meta, row_keys::ALARM_COUNTS.to_vec(), cx.encode(counts));
 }
 
-/// The holder's idle limit counts from now.
+/// Stops keeping a key that only its alarm kept, and restarts its backend's idle timer.
 fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     if !cx.view().key_rules(namespace, name)?.is_by_alarm {
         return Ok(());
@@ -101,7 +98,7 @@ fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<()
     Ok(())
 }
 
-/// Makes the next `Ring` find this entry of `alarm_times`.
+/// Moves the template's cursor back to `entry` if needed, so that the next `Ring` finds the entry.
 fn lower_cursor(cx: &mut Context, entry: Vec<u8>, counts: &mut AlarmCounts) -> Result<(), StateError> {
     let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&entry)?;
     counts.next_at_ms = Some(counts.next_at_ms.unwrap_or(u64::MAX).min(at_ms));
@@ -112,7 +109,7 @@ fn lower_cursor(cx: &mut Context, entry: Vec<u8>, counts: &mut AlarmCounts) -> R
     Ok(())
 }
 
-/// Has the leader delete the alarms of a template that was deleted.
+/// Schedules the alarms of a deleted template for deletion by the next `Ring` entries.
 pub(crate) fn void_alarms(cx: &mut Context, template: &str, template_id: u64) -> Result<(), StateError> {
     let mut counts = cx.view().alarm_counts()?;
     if counts.alarms > 0 {

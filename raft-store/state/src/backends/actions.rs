@@ -1,8 +1,7 @@
-//! Actions are the orders that drones get: to start or to end a backend. Here they are queued and acknowledged;
-//! `ActionReads::due_actions` reads those that are due.
+//! Queues and acknowledges actions, which order a drone to start or terminate a backend.
 //!
-//! An action is kept until the drone has acknowledged it. Its place is the log index of its entry with a number within it, so
-//! a drone gets actions in the order of the log, and a `Terminate` never overtakes the `Spawn` of its backend.
+//! An action is kept until the drone acknowledges it. Actions are sorted by log index and then by a number
+//! within the entry, so a `Terminate` never overtakes the `Spawn` of its backend.
 
 use super::action_record::{ActionRecord, PendingAction};
 use super::limits::{DRAIN_REQUESTS_MS, REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
@@ -46,8 +45,8 @@ pub(crate) fn terminate(
     Ok(Outcome::Updated(ask_end(cx, backend_id, backend, kind, reason)?))
 }
 
-/// Asks for the end of a backend, unless it has ended. If as hard an end was asked for before, the drone gets that order
-/// again. Returns whether an order was queued: one that is still queued is enough.
+/// Requests a backend's termination, unless it has terminated. An earlier request that is at least as hard is
+/// repeated instead. Returns true if an action was queued, and false if a queued one suffices.
 pub(crate) fn ask_end(
     cx: &mut Context,
     backend_id: &str,
@@ -58,11 +57,11 @@ pub(crate) fn ask_end(
     if backend.state().status() == BackendStatus::Terminated {
         return Ok(false);
     }
-    // The drone may ignore that one.
+    // Cancel a pending idle termination first, because the drone is free to ignore it.
     take_back_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));
-    // The time index then asks again, which queues the order.
+    // Delay a soft termination so that proxies can drain. `backend_ends` repeats the request afterwards.
     let may_drain =
         asked.is_none() && kind == TerminationKind::Soft && backend.state().status() == BackendStatus::Ready;
     let mut drains = false;
@@ -83,7 +82,7 @@ pub(crate) fn ask_end(
     Ok(is_queued)
 }
 
-/// Cancels the order to end an idle backend. Returns whether there was one. The caller writes the record.
+/// Cancels a backend's idle termination, and returns true if there was one. The caller writes the record.
 pub(crate) fn take_back_idle_end(cx: &mut Context, backend: &mut BackendRecord) -> Result<bool, StateError> {
     if !std::mem::take(&mut backend.ends_as_idle) {
         return Ok(false);
@@ -95,8 +94,8 @@ pub(crate) fn take_back_idle_end(cx: &mut Context, backend: &mut BackendRecord) 
     Ok(true)
 }
 
-/// Queues a `Terminate` instead of a softer one, and returns `false` if one as hard is queued already. The caller writes
-/// the record.
+/// Queues a `Terminate`, replacing a softer one. Returns false if one that is at least as hard is already
+/// queued. The caller writes the record.
 pub(crate) fn queue_terminate(
     cx: &mut Context,
     backend_id: &str,
@@ -136,7 +135,7 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> R
     let revocations = &mut backend.access.revocations;
     let is_recent = |revocation: &Revocation| cx.now_ms.saturating_sub(revocation.at_ms) < REVOCATION_KEEP_MS;
     let keeps_old = cx.format_level >= FORMAT_LEVEL_TENANTS;
-    // The user may have got tokens since the last revocation, which this one replaces.
+    // Replace the user's previous revocation: the user may have received tokens since then.
     revocations.retain(|revocation| revocation.user != user && (keeps_old || is_recent(revocation)));
     let oldest = usize::from(revocations.first().is_some_and(|first| first.user == Revocation::EVERY_USER));
     if revocations.len() - oldest >= REVOKED_USERS_MAX {
@@ -144,8 +143,8 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> R
             let what = "the number of revoked users of this backend".to_owned();
             return Ok(Outcome::Refused(Refusal::Full(what)));
         }
-        // Forgetting the oldest would make its tokens valid again, so it is widened to all users. Of the tokens that they got
-        // before it, those with the default life have expired anyway.
+        // Dropping the oldest revocation would make its tokens valid again, so widen it to all users. Their
+        // tokens of that age have expired anyway, if they had the default lifetime.
         revocations.drain(..oldest);
         Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
     }

@@ -1,11 +1,9 @@
-//! The backend that an acquisition is to start.
-
 use super::launch::Launch;
 use crate::entry::{encode_with_mask, extensible};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::Labels;
 
-/// The backend to start. The proposer draws the random values.
+/// The backend that an acquisition starts. The proposer generates the random values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spawn {
     pub backend_id: String,
@@ -13,28 +11,28 @@ pub struct Spawn {
     pub id_supplied: bool,
     pub cluster: String,
     pub pool: String,
-    /// Only drones with these labels.
+    /// The labels that the drone must have.
     pub labels: Labels,
-    /// Ids of drones; of the eligible ones with the best rank, the one with the fewest backends is chosen.
-    /// At most [`crate::starts::CANDIDATES_MAX`].
+    /// At most [`crate::starts::CANDIDATES_MAX`] drone ids. The best-ranked eligible drone is chosen, and a
+    /// tie goes to the drone with the fewest backends.
     pub candidates: Vec<i32>,
     pub launch: Launch,
-    /// Counted from the acquisition, in cluster time.
+    /// The backend's maximum lifetime, counted from the acquisition in cluster time.
     pub lifetime_limit_seconds: Option<u32>,
     /// The backend ends after this time without a connection.
     pub max_idle_seconds: Option<u32>,
-    /// One token for all connections, instead of one for each.
+    /// A connection token that all users share, instead of one token per user.
     pub static_token: Option<String>,
-    /// Shows the backend that a request came through a proxy.
+    /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
     /// See [`crate::backends::Workload::Program`]; at most [`crate::backends::PROGRAM_BYTES_MAX`].
     pub program: String,
-    /// Its declared memory limit; 0 without one.
+    /// The backend's declared memory limit, or 0 if it has none.
     pub memory_bytes: u64,
 }
 
-// The order is the format: append optional fields, and change nothing else.
+// The field order is the stored format. Only append optional fields.
 extensible!(Spawn {
     backend_id, id_supplied, cluster, pool, labels, candidates, launch, lifetime_limit_seconds, max_idle_seconds,
     static_token, secret_token, subdomain;

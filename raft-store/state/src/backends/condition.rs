@@ -1,13 +1,13 @@
-//! The format levels of the fields of a drone's condition.
+//! Checks which format levels a drone's reported condition needs.
 
 use holdfast_types::DroneCondition;
 
-/// Whether the condition sets a field of [`holdfast_tables::old_levels::FORMAT_LEVEL_ISOLATION`].
+/// Returns true if `condition` needs [`holdfast_tables::old_levels::FORMAT_LEVEL_ISOLATION`].
 pub(crate) fn has_isolation_fields(condition: &DroneCondition) -> bool {
     condition.isolates_backends || !condition.public_addresses.is_empty()
 }
 
-/// Whether the condition sets a field of [`holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES`].
+/// Returns true if `condition` needs [`holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES`].
 pub(crate) fn needs_paged_saves(condition: &DroneCondition) -> bool {
     condition.files.as_ref().is_some_and(|files| **files != files.as_released())
 }

@@ -1,5 +1,3 @@
-//! Reads of drones.
-
 use super::drone_record::{DroneRecord, LostDroneRecord};
 use super::eligible::Demand;
 use super::limits::HEARD_REINDEX_MS;
@@ -9,7 +7,7 @@ use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
 
-/// Backends of a drone that one scan reads. Most callers stop at the first.
+/// The page size for scanning a drone's backends. It is small because most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
 
 #[ext(DroneReads)]
@@ -18,7 +16,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Drones, &row_keys::drone(id))
     }
 
-    /// A drone that another record leads to.
+    /// Returns a drone that another record refers to. A missing drone means that the state is damaged.
     fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError> {
         self.drone(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown drone {id}")))
     }
@@ -31,18 +29,18 @@ pub impl<R: ReadState> View<R> {
         Ok(Some((id, self.known_drone(id)?)))
     }
 
-    /// `None` unless a drone of that name was ever declared lost.
+    /// Returns the record of lost incarnations, if a drone named `name` was declared lost.
     fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
         self.read(Table::LostDrones, &row_keys::pair(cluster, name))
     }
 
-    /// Up to `limit` records of lost drones, with their keys in the table.
+    /// Returns up to `limit` records of lost drones, with their row keys.
     fn lost_drones(&self, limit: usize) -> Result<Vec<(Vec<u8>, LostDroneRecord)>, StateError> {
         let rows = self.0.scan(Table::LostDrones, &[], None, limit)?;
         rows.into_iter().map(|(key, record)| Ok((key, decode(&record)?))).collect()
     }
 
-    /// Drones with ids above `after`.
+    /// Returns up to `limit` drones with ids above `after`.
     fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
         let rows = self.0.scan(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit)?;
         rows.into_iter()
@@ -53,8 +51,8 @@ pub impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// Calls `look` for every drone that was heard of since `since_ms`, and for some that were not. A drone that sends a
-    /// heartbeat meanwhile may come twice.
+    /// Calls `look` for every drone heard from since `since_ms`, and possibly for others. A drone that sends
+    /// a heartbeat during the scan may be visited twice.
     fn each_drone_heard(
         &self,
         since_ms: u64,
@@ -63,7 +61,7 @@ pub impl<R: ReadState> View<R> {
         let start = row_keys::timed(since_ms.saturating_sub(HEARD_REINDEX_MS), &[]);
         each_row(&self.0, Table::DronesHeard, start, None, |entry, _| {
             let id = drone_of(Table::DronesHeard, entry)?;
-            // It may have been swept since the row was read.
+            // The drone may have been swept since the index row was read.
             if let Some(drone) = self.drone(id)? {
                 look(id, drone);
             }
@@ -71,7 +69,7 @@ pub impl<R: ReadState> View<R> {
         })
     }
 
-    /// Up to `limit` backends of a drone that have not terminated, with their tokens, after the id `after`.
+    /// Returns the ids and fencing tokens of up to `limit` of a drone's live backends, after the id `after`.
     fn drone_backends(
         &self,
         drone_id: i32,
@@ -111,14 +109,14 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// What a key with the cluster's timeline demands; `None` until the cluster is formed.
+    /// Returns the [`Demand`] of a key with the default ttl, or `None` until the cluster is formed.
     fn demand(&self) -> Result<Option<Demand>, StateError> {
         let level = self.format_level()?;
         Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))
     }
 }
 
-/// The drone in an entry `{time_ms}{drone id}` of a time index.
+/// Parses the drone id from an entry `{time_ms}{drone id}` of a time index.
 pub(crate) fn drone_of(table: Table, entry: &[u8]) -> Result<i32, StateError> {
     row_keys::split_timed(entry)
         .and_then(|(_, drone)| row_keys::split_drone(drone))

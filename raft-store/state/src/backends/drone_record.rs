@@ -11,38 +11,37 @@ use std::net::IpAddr;
 appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, scheduling: Option<SchedulingState>);
 impl OneVersion for LostDroneRecord {}
 
-/// `drones/{id}`. `drone_names/{cluster}\0{name}` leads to the id.
+/// `drones/{id}`: a registered drone. The index `drone_names/{cluster}\0{name}` has its id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DroneRecord {
     pub cluster: String,
     pub name: String,
     pub pool: String,
-    /// One run of the drone's process. A Plane drone gives none, so the controller makes one per session.
+    /// Identifies one run of the drone's process. For a Plane drone, the controller makes one per session.
     pub incarnation: String,
     /// Identifies the data directory; `None` for a Plane drone.
     pub data_id: Option<String>,
-    /// The latest session.
     pub session: DroneSession,
     pub offer: Offer,
-    /// An operator keeps new backends away.
+    /// An operator has drained the drone, so it gets no new backends.
     pub draining: bool,
-    /// How many backends have not terminated.
+    /// The number of the drone's backends that have not terminated.
     pub backend_count: u64,
     pub registered_at_ms: u64,
     /// The last heartbeat of this incarnation.
     pub heartbeat: Option<HeartbeatRecord>,
     /// When the remaining backends of a draining drone are asked to end.
     pub drain_deadline_ms: Option<u64>,
-    /// This incarnation is shutting down and takes no new backends. Its successor does.
+    /// This incarnation is shutting down and takes no new backends. The next incarnation clears the flag.
     pub stopping: bool,
-    /// The time under which `drones_heard` has it: that of the registration, of a heartbeat less than
-    /// [`crate::backends::HEARD_REINDEX_MS`] before the last one, or of a sweep that found the drone silent.
+    /// The drone's time in the index `drones_heard`: its registration, a heartbeat less than
+    /// [`crate::backends::HEARD_REINDEX_MS`] before its last, or a sweep that found the drone silent.
     pub heard_indexed_at_ms: Option<u64>,
-    /// Its latest session takes keys with timelines of their own.
+    /// The drone's latest session supports keys with their own ttl.
     pub own_leases: bool,
-    /// The digest of its backends that have not terminated. Kept with `own_leases`, once a list of this incarnation was applied.
+    /// The digest of the drone's live backends. Needs `own_leases` and a backend list from this incarnation.
     pub backends_digest: Option<BackendsDigest>,
-    /// Read it by [`Self::scheduling`]. `None` below format level 3.
+    /// Read this through [`Self::scheduling`]. `None` below format level 3.
     pub scheduling: Option<SchedulingState>,
 }
 
@@ -50,26 +49,26 @@ pub struct DroneRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DroneSession {
     pub id: String,
-    /// IP address that it came from; empty if unknown.
+    /// The IP address that the drone connected from, or empty if unknown.
     pub address: String,
-    /// Log index of the entry that registered it.
+    /// The log index of the entry that registered the session.
     pub registered_index: u64,
-    /// Its list of backends was applied, or it was resumed. Until then the drone gets no action and no new backend. Always true
-    /// for a Plane drone, which sends no list.
+    /// The session's backend list was applied, or the session was resumed. Until then the drone gets no
+    /// actions and no new backends. Always true for a Plane drone, which sends no list.
     pub is_listed: bool,
-    /// Member id of the controller that serves it.
+    /// The member id of the controller that serves the session.
     pub controller: u64,
     pub version: String,
     pub git_hash: String,
 }
 
 impl DroneRecord {
-    /// The last registration or heartbeat.
+    /// Returns the time of the drone's last registration or heartbeat.
     pub fn heard_at_ms(&self) -> u64 {
         self.heartbeat.map_or(0, |heartbeat| heartbeat.at_ms).max(self.registered_at_ms)
     }
 
-    /// Whether it is a drone of Plane, whose protocol has no incarnations and no lists of backends.
+    /// Returns true for a Plane drone, whose protocol has no incarnations and no backend lists.
     pub fn is_plane(&self) -> bool {
         self.data_id.is_none()
     }
@@ -78,28 +77,27 @@ impl DroneRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct HeartbeatRecord {
     pub at_ms: u64,
-    /// Term of the entry that recorded it.
+    /// The Raft term of the entry that recorded the heartbeat.
     pub term: u64,
-    /// The drone's clock. Never falls within an incarnation.
+    /// The drone's clock, which never goes backwards within an incarnation.
     pub local_time_ms: i64,
     /// See [`crate::drones::HeartbeatItem`].
     pub clock_error_ppm: Option<i32>,
 }
 
-/// `lost_drones/{cluster}\0{name}`: an operator declared that the machine of a drone of that name is dead. It outlives the record
-/// of the drone.
+/// `lost_drones/{cluster}\0{name}`: an operator declared a drone's machine dead. Outlives the drone's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LostDroneRecord {
-    /// They never register again. At most [`crate::drones::LOST_INCARNATIONS_MAX`], oldest first.
+    /// Incarnations that may never register again, oldest first ([`crate::drones::LOST_INCARNATIONS_MAX`]).
     pub incarnations: Vec<String>,
-    /// No drone without an incarnation may use the name: it can't be told from the lost one.
+    /// Plane drones may not use the name: without an incarnation, they could be the lost drone.
     pub refuses_plane: bool,
-    /// When the last one was declared lost.
+    /// When the latest incarnation was declared lost.
     pub at_ms: u64,
 }
 
 impl LostDroneRecord {
-    /// Whether this incarnation was declared lost.
+    /// Returns true if `incarnation` was declared lost.
     pub fn names(&self, incarnation: &str) -> bool {
         self.incarnations.iter().any(|lost| lost == incarnation)
     }
@@ -129,7 +127,7 @@ impl DroneRecord {
         self.scheduling().condition.isolates_backends
     }
 
-    /// Whether it can start a backend whose code is in this store. Any drone can start one without code.
+    /// Returns true if the drone can fetch code from `store`. `None` means that the backend has no code.
     pub fn can_fetch_code(&self, store: Option<&str>) -> bool {
         store.is_none() || store == self.scheduling().condition.code_store()
     }
@@ -140,8 +138,7 @@ impl DroneRecord {
         self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
     }
 
-    /// Whether it offers its backends at a loopback address although it connects from another. Only a proxy on its own machine
-    /// can reach them.
+    /// Returns true if a remote drone offers its backends at a loopback address, for local proxies only.
     pub fn offers_only_loopback(&self) -> bool {
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         self.scheduling().condition.ip.is_some_and(is_loopback)

@@ -1,4 +1,4 @@
-//! What a drone must be told now.
+//! Finds the actions that are ready to be sent to a drone.
 
 use super::action_record::{ActionRecord, PendingAction, SpawnTarget};
 use super::drone_reads::DroneReads;
@@ -10,27 +10,26 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// An action that is due, with its id on the wire.
+/// An action that is ready to be sent to its drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {
-    /// `ak-…`.
+    /// The action's id in the drone protocol, `ak-…`.
     pub action_id: String,
-    /// Log index of the entry that made it.
+    /// The log index of the entry that queued the action.
     pub index: u64,
-    /// Number within that entry.
+    /// The action's number within that entry.
     pub sub: u32,
     pub record: ActionRecord,
-    /// The backend it is about.
     pub backend: BackendRecord,
-    /// Of a spawn: from when on the drone's clock the lease counts, in milliseconds.
+    /// For a spawn, the start of the lease on the drone's clock, in milliseconds.
     pub lease_from_ms: Option<i64>,
 }
 
 #[ext(ActionReads)]
 pub impl<R: ReadState> View<R> {
-    /// Actions that are due on this session of a drone, oldest first, after `after` (log index, sub) if given. None is due
-    /// before the session's list of backends was applied. A spawn is due only while its backend waits to be started, its
-    /// target is the session or its incarnation, and its soft deadline lies ahead.
+    /// Returns the actions to send on a drone's session, oldest first, starting after `after` (log index,
+    /// sub). Returns none until the session's backend list is applied. A spawn is included only if its
+    /// backend has not started, it targets this session or incarnation, and its soft deadline has not passed.
     fn due_actions(
         &self,
         drone_id: i32,
@@ -43,8 +42,8 @@ pub impl<R: ReadState> View<R> {
         let Some(drone) = self.drone(drone_id)?.filter(|drone| drone.session.id == session) else {
             return Ok(due);
         };
-        // Deadlines are given in the clock of this incarnation, so it must have said what that shows. All actions wait
-        // for that, so that what is due later never stands before what was sent.
+        // Deadlines use the incarnation's clock, so a spawn needs a heartbeat first. Other actions wait too,
+        // so that no action becomes due behind the position up to which the session has sent.
         let may_act = drone.session.is_listed && (drone.is_plane() || drone.heartbeat.is_some());
         if limit == 0 || !may_act {
             return Ok(due);
@@ -66,7 +65,7 @@ pub impl<R: ReadState> View<R> {
                         && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
                         && self.is_to_start(&record.backend_id, &backend)?
                 }
-                // Another action may have replaced this one since the row was read: a view is no snapshot.
+                // A view is not a snapshot: another action may have replaced this one since the scan.
                 PendingAction::Terminate { .. } => {
                     backend.terminate_action == Some((index, sub)) && is_end_for(&backend, &drone)
                 }
@@ -81,16 +80,17 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// An order to end a backend as idle is only for the process that said that it is idle.
+/// Returns false for an idle termination, unless the drone's current incarnation reported the idleness.
 fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
     !backend.ends_as_idle
         || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
 }
 
-/// When a spawn's lease begins, by this drone's clock. `None` unless the action is a spawn for this drone.
+/// Returns the start of a spawn's lease on the drone's clock, or `None` if `action` is no spawn for it.
 ///
-/// One of our drones gets the moment that its clock showed at the heartbeat of the acquisition, seen from its last
-/// heartbeat. A heartbeat is recorded after the clock was read, so that is never too late, whatever incarnation it is.
+/// For a Holdfast drone, the time of the acquisition's heartbeat is calculated back from its latest
+/// heartbeat. A heartbeat is recorded after the clock is read, so the result is never too late, in any
+/// incarnation.
 fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
     let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
     match target {

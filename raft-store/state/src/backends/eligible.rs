@@ -1,14 +1,14 @@
-//! Which drones can take a new backend.
+//! Decides whether a drone can take a new backend.
 
 use super::drone_record::{DroneRecord, HeartbeatRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
-/// One of our drones is ineligible after missing this many heartbeats. Controllers prefer others much sooner.
+/// A Holdfast drone is ineligible after missing this many heartbeats. Controllers avoid it much sooner.
 const HEARTBEATS_MISSED_MAX: u64 = 10;
 
-/// What a key demands of its drone.
+/// The requirements that a key's ttl places on a drone, such as the age of its last heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {
     formed: LeaseConfig,
@@ -17,29 +17,29 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// That of a key with the timeline that its cluster was formed with.
+    /// Returns the demand of a key with the default lease durations, `formed`.
     pub fn new(formed: LeaseConfig, format_level: u32) -> Self {
         Self { formed, format_level, own_ttl_ms: None }
     }
 
-    /// That of a key with this ttl of its own, if it has one.
+    /// Overrides the default ttl with the key's own, if it has one.
     #[must_use]
     pub fn with_own_ttl(self, own_ttl_ms: Option<u64>) -> Self {
         Self { own_ttl_ms, ..self }
     }
 
-    /// The key's timeline.
+    /// Returns the key's lease durations.
     pub fn lease(&self) -> LeaseConfig {
         self.formed.or_ttl(self.own_ttl_ms)
     }
 
-    /// Time between two heartbeats of one of our drones, in milliseconds.
+    /// Returns the heartbeat interval of a Holdfast drone.
     pub fn heartbeat_ms(&self) -> u64 {
         heartbeat_ms(self.formed.renew_ms)
     }
 
-    /// Greatest age of any drone's heartbeat. The first lease counts from it, and must have half of its time to the soft
-    /// deadline left: that age is a third of the ttl.
+    /// Returns the maximum heartbeat age for any drone, a third of the ttl. The first lease counts from the
+    /// heartbeat, and must have half of its time to the soft deadline left.
     pub fn any_heartbeat_age_ms_max(&self) -> u64 {
         if self.format_level < FORMAT_LEVEL_OWN_LEASES {
             return self.formed.renew_ms / 2;
@@ -47,12 +47,12 @@ impl Demand {
         self.lease().soft_terminate_ms / 2
     }
 
-    /// Whether a drone has not been heard from for longer than its heartbeat may be old.
+    /// Returns true if `drone` has been silent for longer than its maximum heartbeat age.
     pub fn is_silent(&self, drone: &DroneRecord, now_ms: u64) -> bool {
         now_ms.saturating_sub(drone.heard_at_ms()) > self.heartbeat_age_ms_max(drone)
     }
 
-    /// Greatest age of this drone's heartbeat.
+    /// Returns the maximum heartbeat age at which `drone` is still eligible.
     pub fn heartbeat_age_ms_max(&self, drone: &DroneRecord) -> u64 {
         let silent_ms = if drone.is_plane() || self.format_level < FORMAT_LEVEL_OWN_LEASES {
             u64::MAX
@@ -63,8 +63,9 @@ impl Demand {
     }
 }
 
-/// Returns the last heartbeat of a drone if the drone can take a new backend: its list of backends was applied, it has room, is
-/// neither draining nor stopping, knows the key's timeline, and the heartbeat is fresh and, if `own_term` is given, of that term.
+/// Returns the drone's last heartbeat if it can take a new backend: its backend list was applied, it has
+/// room, it is neither draining nor stopping, and it supports the key's ttl. The heartbeat must be fresh and,
+/// if `own_term` is given, from that term.
 pub fn is_eligible(
     drone: &DroneRecord,
     now_ms: u64,

@@ -1,17 +1,16 @@
-//! What a backend's states say about its program and its drone.
+//! Classifies a backend's run by its state history: ready, failed, short-lived, and so on.
 
 use super::limits::CRASH_MS;
 use super::records::BackendRecord;
 use holdfast_types::{BackendState, BackendStatus, StartCause, TerminationReason};
 
 impl BackendRecord {
-    /// When it became ready.
     pub fn ready_at_ms(&self) -> Option<u64> {
         let ready = self.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready);
         ready.map(|(at_ms, _)| *at_ms)
     }
 
-    /// Whether it was ever ready, also if that report was overtaken by a later one.
+    /// Returns true if the backend was ever ready, even if a later report overtook the `ready` report.
     pub fn was_ready(&self) -> bool {
         self.history.iter().any(|(_, state)| match state {
             BackendState::Terminating { last_status, .. }
@@ -21,7 +20,7 @@ impl BackendRecord {
         })
     }
 
-    /// Whether it has exited by itself with code 0.
+    /// Returns true if the backend exited by itself with code 0.
     pub fn exited_cleanly(&self) -> bool {
         matches!(
             self.state(),
@@ -29,7 +28,7 @@ impl BackendRecord {
         )
     }
 
-    /// Whether the backend ended by itself or by a check, not by an operator, a time limit or a lost drone.
+    /// Returns true if the backend exited or failed a check, unlike an end by operator, limit or lost drone.
     pub fn ended_unasked(&self) -> bool {
         let is_swept = matches!(self.termination_asked, Some((_, TerminationReason::Swept)));
         match self.state() {
@@ -40,13 +39,13 @@ impl BackendRecord {
         }
     }
 
-    /// Whether its drone has ended it in order to shut down.
+    /// Returns true if the backend's drone terminated it in order to shut down.
     pub fn was_stopped_with_its_drone(&self) -> bool {
         self.termination_asked.is_none()
             && matches!(self.state(), BackendState::Terminated { reason: Some(TerminationReason::Swept), .. })
     }
 
-    /// Whether it was started by an alarm or has changed one, and has exited with 0. That is a success, however soon it came.
+    /// Returns true if the backend was started by an alarm or changed one, and exited with 0, however soon.
     pub fn is_finished_job(&self) -> bool {
         self.exited_cleanly() && (self.was_started_by_alarm() || self.alarm_sequence.is_some())
     }
@@ -55,17 +54,18 @@ impl BackendRecord {
         self.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm)
     }
 
-    /// Whether its start has worked: it became ready, or has finished its job before that.
+    /// Returns true if the start succeeded: the backend became ready, or finished its job before that.
     pub fn has_worked(&self) -> bool {
         self.was_ready() || self.is_finished_job()
     }
 
-    /// Whether it has ended unasked, and other than by a clean exit after its start had worked.
+    /// Returns true if the backend ended unasked, except by a clean exit after a successful start.
     pub fn has_failed(&self) -> bool {
         self.ended_unasked() && !(self.has_worked() && self.exited_cleanly())
     }
 
-    /// Whether it has ended unasked within [`CRASH_MS`], with whatever exit code, and is no finished job.
+    /// Returns true if the backend ended unasked within [`CRASH_MS`], with any code, except as a finished
+    /// job.
     pub fn was_short_lived(&self) -> bool {
         let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
         self.ended_unasked()
@@ -73,7 +73,7 @@ impl BackendRecord {
             && ended_at_ms.saturating_sub(self.scheduled_at_ms()) < CRASH_MS
     }
 
-    /// How many of its key's backends in a row, up to this one, were short-lived. One that has lived for [`CRASH_MS`] ends the row.
+    /// Counts the key's consecutive short-lived backends up to this one. A run of [`CRASH_MS`] resets it.
     pub fn crashes(&self, now_ms: u64) -> u32 {
         let before = self.start.as_ref().map_or(0, |start| start.crashes);
         match self.state().status() {
@@ -84,26 +84,25 @@ impl BackendRecord {
         }
     }
 
-    /// How many of its key's backends in a row, up to this one, have not become ready.
+    /// Counts the key's consecutive backends, up to this one, that never became ready.
     pub fn never_ready(&self) -> u32 {
         let before = self.start.as_ref().map_or(0, |start| start.never_ready);
         if self.has_worked() { 0 } else { before.saturating_add(u32::from(!self.was_cut_short())) }
     }
 
-    /// Whether an operator, a time limit or its drone's shutdown ended it before it was ready. That start might have worked.
+    /// Returns true if an operator, a time limit or a drone shutdown ended the backend before it was ready.
     pub fn was_cut_short(&self) -> bool {
         (self.termination_asked.is_some() || self.was_stopped_with_its_drone()) && !self.was_ready()
     }
 
-    /// The version of the template that it was started from.
     pub fn template_version(&self) -> Option<u64> {
         self.template.as_ref().map(|template| template.version)
     }
 }
 
 impl BackendRecord {
-    /// Whether anyone may rely on the backend's writes. A job never becomes ready, so its exit code or an
-    /// alarm shows that it has done work.
+    /// Returns true if anyone may rely on the backend's writes. A job never becomes ready, so a clean exit or
+    /// a change of the alarm counts too.
     pub(crate) fn may_have_served(&self) -> bool {
         self.was_ready() || self.exited_cleanly() || self.alarm_sequence.is_some()
     }

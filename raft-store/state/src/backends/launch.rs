@@ -1,8 +1,8 @@
-//! What a backend runs, and with which options: the part of a connect or a template that the drone gets.
+//! A backend's executable and run options: the part of a connect or template that is sent to the drone.
 //!
-//! Entries and records from below [`FORMAT_LEVEL_TYPED_OPTIONS`] have it as one JSON string, with the options inside the
-//! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so its
-//! bytes do not depend on the replica that writes them.
+//! Below [`FORMAT_LEVEL_TYPED_OPTIONS`], a launch is stored as one JSON string, with the options inside the
+//! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so
+//! every replica writes the same bytes.
 
 use crate::entry::Extensible;
 use crate::entry::extensible;
@@ -24,7 +24,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-// The order is the format: append fields, and change nothing else.
+// The field order is the stored format. Only append fields.
 extensible!(RunOptions {
     ;
     grace_seconds: FORMAT_LEVEL_TYPED_OPTIONS,
@@ -47,13 +47,13 @@ extensible!(RunOptions {
     code: FORMAT_LEVEL_CODE,
 });
 
-/// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.
+/// Marks the typed layout. The older layout has its JSON in this position, which is never empty.
 const TYPED_MARK: &str = "";
 
 /// An executable and its options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Launch {
-    /// Kept as JSON, so that drones can support forms that controllers do not know.
+    /// The executable as JSON, so that drones can support forms that controllers do not know.
     executable_json: String,
     options: RunOptions,
     memory_bytes: u64,
@@ -78,14 +78,13 @@ impl Default for Launch {
 
 impl Launch {
     pub fn new(executable: Value, options: RunOptions) -> Self {
-        // A caller cannot pass options inside the executable, where nothing has checked them.
+        // Strip any options from inside the executable, because they have not been validated.
         let executable = RunOptions::default().with(executable);
         let fields = ExecutableFields::deserialize(&executable).unwrap_or_default();
         Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
     }
 
-    /// Reads the layout of levels 1 to 3. The text is kept, because every replica must copy it into its records
-    /// unchanged.
+    /// Parses the layout of levels 1 to 3. Keeps the text, which every replica must store unchanged.
     pub fn from_json(json: String) -> Self {
         let fields = serde_json::from_str(&json).unwrap_or_default();
         Self::with_fields(json, fields)
@@ -101,21 +100,21 @@ impl Launch {
         }
     }
 
-    /// Only the typed layout stores them, which every template with `key_env` has.
+    /// Sets the key's variables. They need the typed layout, which every template with `key_env` has.
     #[must_use]
     pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
         self.options.key_env = key_env;
         self
     }
 
-    /// Only the typed layout stores it.
+    /// Sets the template's code, which only the typed layout stores.
     #[must_use]
     pub fn with_code(mut self, code: Code) -> Self {
         self.options.code = Some(Box::new(code));
         self
     }
 
-    /// The same with the `egress` of another. Only the typed layout stores it.
+    /// Copies `egress` from `other`. A change switches to the typed layout, which alone stores the field.
     #[must_use]
     pub fn with_egress_of(mut self, other: &Self) -> Self {
         self.is_typed |= self.options.egress != other.options.egress;
@@ -127,7 +126,7 @@ impl Launch {
         self.options.code.as_deref()
     }
 
-    /// The lowest format level that has its layout and its options.
+    /// Returns the lowest format level that supports this layout and these options.
     pub fn level(&self) -> u32 {
         let of_layout = if self.is_typed {
             self.options.level().max(FORMAT_LEVEL_TYPED_OPTIONS)
@@ -140,12 +139,12 @@ impl Launch {
         }
     }
 
-    /// The format of saves that a drone must read to honour its `files`.
+    /// Returns the save format that a drone must support for the `files` option.
     pub fn files_format(&self) -> SaveFormat {
         self.options.files.as_ref().map_or(SaveFormat::V1, FilesConfig::needed_format)
     }
 
-    /// Whether only a drone with `--isolate-backends` may get it. Any other would ignore its `egress`.
+    /// Returns true if the drone must have `--isolate-backends`. Any other drone would ignore `egress`.
     pub fn needs_isolation(&self) -> bool {
         self.options.egress.is_some()
     }
@@ -154,7 +153,7 @@ impl Launch {
         &self.options
     }
 
-    /// The declared memory limit; 0 without one.
+    /// Returns the declared memory limit, or 0 if there is none.
     pub fn memory_bytes(&self) -> u64 {
         self.memory_bytes
     }
@@ -163,7 +162,7 @@ impl Launch {
         self.has_mount
     }
 
-    /// Whether it has variables or code.
+    /// Returns true if the launch has environment variables or code.
     pub fn has_secrets(&self) -> bool {
         let executable: Value = serde_json::from_str(&self.executable_json).unwrap_or_default();
         executable["env"].as_object().is_some_and(|env| !env.is_empty())
@@ -171,19 +170,19 @@ impl Launch {
             || self.options.code.is_some()
     }
 
-    /// Whether it is a process or a container. `None` for a form that controllers do not know.
+    /// Returns whether this is a process or a container, or `None` for a form that controllers do not know.
     pub fn kind(&self) -> Option<BackendKind> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&self.executable_json).ok()?;
         let kinds = [("command", BackendKind::Process), ("image", BackendKind::Container)];
         kinds.into_iter().find(|(field, _)| fields.contains_key(*field)).map(|(_, kind)| kind)
     }
 
-    /// The size of the executable's JSON.
     pub fn executable_bytes(&self) -> usize {
         self.executable_json.len()
     }
 
-    /// The executable for a drone, with these options. Fails only on invalid JSON, which is never proposed.
+    /// Returns the executable's JSON with `options` embedded. Fails only on invalid JSON, which is never
+    /// proposed.
     pub fn executable_with(&self, options: &RunOptions) -> Result<Value, serde_json::Error> {
         Ok(options.with(serde_json::from_str(&self.executable_json)?))
     }

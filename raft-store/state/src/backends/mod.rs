@@ -1,6 +1,6 @@
-//! Backends, the drones that run them, and the orders that wait for a drone.
+//! Backends, the drones that run them, and the actions (spawn, terminate) that are queued for drones.
 //!
-//! [`crate::starts`] starts backends, and [`crate::drones`] records their ends.
+//! [`crate::starts`] starts backends, and [`crate::drones`] records their termination.
 
 mod action_record;
 mod actions;

@@ -1,11 +1,10 @@
-//! What belongs to a namespace besides its keys: its backends, and their subdomains.
+//! Indexes backends by namespace, and reserves their subdomains for that namespace.
 //!
-//! A subdomain is an origin in a browser, whose cookies and storage outlive the backend. So it stays with its namespace while a
-//! backend with it has a record, and [`SUPPLIED_ID_KEEP_MS`] longer. Its row is kept among the supplied backend ids, whose bound,
-//! expiry and sweep it shares.
+//! A subdomain is a browser origin, whose cookies and storage outlive the backend. It therefore stays
+//! reserved while any backend's record has it, and for [`SUPPLIED_ID_KEEP_MS`] afterwards. Its row is in the
+//! table of supplied backend ids, and shares that table's limit, expiry and sweep.
 //!
-//! Format level 1 has neither index. The entry that puts level 2 in force begins a *backfill* of the backends that exist, and
-//! sweeps continue it.
+//! Format level 1 has neither index. Raising the level to 2 begins a *backfill*, which sweeps continue.
 
 use super::commands::Spawn;
 use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
@@ -20,8 +19,8 @@ fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
 }
 
-/// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
-/// a subdomain between them.
+/// Refuses a subdomain that another namespace owns, if either the owner or the caller is confined to one
+/// namespace. Callers with access to all namespaces may share a subdomain between them.
 pub(crate) fn check_subdomain(
     cx: &Context,
     namespace: &str,
@@ -58,7 +57,7 @@ pub(crate) fn index_backend(
             SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
         }
     };
-    // The backfill goes by id, not by age, and new backends may overtake it.
+    // The oldest backend decides the owner. The backfill goes by id, so it may index older backends later.
     if backend.token < record.first_token {
         record.is_confined &= record.namespace == *namespace;
         (record.namespace, record.first_token) = (namespace.clone(), backend.token);
@@ -77,7 +76,7 @@ pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecor
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());
     }
-    // If the backfill has not reached it, its subdomain must be reserved all the same.
+    // Reserve the subdomain even if the backfill has not reached this backend.
     if backend.access.subdomain.is_some() {
         index_unless_indexed(cx, id, backend)?;
     }
@@ -102,7 +101,8 @@ fn index_unless_indexed(cx: &mut Context, id: &str, backend: &BackendRecord) -> 
     }
 }
 
-/// Indexes the next backends after this id, and records where to continue. A restored state may be indexed in part or whole.
+/// Indexes the next batch of backends after the id `after`, and stores the cursor. Skips backends that a
+/// restored state has already indexed.
 pub(crate) fn backfill(cx: &mut Context, after: Option<&str>) -> Result<(), StateError> {
     let (backends, next) = cx.view().backends("", after, SWEEP_RECORDS_MAX)?;
     for (id, backend) in &backends {

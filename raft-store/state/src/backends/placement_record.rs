@@ -1,4 +1,4 @@
-//! What placement remembers: of a backend, how its key's earlier ones ended; of a drone, what works there.
+//! The records that placement uses: a key's earlier failures, and the workloads that fail on a drone.
 
 use super::limits::{DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
 use bincode::{Decode, Encode};
@@ -7,7 +7,8 @@ use holdfast_types::files::FilesConfig;
 use holdfast_types::{DroneCondition, StartCause};
 use std::fmt;
 
-/// What a backend runs. Within a namespace, starts of one workload are expected to work on the same drones.
+/// The template or program that a backend runs. Within a namespace, its starts should work on the same
+/// drones.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Workload {
     Template(String),
@@ -33,50 +34,50 @@ impl fmt::Display for Workload {
     }
 }
 
-/// What was known when a backend was scheduled.
+/// The placement inputs and the key's failure history at the time a backend was scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct StartRecord {
     pub workload: Workload,
-    /// Its declared memory limit; 0 without one.
+    /// The backend's declared memory limit, or 0 if it has none.
     pub memory_bytes: u64,
-    /// The key's backend before this one. Its record may have been deleted since.
+    /// The id of the key's previous backend, whose record may have been deleted since.
     pub previous: Option<String>,
-    /// The drones on which the key's last backends failed in a row, the latest last.
+    /// The drones of the key's consecutive failed backends, latest last.
     pub failed_on: Vec<i32>,
-    /// The drone on which the last one was terminated on request before it was ready. It may have hung there.
+    /// The drone where the previous backend was terminated on request before it was ready, and may have hung.
     pub cut_short_on: Option<i32>,
-    /// Those of `failed_on` on which this workload, in this version, never became ready. They are demoted if it does now.
+    /// The drones in `failed_on` where this version never became ready. They are demoted if this start works.
     pub suspects: Vec<i32>,
     /// How many consecutive backends before this one never became ready, not counting those cut short.
     pub never_ready: u32,
-    /// How many in a row before this one, of the same version, [were short-lived](crate::backends::BackendRecord::was_short_lived).
+    /// How many consecutive earlier backends of this version [were
+    /// short-lived](crate::backends::BackendRecord::was_short_lived).
     pub crashes: u32,
     /// The backend tries a version on a key that was not failing, so a failure counts against the version.
     pub is_evidence: bool,
-    /// Set if it has `files`.
     pub files: Option<FilesConfig>,
     pub cause: StartCause,
 }
 
-/// What decides how much a drone is preferred.
+/// The state by which placement ranks a drone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SchedulingState {
     pub condition: DroneCondition,
-    /// The sum of the memory limits of its backends that have not terminated.
+    /// The sum of the memory limits of the drone's live backends.
     pub declared_bytes: u64,
     /// Oldest first; at most [`DEMOTIONS_MAX`].
     pub demotions: Vec<Demotion>,
 }
 
-/// A start failed on a drone and then worked on another. Until one works there, the drone gets only an occasional one of that
-/// workload, which is called a probe.
+/// Records that a workload failed on a drone and then worked on another. Until a start succeeds on the
+/// demoted drone, it gets only an occasional start of that workload, called a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Demotion {
     pub namespace: String,
     pub workload: Workload,
     pub since_ms: u64,
     pub probes: u32,
-    /// From this time on it may get the next probe.
+    /// The earliest time of the drone's next probe.
     pub probe_at_ms: u64,
 }
 
@@ -95,7 +96,7 @@ impl SchedulingState {
         self.demotions.iter().find(|demotion| demotion.is_for(namespace, workload))
     }
 
-    /// Whether a backend with this limit fits beside the others, and beside `reserved_bytes`.
+    /// Returns true if a backend that needs `bytes` fits beside the drone's backends and `reserved_bytes`.
     pub fn has_memory_for(&self, bytes: u64, reserved_bytes: u64) -> bool {
         let needed = self.declared_bytes.saturating_add(reserved_bytes).saturating_add(bytes);
         bytes == 0 || self.condition.memory_bytes.is_none_or(|capacity| needed <= capacity)
@@ -113,7 +114,7 @@ impl SchedulingState {
             probe_at_ms: now_ms.saturating_add(Demotion::pause_ms(0)),
         });
         if self.demotions.len() > DEMOTIONS_MAX {
-            // A tenant with many programs displaces only its own.
+            // Evict from the namespace with the most demotions, so that one tenant cannot displace another's.
             let all = &self.demotions;
             let share = |at: &usize| all.iter().filter(|other| other.namespace == all[*at].namespace).count();
             let oldest_of_most = (0..all.len()).rev().max_by_key(share).unwrap_or(0);
@@ -121,7 +122,7 @@ impl SchedulingState {
         }
     }
 
-    /// Counts a new backend.
+    /// Adds a new backend's memory, and schedules the next probe if this start is a probe.
     pub(crate) fn add(&mut self, namespace: &str, start: &StartRecord, now_ms: u64) {
         self.declared_bytes = self.declared_bytes.saturating_add(start.memory_bytes);
         let demotion = self.demotions.iter_mut().find(|demotion| demotion.is_for(namespace, &start.workload));

@@ -1,5 +1,3 @@
-//! Reads of backends.
-
 use super::records::{BackendRecord, SubdomainRecord};
 use crate::entry::{Holder, Outcome, Refusal};
 use easy_ext::ext;
@@ -8,12 +6,12 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
 use holdfast_types::{BackendStatus, KeyConfig};
 
-/// Backends with their ids, and the id after which the next page begins, if there is one.
+/// A page of backends with their ids, and the cursor of the next page if there is one.
 pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
-    /// Namespace, name and token of each key of a renewal, except keys that have since left its round.
+    /// Returns the namespace, name and token of each renewed key, except keys that have since left the round.
     fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
@@ -26,7 +24,8 @@ pub impl<R: ReadState> View<R> {
             RenewedKey::OfRound { row, own_ttl_ms } => {
                 let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
                 let members = self.members(renewer, *own_ttl_ms)?.into_iter();
-                // The others were renewed by name at the same time or later, which is told too.
+                // Skip members that were renewed by name at the same time or later. Those renewals are
+                // reported too.
                 let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
                 renewed
                     .filter_map(|PagedLease { id, token, .. }| match renewer {
@@ -44,35 +43,35 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Backends, id.as_bytes())
     }
 
-    /// A backend that another record leads to.
+    /// Returns a backend that another record refers to. A missing backend means that the state is damaged.
     fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError> {
         self.backend(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown backend {id}")))
     }
 
-    /// The last backend of a free key, if it has failed to start.
+    /// Returns the last backend of a free key, if it failed to start.
     fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
         let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
-        // From format level 3 on the table has the last backend of every free key.
+        // Filter, because from format level 3 on the table has the last backend of every free key.
         Ok(last.filter(BackendRecord::failed_to_start))
     }
 
-    /// Why no backend of a free key can be started at `now_ms`, if the last ones have failed to start.
+    /// Returns a refusal if the free key is backing off at `now_ms` after failed starts.
     fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(failed) = self.failed_start(key)? else { return Ok(None) };
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
         Ok(failed.backs_off(&text(id.unwrap_or_default())?, now_ms))
     }
 
-    /// Whether a backend holds its key and was not started yet.
+    /// Returns true if the backend holds its key and is still `scheduled`.
     fn is_to_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
         let key = self.key(&backend.key.namespace, &backend.key.name)?;
         let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
     }
 
-    /// Up to `limit` backends that have terminated at or after `since_ms`, with that time, in its order. One whose key is
-    /// still held because it may run after all is left out.
+    /// Returns up to `limit` backends that terminated at or after `since_ms`, with their times, oldest first.
+    /// Omits a backend that keeps its key because it might still be running.
     fn terminated(&self, since_ms: u64, limit: usize) -> Result<Vec<(u64, String)>, StateError> {
         let rows = self.0.scan(Table::Terminated, &row_keys::timed(since_ms, &[]), None, limit)?;
         rows.into_iter()
@@ -84,18 +83,17 @@ pub impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// What a connect gets if the key is held: its backend, if there is one and the tag is the same. `None` if the key is free
-    /// or has expired at `now_ms`.
+    /// Returns the outcome of a connect to a held key, or `None` if the key is free or expired at `now_ms`.
     fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
         self.held_key(key, now_ms)?.map(|record| self.held_by(key, None, record)).transpose()
     }
 
-    /// The record of a key, unless it is free or has expired at `now_ms`.
+    /// Returns a key's record, unless the key is free or expired at `now_ms`.
     fn held_key(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<KeyRecord>, StateError> {
         Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
     }
 
-    /// What a connect gets of a key with this record, which has not expired. `template` is the one that the connect names.
+    /// Returns the outcome of a connect that names `template` and finds the key's unexpired `record`.
     fn held_by(
         &self,
         key: &KeyConfig,
@@ -106,7 +104,7 @@ pub impl<R: ReadState> View<R> {
         Ok(found.map_or_else(Outcome::Refused, |(id, backend)| outcome_of_found(&id, backend)))
     }
 
-    /// The backend behind [`Self::held_by`], with its id.
+    /// Returns the backend that [`Self::held_by`] would connect to, with its id, or the refusal.
     fn backend_for(
         &self,
         key: &KeyConfig,
@@ -114,7 +112,7 @@ pub impl<R: ReadState> View<R> {
         record: KeyRecord,
     ) -> Result<Result<(String, BackendRecord), Refusal>, StateError> {
         let id = match record.holder {
-            // Before the end of the backend: waiting would not help.
+            // Check the tag first: a mismatch is final, even if the backend is terminating.
             _ if record.tag != key.tag => return Ok(Err(Refusal::TagMismatch { held: record.tag })),
             KeyHolder::Program { name, .. } => return Ok(Err(Refusal::Held { holder: name })),
             KeyHolder::Backend { id, .. } => id,
@@ -126,8 +124,7 @@ pub impl<R: ReadState> View<R> {
         Ok(Ok((id, backend)))
     }
 
-    /// Up to `limit` backends whose ids begin with `prefix`, after the id `cursor`. Returns them with the cursor for the next
-    /// page, if there is one.
+    /// Returns a page of up to `limit` backends whose ids begin with `prefix`, after the id `cursor`.
     fn backends(&self, prefix: &str, cursor: Option<&str>, limit: usize) -> Result<BackendRows, StateError> {
         let mut start = prefix.as_bytes().to_vec();
         if let Some(cursor) = cursor {
@@ -145,17 +142,17 @@ pub impl<R: ReadState> View<R> {
         Ok((found, next))
     }
 
-    /// Whether [`crate::log::Command::EnforceTimeLimits`] would find something at `now_ms`.
+    /// Returns true if [`crate::log::Command::EnforceTimeLimits`] has work to do at `now_ms`.
     fn has_time_limits_due(&self, now_ms: u64) -> Result<bool, StateError> {
         Ok(self.is_due(Table::BackendEnds, now_ms)? || self.is_due(Table::DrainEnds, now_ms)?)
     }
 
-    /// Who has the subdomain at [`holdfast_tables::row_keys::host`].
+    /// Returns the reservation of a subdomain. `host` comes from [`holdfast_tables::row_keys::host`].
     fn subdomain(&self, host: &[u8]) -> Result<Option<SubdomainRecord>, StateError> {
         self.read(Table::SuppliedIds, host)
     }
 
-    /// The last backend added to `namespace_backends` since the level was raised, while others are missing.
+    /// Returns the last backend id that the backfill of `namespace_backends` reached, while it is incomplete.
     fn backfilled_to(&self) -> Result<Option<String>, StateError> {
         self.0.get(Table::Meta, row_keys::BACKFILL)?.map(text).transpose()
     }
@@ -181,7 +178,7 @@ pub impl<R: ReadState> View<R> {
         for (row, _) in rows.iter().take(limit) {
             let (_, id) =
                 row_keys::split_pair(row).ok_or_else(|| damaged("an entry of namespace_backends"))?;
-            // Since the scan it may have been deleted, and its id used again.
+            // The backend may have been deleted since the scan, and its id reused in another namespace.
             let backend = self.backend(id)?.filter(|backend| backend.key.namespace == namespace);
             found.extend(backend.map(|backend| (id.to_owned(), backend)));
             last = Some(id);
@@ -189,8 +186,8 @@ pub impl<R: ReadState> View<R> {
         Ok(Some((found, if rows.len() > limit { last.map(str::to_owned) } else { None })))
     }
 
-    /// The backend that holds a key, or else its last one while that is on record. If the key was freed below format level 3,
-    /// its last backend is known only if it failed to start.
+    /// Returns the backend that holds `key`, or else its last backend if that record still exists. For a key
+    /// freed below format level 3, the last backend is known only if it failed to start.
     fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
         let held = self.key(&key.namespace, &key.name)?;
         let id = match held.as_ref().and_then(KeyRecord::backend_id) {
@@ -204,7 +201,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.backend(&id)?.map(|backend| (id, backend)))
     }
 
-    /// Up to `limit` of a key's backends that are on record, newest first.
+    /// Returns up to `limit` of a key's recorded backends, newest first.
     fn backends_of_key(
         &self,
         key: &KeyConfig,
@@ -215,7 +212,7 @@ pub impl<R: ReadState> View<R> {
             && let Some((_, later)) = found.last()
             && let Some(id) = later.start.as_ref().and_then(|start| start.previous.clone())
             && let Some(earlier) = self.backend(&id)?
-            // Once a record is deleted, another caller may supply its id.
+            // Stop at a reused id: once a record is deleted, another caller may supply its id.
             && earlier.token < later.token
         {
             found.push((id, earlier));
@@ -241,7 +238,7 @@ pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
     }
 }
 
-/// What a connect gets that has found this backend.
+/// Returns the outcome of a connect that found `backend` holding its key.
 pub fn outcome_of_found(backend_id: &str, backend: BackendRecord) -> Outcome {
     let own_ttl_ms = backend.ttl_ms;
     let holder = holder_of(backend_id, backend);

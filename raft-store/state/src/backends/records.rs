@@ -24,23 +24,22 @@ appended_field!(
 
 impl OneVersion for SubdomainRecord {}
 
-/// Whether a drone has a backend that has not ended, as far as the controllers know. No value frees a key: only a `terminated`
-/// report or the expiry does.
+/// Whether a backend is believed to exist on its drone. Only a `terminated` report or expiry frees its key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Presence {
-    /// The drone has it, or its spawn is still to be delivered.
+    /// The drone has the backend, or its spawn has yet to be delivered.
     #[default]
     Expected,
-    /// Only with a Plane drone: the spawn was not acknowledged and is not sent again. A connect waits until the key is free.
-    /// A report of a living state shows that the backend runs after all.
+    /// A Plane drone did not acknowledge the spawn, which is not resent. Connects wait until the key is free,
+    /// unless the drone reports that the backend is alive after all.
     Doubtful,
-    /// The drone did not list it and does not get its spawn again, or it has ended but a Plane drone may start it again. Its
-    /// key is not renewed, a connect waits until the key is free, and a report of a living state is answered by an order to
-    /// kill it.
+    /// The drone did not list the backend and the spawn is not resent, or the backend ended but a Plane drone
+    /// may start it again. The key is not renewed, and connects wait until it is free. If the drone reports
+    /// the backend alive, it is ordered to kill it.
     Leaving,
 }
 
-/// `backends/{id}`: a backend that lives or has terminated lately.
+/// `backends/{id}`: a live or recently terminated backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendRecord {
     pub key: KeyConfig,
@@ -49,39 +48,37 @@ pub struct BackendRecord {
     /// The caller chose the backend's id.
     pub id_supplied: bool,
     pub token: u64,
-    /// Every state with the time at which it was recorded, oldest first. The status rises with each, so there are at most
-    /// eight.
+    /// Each state with its time, oldest first. The status only advances, so there are at most eight.
     pub history: Vec<(u64, BackendState)>,
-    /// The hardest end that was asked for.
+    /// The hardest termination that has been requested.
     pub termination_asked: Option<(TerminationKind, TerminationReason)>,
-    /// The end was asked for only because `activity` showed the backend idle. The drone ignores the order if it has seen a
-    /// connection since, and then its next notice takes the order back.
+    /// The termination was requested only because the backend was idle. If the drone has seen a connection
+    /// since, it ignores the order, and its next activity notice cancels the order.
     pub ends_as_idle: bool,
     pub limits: BackendLimits,
     pub access: BackendAccess,
-    /// Log index and sub-number of the latest `Terminate` action, which may have been received and deleted since. (Those of
-    /// the `Spawn` are `(token, 0)`.)
+    /// The log index and sub-number of the latest `Terminate` action, which may already be acknowledged and
+    /// deleted. The `Spawn` action is at `(token, 0)`.
     pub terminate_action: Option<(u64, u32)>,
-    /// What is known of its connections. `None` without `max_idle_seconds`.
+    /// The latest reports about the backend's connections. `None` without `max_idle_seconds`.
     pub activity: Option<ActivityRecord>,
-    /// The time under which `backend_ends` has it: [`Self::ends_at_ms`] at the last write.
+    /// The backend's time in the index `backend_ends`: [`Self::ends_at_ms`] as of the last write.
     pub end_indexed_at_ms: Option<u64>,
-    /// How many backends of the key have [failed to start](Self::failed_to_start) in a row, up to this one. It counts itself
-    /// once it has ended.
+    /// The key's consecutive [failed starts](Self::failed_to_start), including this backend once it has
+    /// ended.
     pub failed_starts: u32,
-    /// The ttl of its key, for life; `None` if the key has the cluster's timeline.
+    /// The key's own ttl, fixed for the backend's life. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
     pub template: Option<BackendTemplate>,
-    /// `None` if it was scheduled below format level 3.
+    /// `None` if the backend was scheduled below format level 3.
     pub start: Option<StartRecord>,
-    /// The number of its last change of its key's alarm.
+    /// The sequence number of the backend's last change to its key's alarm.
     pub alarm_sequence: Option<u64>,
-    /// The time of the alarm that started the backend, once the backend has moved or deleted that alarm.
-    /// Recorded only for a backend with files.
+    /// The time of the alarm that started a backend with files, once the backend has moved or deleted it.
     pub ended_alarm_ms: Option<u64>,
-    /// The save of its template's code, which stays pinned until the backend has terminated.
+    /// The save that holds the template's code. It stays pinned until the backend has terminated.
     pub code: Option<SaveId>,
-    /// A tenant has started it without a template. Recorded only for a backend with files.
+    /// A tenant started the backend without a template. Recorded only for a backend with files.
     pub is_tenants_program: bool,
 }
 
@@ -91,8 +88,8 @@ pub struct BackendDrone {
     pub id: i32,
     pub presence: Presence,
     pub name: String,
-    /// Data directory of the drone at the acquisition; `None` for a Plane drone. Only a drone that runs on the same one can
-    /// say that the backend has ended.
+    /// The drone's data id at the acquisition, or `None` for a Plane drone. Only a drone with the same data
+    /// id can report that the backend has ended.
     pub data_id: Option<String>,
     /// The spawn was sent to a Plane drone more than once, so two processes may have been started. A `terminated` report
     /// does not free the key.
@@ -102,27 +99,27 @@ pub struct BackendDrone {
 /// The time limits that the caller set for a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendLimits {
-    /// When its lifetime is over.
+    /// When the backend reaches its lifetime limit.
     pub lifetime_ends_at_ms: Option<u64>,
     /// The backend ends after this time without a connection.
     pub max_idle_seconds: Option<u32>,
 }
 
-/// Which requests a proxy lets through to a backend.
+/// The credentials and revocations by which a proxy admits requests to a backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendAccess {
-    /// One token for all connections, instead of one for each.
+    /// A connection token that all users share, instead of one token per user.
     pub static_token: Option<String>,
-    /// Shows the backend that a request came through a proxy.
+    /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
-    /// Users whose tokens were revoked, oldest first; at most [`crate::backends::REVOKED_USERS_MAX`] and
+    /// Revoked users, oldest first: at most [`crate::backends::REVOKED_USERS_MAX`], plus
     /// [`Revocation::EVERY_USER`].
     pub revocations: Vec<Revocation>,
 }
 
 impl BackendAccess {
-    /// Whether the tokens of a user that were issued at that log index are revoked.
+    /// Returns true if the tokens that `user` got at log index `issued_index` are revoked.
     pub fn is_revoked(&self, user: &str, issued_index: u64) -> bool {
         self.revocations.iter().any(|revocation| {
             issued_index < revocation.index
@@ -132,37 +129,36 @@ impl BackendAccess {
 }
 
 impl BackendRecord {
-    /// The latest state.
     pub fn state(&self) -> &BackendState {
         self.history.last().map_or(&BackendState::Scheduled, |(_, state)| state)
     }
 
-    /// The address that it has or had, if it was ever started.
+    /// Returns the backend's current or last address, if it was ever started.
     pub fn last_address(&self) -> Option<SocketAddr> {
         self.history.iter().rev().find_map(|(_, state)| state.address())
     }
 
-    /// Whether what its drone keeps under its id can only be its own output.
+    /// Returns true if the output that the drone stores under this backend's id cannot be another backend's.
     ///
-    /// A drone keeps output for longer than the controllers remember a generated id, so a caller can supply the id of another
-    /// tenant's backend. No drone starts a backend whose id has a directory or a container, so a start proves that there was none.
+    /// A drone keeps output for longer than the controllers remember a generated id, so a caller could supply
+    /// the id of another tenant's backend. A drone refuses to start a backend whose id already has a
+    /// directory or container, so a successful start proves that the id was unused.
     pub fn owns_output(&self) -> bool {
         !self.id_supplied
             || self.last_address().is_some()
             || matches!(self.state(), BackendState::Terminated { exit_code: Some(_), .. })
     }
 
-    /// The name of the template that it was started from.
     pub fn template_name(&self) -> Option<&str> {
         self.template.as_ref().map(|template| template.name.as_str())
     }
 
-    /// When it was scheduled.
     pub fn scheduled_at_ms(&self) -> u64 {
         self.history.first().map_or(0, |(at_ms, _)| *at_ms)
     }
 
-    /// Whether an operator or the loss of its drone has ended it, which says nothing about its program.
+    /// Returns true if an operator or the loss of the drone ended the backend, so its program is not at
+    /// fault.
     pub fn was_interrupted(&self) -> bool {
         use TerminationReason::{External, KeyExpired, Lost};
         matches!(self.termination_asked, Some((_, External)))
@@ -172,8 +168,9 @@ impl BackendRecord {
             )
     }
 
-    /// When its end must be enforced by time alone. `None` if it has no such limit or is ending already, unless as idle,
-    /// which may be taken back, or unless its drone has not been told yet.
+    /// Returns when the backend reaches a time limit or its delayed soft termination. Returns `None` if it
+    /// has neither or is already ending. An idle termination does not count as ending, since it can be
+    /// cancelled.
     pub fn ends_at_ms(&self) -> Option<u64> {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
@@ -183,8 +180,8 @@ impl BackendRecord {
         (self.ends_as_idle || !self.is_ending()).then_some(at_ms)
     }
 
-    /// When a backend of one of Plane's drones reaches its idle limit. Such a drone sees no connections, so only proxies say
-    /// that the backend is in use. Our own drones end idle backends by their notices (`drones/time_limits.rs`).
+    /// Returns when a backend on a Plane drone reaches its idle limit, judged by proxies' keep-alives, since
+    /// Plane sees no connections. Holdfast drones send activity notices instead (`drones/time_limits.rs`).
     fn unused_until_ms(&self) -> Option<u64> {
         if self.drone.data_id.is_some() {
             return None;
@@ -198,8 +195,8 @@ impl BackendRecord {
         })
     }
 
-    /// Whether the next one would probably fail too, so that its key backs off: it has ended by itself with an error very soon,
-    /// or without ever being ready.
+    /// Returns true if the backend failed by itself very soon, or before it was ready. Its key then backs
+    /// off.
     pub fn failed_to_start(&self) -> bool {
         if self.start.is_some() && self.has_failed() && !self.was_ready() && !self.exited_cleanly() {
             return true;
@@ -223,7 +220,7 @@ impl BackendRecord {
             && ended_at_ms.saturating_sub(*scheduled_at_ms) < START_FAILS_MS
     }
 
-    /// Why no backend of its key can be started now, after this one has failed to start.
+    /// Returns a refusal if the key is still backing off after this backend's failed start.
     pub fn backs_off(&self, id: &str, now_ms: u64) -> Option<Refusal> {
         let back_off_ms = back_off_ms(self.failed_starts.checked_sub(2)?);
         let (ended_at_ms, _) = self.history.last()?;
@@ -231,12 +228,12 @@ impl BackendRecord {
         Some(Refusal::BacksOff { wait_ms, failed_starts: self.failed_starts, cause: self.failure(id) })
     }
 
-    /// Why it has ended, with the command that shows its output. `id` is its own.
+    /// Describes why the backend with id `id` ended, and names the command that shows its output.
     pub fn failure(&self, id: &str) -> String {
         format!("{}; see `holdfast backends logs {id}`", self.cause_of_end())
     }
 
-    /// When it was given up, if its end was never observed.
+    /// Returns when the backend was declared lost, if its end was never observed.
     pub fn lost_at_ms(&self) -> Option<u64> {
         match self.history.last()? {
             (at_ms, BackendState::Terminated { reason: Some(TerminationReason::Lost), .. }) => Some(*at_ms),
@@ -244,7 +241,7 @@ impl BackendRecord {
         }
     }
 
-    /// Why it has ended, for people.
+    /// Describes why the backend ended, for messages to users.
     pub fn cause_of_end(&self) -> String {
         match self.state() {
             BackendState::Terminated { message: Some(message), .. } => message.clone(),
@@ -258,18 +255,18 @@ impl BackendRecord {
         }
     }
 
-    /// Whether its end was asked for or has begun.
+    /// Returns true if the backend's termination has been requested or has begun.
     pub fn is_ending(&self) -> bool {
         self.termination_asked.is_some() || self.state().status() >= BackendStatus::Terminating
     }
 
-    /// Whether a connect waits until its key is free, instead of getting this backend.
+    /// Returns true if a connect must wait until the key is free, instead of getting this backend.
     pub fn is_waited_for(&self) -> bool {
         self.drone.presence != Presence::Expected || self.is_ending()
     }
 }
 
-/// The tokens that a user had for a backend are revoked.
+/// The revocation of one user's connection tokens for a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Revocation {
     pub user: String,
@@ -279,7 +276,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// The user of a revocation that replaces evicted older ones. No real user has a control character.
+    /// The `user` of a revocation that covers all users. No real user name has a control character.
     pub const EVERY_USER: &str = "\0";
 }
 
@@ -287,26 +284,26 @@ impl Revocation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SubdomainRecord {
     pub namespace: String,
-    /// Fencing token of the first backend that had it.
+    /// The fencing token of the first backend that used the subdomain.
     pub first_token: u64,
-    /// Whether a caller that may use only that namespace has started a backend with it.
+    /// Whether a caller confined to `namespace` has started a backend with the subdomain.
     pub is_confined: bool,
-    /// How many records of backends have it.
+    /// The number of backend records that use the subdomain.
     pub backends: u64,
-    /// The time under which `supplied_ends` has it, while no backend does.
+    /// When the reservation expires, which is its time in `supplied_ends`. `None` while `backends` > 0.
     pub forget_at_ms: Option<u64>,
 }
 
-/// The last activity notice about a backend, and what proxies said.
+/// A backend's last activity notice from its drone, and its last keep-alive from a proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityRecord {
-    /// Incarnation of the drone that sent the notice; empty before the first. Notices of different incarnations have no order.
+    /// The drone incarnation that sent the notice, or empty before the first. Only its notices are ordered.
     pub incarnation: String,
-    /// Grows within the incarnation. An older notice that arrives late is ignored.
+    /// The notice's sequence number within the incarnation. A notice that arrives out of order is ignored.
     pub activity_id: i64,
-    /// `None` while the drone sees connections, and before its first notice.
+    /// When the backend became idle. `None` while it has connections, and before the first notice.
     pub idle_since_ms: Option<u64>,
-    /// When a proxy last said that the backend is in use.
+    /// When a proxy last reported that the backend is in use.
     pub kept_alive_at_ms: Option<u64>,
 }
 
@@ -315,13 +312,13 @@ pub struct ActivityRecord {
 pub struct BackendTemplate {
     pub name: String,
     pub version: u64,
-    /// Whether that version has a `key_domain`, or its key had a host name at the start.
+    /// Whether the version has a `key_domain`, or the key had a host name when the backend started.
     pub has_urls: bool,
-    /// When its drone gets the soft end that was requested ([`crate::backends::DRAIN_REQUESTS_MS`]).
+    /// When the delayed soft termination is sent to the drone ([`crate::backends::DRAIN_REQUESTS_MS`]).
     pub drains_until_ms: Option<u64>,
 }
 
-/// How long a key backs off once the shortest pause was doubled so often.
+/// Returns a key's back-off: the minimum doubled `doublings` times, up to the maximum.
 pub(crate) fn back_off_ms(doublings: u32) -> u64 {
     Backoff::from_ms(BACK_OFF_MS_MIN, BACK_OFF_MS_MAX).pause(doublings).as_millis() as u64
 }

@@ -1,4 +1,4 @@
-//! Writes of backends, drones and orders, with their indexes.
+//! Writes backends, drones and actions, and maintains their indexes.
 
 use super::action_record::ActionRecord;
 use super::drone_reads::DroneReads;
@@ -30,7 +30,7 @@ pub(crate) fn index_backend_end(cx: &mut Context, id: &str, record: &mut Backend
     record.end_indexed_at_ms = ends_at_ms;
 }
 
-/// A drone, unless it has a newer session: a message of an older one may come from an earlier process.
+/// Returns drone `id` if `session` is its latest. An older session may belong to an earlier process.
 pub(crate) fn drone_of_session(
     cx: &Context,
     id: i32,
@@ -55,7 +55,7 @@ pub(crate) fn put_action(cx: &mut Context, drone_id: i32, (index, sub): (u64, u3
     actions_changed(cx, drone_id);
 }
 
-/// Deletes an action if it is there. No session is woken, since there is nothing new to send.
+/// Deletes an action if it exists. Wakes no session, since there is nothing new to send.
 pub(crate) fn delete_action(
     cx: &mut Context,
     drone_id: i32,
@@ -84,14 +84,14 @@ pub(crate) fn mark_leaving(
     invalidate_renewability(cx, Renewer::Drone(backend.drone.id), id)
 }
 
-/// Lets the sweep delete a backend that has terminated and holds no key.
+/// Queues the record of a terminated backend that holds no key for deletion by the sweep.
 pub(crate) fn index_terminated(cx: &mut Context, id: &str, backend: &BackendRecord) {
     if let Some((at_ms, _)) = backend.history.last() {
         cx.txn.put(Table::Terminated, row_keys::timed(*at_ms, id.as_bytes()), Vec::new());
     }
 }
 
-/// Forgets up to `limit` supplied ids that are reusable by `until_ms`. Returns whether there was one.
+/// Releases up to `limit` supplied ids whose reservation ends by `until_ms`. Returns true if there were any.
 pub(crate) fn forget_supplied_ids(cx: &mut Context, until_ms: u64, limit: usize) -> Result<bool, StateError> {
     let ids = take_due(cx, Table::SuppliedEnds, until_ms, limit)?;
     let any = !ids.is_empty();

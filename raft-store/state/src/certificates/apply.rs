@@ -1,5 +1,3 @@
-//! Passes each command for certificates to its rule.
-
 use super::commands::TlsCommand;
 use super::names::{configure_acme, install_certificate, note_dns, review_hosts, set_account, set_own};
 use super::orders::{lease_order, order_step};

@@ -1,4 +1,4 @@
-//! Commands about the certificates that proxies serve. Times are those of `CertificateReads::tls_time_ms`.
+//! The commands for TLS certificates. Times are on the clock of `CertificateReads::tls_time_ms`.
 
 use super::records::{AcmeAccount, AcmeConfig, FailureKind, PendingOrder, Validity};
 use bincode::{Decode, Encode};
@@ -6,32 +6,32 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_HOST_CHECKS, FORMAT_LEVEL_TLS};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 
-/// The outcome is `Updated`, unless a size is beyond its limit. Each command is safe to repeat.
+/// An idempotent change to certificates. The outcome is `Updated`, unless a size limit is exceeded.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum TlsCommand {
-    /// Turns ordering on or off, and retries those of the cluster's own names that have failed.
+    /// Turns ACME ordering on or off, and retries the failed orders for the cluster's own names.
     Configure(Option<AcmeConfig>),
     /// Replaces [`AcmeConfig::names`], if ordering is on.
     Rename(BTreeSet<String>),
-    /// Continues at [`crate::certificates::TlsSettings::review_after`].
+    /// Reschedules the next batch of host names, from [`crate::certificates::TlsSettings::review_after`].
     Review,
-    /// Accepted if the account is of the directory in use, and `previous` is the present one's thumbprint.
+    /// Replaces the ACME account, if its directory is in use and `previous` is the current thumbprint.
     SetAccount { previous: Option<String>, account: AcmeAccount },
     /// Stores an operator's own certificate for each of its names.
     Install { names: BTreeSet<String>, pem: SecretText, validity: Validity },
-    /// Removes it from one name.
+    /// Removes the operator's own certificate from one name.
     Uninstall { name: String },
-    /// Asks for the lease of a name that is due. `id` is random. If the name needs no work or must wait for a
-    /// limit, this reschedules or deletes its record instead.
+    /// Requests the order lease of a due name, with a random `id`. If the name needs no work or has reached a
+    /// rate limit, reschedules or deletes its record instead.
     Lease { name: String, controller: u64, id: u64 },
-    /// Accepted only while `lease` is the id of the name's last lease.
+    /// Advances the order for `name`. Accepted only while `lease` is the id of the name's latest lease.
     Step { name: String, lease: u64, step: OrderStep },
-    /// Records what is wrong with the DNS of a name that has a certificate, or that nothing is.
+    /// Records or clears the DNS problem of a name that has a certificate.
     NoteDns { name: String, problem: Option<String> },
 }
 
 impl TlsCommand {
-    /// The lowest format level at which it may be proposed.
+    /// Returns the lowest format level at which the command may be proposed.
     pub fn level(&self) -> u32 {
         match self {
             Self::NoteDns { .. }
@@ -43,13 +43,13 @@ impl TlsCommand {
     }
 }
 
-/// What the holder of a lease does. The first three extend the lease, and the others end it.
+/// A step of the controller that holds an order lease. The first three extend the lease; the others end it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OrderStep {
     Extend,
-    /// Must be accepted before the CA is asked for a new order. At a limit, it ends the lease instead.
+    /// Must be accepted before the CA is asked for a new order. Ends the lease if a rate limit is reached.
     Begin,
-    /// Must be accepted before the order is finalised.
+    /// Stores the pending order and its private key. Must be accepted before the order is finalised.
     Store(PendingOrder),
     /// The CA has issued this chain for the key of the stored order.
     Issued {
@@ -63,7 +63,7 @@ pub enum OrderStep {
         renew_at_ms: u64,
         next_check_ms: u64,
     },
-    /// `not_before_ms` is from the CA's `Retry-After`.
+    /// The attempt failed. `not_before_ms` comes from the CA's `Retry-After`.
     Failed {
         kind: FailureKind,
         reason: String,

@@ -1,4 +1,4 @@
-//! The certificates that our proxies serve, and their orders.
+//! The TLS certificates that the proxies serve, and their ACME orders.
 
 mod apply;
 mod commands;

@@ -1,4 +1,4 @@
-//! Which names have or need a certificate, and when each is looked at next. Orders are in `orders.rs`.
+//! Tracks which names have or need a certificate, and schedules their next checks. See also `orders.rs`.
 
 use super::limits::{
     CERTIFICATE_NAMES_MAX, OWN_CERTIFICATE_NAMES_MAX, PEM_BYTES_MAX, TLS_REVIEW_HOSTS_MAX, TLS_WAIT_MS_MAX,
@@ -100,7 +100,7 @@ pub(super) fn install_certificate(
     Ok(Outcome::Updated(is_new))
 }
 
-/// Returns whether that has changed anything.
+/// Sets or removes the operator's own certificate for `name`. Returns true if it changed.
 pub(super) fn set_own(
     cx: &mut Context,
     name: &str,
@@ -132,13 +132,13 @@ pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> R
     Ok(Outcome::Updated(true))
 }
 
-/// Follows a change of the host names or of the settings. It writes nothing in a cluster that has never
-/// had certificates, and so nothing below [`holdfast_tables::old_levels::FORMAT_LEVEL_TLS`].
+/// Reschedules `name` after the host names or the settings changed. Writes nothing in a cluster that has
+/// never had certificates, and so nothing below [`holdfast_tables::old_levels::FORMAT_LEVEL_TLS`].
 pub(crate) fn reschedule_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
     put_tls_name(cx, name, load_tls_name(cx, name)?)
 }
 
-/// As [`reschedule_tls_name`], and ends a back-off. The limits on orders still apply.
+/// Like [`reschedule_tls_name`], but also ends a back-off. The rate limits on orders still apply.
 pub(crate) fn retry_tls_name(cx: &mut Context, name: &str) -> Result<(), StateError> {
     let mut record = load_tls_name(cx, name)?;
     let progress = &mut record.progress;
@@ -149,7 +149,7 @@ pub(crate) fn retry_tls_name(cx: &mut Context, name: &str) -> Result<(), StateEr
     put_tls_name(cx, name, record)
 }
 
-/// The name's record or a new one, without what has lapsed.
+/// Returns the name's record, or a new one, with expired rate-limit entries removed.
 pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateError> {
     let now_ms = tls_now_ms(cx)?;
     let mut record = cx.view().tls_name(name)?.unwrap_or_default();
@@ -158,7 +158,7 @@ pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateEr
     {
         record.progress = OrderProgress { directory, next_at_ms: now_ms, ..OrderProgress::default() };
     }
-    // A later time than this was written while the leader's clock was far ahead.
+    // Discard times beyond this horizon: they were written while the leader's clock was far ahead.
     let horizon_ms = now_ms.saturating_add(2 * TLS_WAIT_MS_MAX);
     let still_counts = |until_ms: &u64| now_ms < *until_ms && *until_ms <= horizon_ms;
     record.issuances.retain(|(_, until_ms)| still_counts(until_ms));
@@ -170,7 +170,7 @@ pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateEr
     Ok(record)
 }
 
-/// When the next lease of this name can be taken. `None` if the cluster orders nothing for it.
+/// Returns when the name's next order lease can be taken, or `None` if the cluster does not order for it.
 pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     let view = cx.view();
     if !view.is_ordered(&view.tls_settings()?, name)? {
@@ -187,7 +187,7 @@ pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Resul
         .max())
 }
 
-/// When a name that is served must be looked at next. `None` if it is not to be served.
+/// Returns when a served name must next be checked, or `None` if proxies should stop serving it.
 fn served_due_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     if let Some(at_ms) = order_time_ms(cx, name, record)? {
         return Ok(Some(at_ms));
@@ -195,13 +195,13 @@ fn served_due_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u6
     if record.own.is_some() {
         return Ok(Some(u64::MAX));
     }
-    // A certificate that is no longer renewed is served until it expires.
+    // A certificate that is not being renewed is served until it expires.
     let expiry_ms = record.issued.as_ref().map_or(0, |issued| issued.validity.not_after_ms);
     let is_in_use = record.namespace.is_none() || cx.view().host(name)?.is_some();
     Ok((is_in_use && expiry_ms > tls_now_ms(cx)?).then_some(expiry_ms))
 }
 
-/// Stores a record under its next time, retires it, or deletes it.
+/// Stores a name's record and schedules its next check. Retires or deletes a name that is not served.
 pub(super) fn put_tls_name(cx: &mut Context, name: &str, mut record: TlsName) -> Result<(), StateError> {
     let now_ms = tls_now_ms(cx)?;
     if let Some(host) = cx.view().host(name)? {

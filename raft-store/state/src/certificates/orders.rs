@@ -19,21 +19,22 @@ const AFTER_REFUSAL: Backoff = Backoff::from_ms(30_000, 6 * HOUR_MS);
 const AFTER_SETBACK: Backoff = Backoff::from_ms(5_000, 5 * 60_000);
 /// After this many setbacks, which take about a day, a name is tried only once an hour.
 const FREQUENT_SETBACKS_MAX: u32 = 300;
-/// Our own check costs the CA nothing, so a name whose DNS was corrected need not wait long.
+/// The back-off after a failed precheck. It is short, because a precheck costs the CA nothing.
 const AFTER_PRECHECK: Backoff = Backoff::from_ms(5_000, 20_000);
 /// After this many failed checks, which take about a day, a name is checked only every [`RARE_PRECHECK_MS`].
 const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
 const RARE_PRECHECK_MS: u64 = 120_000;
-/// A validation at a dead address is a matter of luck, so the next one comes as soon as the hourly limit allows.
+/// The short delay after the CA hit a dead address. It may pick a live one next time. The hourly limit
+/// applies.
 const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
-/// After this many refusals in a row, luck is no explanation. Let's Encrypt pauses a name after about a thousand.
+/// Consecutive refusals after which the normal back-off applies. Let's Encrypt pauses a name at about 1,000.
 const UNLUCKY_REFUSALS_MAX: u32 = 200;
-/// Least time between two leases of a name, whatever its holder asks for.
+/// The minimum time between two leases of a name, whatever the lease holder requests.
 const WAIT_MS_MIN: u64 = 1_000;
-/// Counts of past hours that a new order deletes. It adds at most two.
+/// How many expired counters a new order deletes. An order adds at most two.
 const OLD_COUNTS_PER_ORDER: usize = 4;
 
-/// A limit that allows no order for now.
+/// A rate limit that blocks new orders until `until_ms`.
 struct ReachedLimit {
     until_ms: u64,
     reason: String,
@@ -47,8 +48,8 @@ fn end_of_hour_ms(now_ms: u64) -> u64 {
     (now_ms - now_ms % HOUR_MS).saturating_add(HOUR_MS)
 }
 
-/// The row of `tls_orders` that an order counts in. New names must not keep a renewal waiting, so it has none
-/// unless it has failed within the last hour.
+/// Returns the row of `tls_orders` that counts this order against its namespace's hourly limit. A renewal is
+/// exempt unless it failed within the last hour, so that new names cannot delay it.
 fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
     let renews = record.issued.as_ref().is_some_and(|issued| issued.directory == record.progress.directory);
     if renews && record.progress.attempts.is_empty() {
@@ -57,13 +58,13 @@ fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
     Some(row_keys::timed(end_of_hour_ms(now_ms), record.namespace.as_ref()?.as_bytes()))
 }
 
-/// The row of `tls_orders` that counts a namespace's first certificates below the cluster's domain, if this would be one.
+/// Returns the weekly counter's row in `tls_orders`, for a first certificate below the cluster's domain.
 fn subdomains_row(cx: &Context, name: &str, record: &TlsName) -> Result<Option<Vec<u8>>, StateError> {
     let names = cx.view().tls_settings()?.acme.map(|acme| acme.names).unwrap_or_default();
     let is_below = names.iter().filter_map(|own| own.strip_prefix('*')).any(|suffix| name.ends_with(suffix));
     let counts = cx.format_level >= FORMAT_LEVEL_HOST_CHECKS && is_below && record.issued.is_none();
     let (true, Some(namespace)) = (counts, &record.namespace) else { return Ok(None) };
-    // No namespace begins with a zero byte, so it differs from the row of an hour that ends at the same time.
+    // The zero byte, which begins no namespace, keeps this row apart from an hourly row with the same time.
     Ok(Some(row_keys::timed(end_of_week_ms(tls_now_ms(cx)?), &[&[0], namespace.as_bytes()].concat())))
 }
 
@@ -121,7 +122,7 @@ impl OrderProgress {
     fn wait_for(&mut self, limit: ReachedLimit, controller: u64) {
         self.lease = None;
         self.next_at_ms = limit.until_ms;
-        // The CA's reason tells an operator more than the limit that follows from it.
+        // Keep the CA's refusal as the failure: it is more useful to an operator than the resulting limit.
         if self.failure.as_ref().is_none_or(|failure| !failure.kind.is_refusal()) {
             self.failure =
                 Some(OrderFailure { kind: FailureKind::Limited, reason: limit.reason, controller });
@@ -152,7 +153,7 @@ pub(super) fn lease_order(
     Ok(Outcome::Updated(is_granted))
 }
 
-/// A lease that has expired still counts until another is granted, so a slow holder loses no work.
+/// Applies a lease holder's step. An expired lease works until another is granted, so no slow work is lost.
 pub(super) fn order_step(
     cx: &mut Context,
     name: &str,
@@ -178,7 +179,7 @@ pub(super) fn order_step(
             let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
             change_pems(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
             let directory = record.progress.directory.clone();
-            // A CA whose certificates last a day has to issue more than five a week.
+            // Count an issuance only while it is valid: one-day certificates need more than five a week.
             let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
             record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
             record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
@@ -208,7 +209,7 @@ pub(super) fn order_step(
     Ok(Outcome::Updated(is_accepted))
 }
 
-/// Counts a new order, or ends the lease. Returns whether the order may be made.
+/// Counts a new order and returns true. If no order may be made, ends the lease and returns false.
 fn begin_order(
     cx: &mut Context,
     name: &str,

@@ -1,5 +1,3 @@
-//! Reads of the certificates that proxies serve.
-
 use super::limits::{ORDER_STAND_BACK_MS, TLS_WAIT_MS_MAX};
 use super::records::{TlsDue, TlsName, TlsPems, TlsSettings, covering_wildcard};
 use crate::hosts::HostReads;
@@ -9,12 +7,13 @@ use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, nam
 use holdfast_types::time::ClusterTime;
 use std::collections::BTreeMap;
 
-/// Most due names among which `CertificateReads::due_tls_names` chooses.
+/// Maximum number of due names that `CertificateReads::due_tls_names` reads and ranks.
 const DUE_READ_MAX: usize = 100_000;
 
 #[ext(CertificateReads)]
 pub impl<R: ReadState> View<R> {
-    /// The leader's wall clock at this cluster time, in milliseconds since 1970. All replicas agree on it.
+    /// Converts cluster time to the leader's wall clock in Unix milliseconds. All replicas get the same
+    /// result.
     fn tls_time_ms(&self, now_ms: u64) -> Result<u64, StateError> {
         let wall = self.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms));
         Ok(wall.map_or(now_ms, |wall| wall.wall_ms()))
@@ -28,7 +27,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::TlsNames, name.as_bytes())
     }
 
-    /// Up to `limit` names that follow `after`, including retired ones.
+    /// Returns up to `limit` names after `after`, including retired names.
     fn tls_names(&self, after: &str, limit: usize) -> Result<Vec<(String, TlsName)>, StateError> {
         let rows = self.0.scan(Table::TlsNames, &row_keys::after(after.into()), None, limit)?;
         rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
@@ -38,22 +37,22 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::TlsPems, &record.revision.to_be_bytes())?.unwrap_or_default())
     }
 
-    /// Up to `limit` names whose certificates have changed after a revision, each with its own revision.
+    /// Returns the certificates of up to `limit` names that changed after revision `after`, with revisions.
     fn tls_changes(&self, after: u64, limit: usize) -> Result<Vec<(u64, TlsPems)>, StateError> {
         let rows = self.0.scan(Table::TlsPems, &row_keys::after_time(after), None, limit)?;
         let revision = |key: &[u8]| row_keys::split_token(key).ok_or_else(|| damaged("a key of tls_pems"));
         rows.into_iter().map(|(key, pems)| Ok((revision(&key)?, decode(&pems)?))).collect()
     }
 
-    /// Whether the cluster orders a certificate for this very name, once no operator's own covers it.
+    /// Returns true if the cluster orders a certificate for exactly `name`, unless an operator's covers it.
     fn is_ordered(&self, settings: &TlsSettings, name: &str) -> Result<bool, StateError> {
         let Some(acme) = &settings.acme else { return Ok(false) };
         Ok(acme.names.contains(name)
             || !acme.names.contains(&covering_wildcard(name)) && self.host(name)?.is_some())
     }
 
-    /// Up to `limit` names whose lease `controller` should ask for at the cluster time `now_ms`. Namespaces
-    /// take turns, and within each the names that have failed come last.
+    /// Returns up to `limit` names whose order lease `controller` should request at cluster time `now_ms`.
+    /// Namespaces are served round-robin, and within each, failed names come last.
     fn due_tls_names(&self, now_ms: u64, controller: u64, limit: usize) -> Result<Vec<String>, StateError> {
         let now_ms = self.tls_time_ms(now_ms)?;
         let mut due = Vec::new();
@@ -66,7 +65,7 @@ pub impl<R: ReadState> View<R> {
             Ok(due.len() < DUE_READ_MAX)
         };
         each_row(&self.0, Table::TlsDue, Vec::new(), Some(&row_keys::after_time(now_ms)), &mut collect)?;
-        // These were scheduled while the leader's clock was far ahead.
+        // Also include names that were scheduled while the leader's clock was far ahead.
         let too_late = row_keys::after_time(now_ms.saturating_add(2 * TLS_WAIT_MS_MAX));
         each_row(&self.0, Table::TlsDue, too_late, None, &mut collect)?;
         due.sort();

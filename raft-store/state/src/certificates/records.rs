@@ -1,5 +1,5 @@
-//! The certificates that proxies serve, and their orders. Times are those of
-//! `CertificateReads::tls_time_ms`, because a certificate also expires while cluster time stands still.
+//! Records of TLS certificates and their orders. Times are on the clock of `CertificateReads::tls_time_ms`,
+//! because a certificate also expires while cluster time stands still.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::WEEK_MS;
@@ -14,23 +14,23 @@ impl OneVersion for TlsDue {}
 
 appended_field!(TlsName, dns_problem: Option<String>);
 
-/// The wildcard that covers a host name. A wildcard is its own.
+/// Returns the wildcard that covers the host name `name`. A wildcard covers itself.
 pub fn covering_wildcard(name: &str) -> String {
     format!("*.{}", name.split_once('.').map_or("", |(_, parent)| parent))
 }
 
-/// `meta/tls`.
+/// `meta/tls`: the cluster's ACME settings and the counters of the certificate tables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TlsSettings {
     /// `None` while the cluster orders no certificates.
     pub acme: Option<AcmeConfig>,
-    /// While `acme` is set, it is of that directory.
+    /// The ACME account. While `acme` is set, it belongs to that directory.
     pub account: Option<AcmeAccount>,
-    /// The host names after this one have not been rescheduled since the settings changed.
+    /// The cursor of a review after a settings change: later host names are not rescheduled yet.
     pub review_after: Option<String>,
-    /// The last key that was written to `tls_pems`.
+    /// The latest revision, which is the last row key written to `tls_pems`.
     pub revision: u64,
-    /// The last removal that `tls_pems` no longer has. A proxy that is behind it needs a full listing.
+    /// The latest revision deleted from `tls_pems`. A proxy that is further behind needs a full listing.
     pub forgotten_revision: u64,
     /// The number of names with an operator's own certificate.
     pub own_names: u64,
@@ -47,9 +47,9 @@ pub struct AcmeConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
     pub directory: String,
-    /// The contact that the CA has.
+    /// The contact address that is registered with the CA.
     pub email: String,
-    /// Of its key (RFC 7638), in base64url.
+    /// The thumbprint of the account's key (RFC 7638), in base64url.
     pub thumbprint: String,
     pub credentials: SecretText,
 }
@@ -61,29 +61,29 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// When the cluster orders a successor for an operator's certificate, so that the name never lacks one.
+    /// Returns when to order a replacement for an operator's certificate, so that the name always has one.
     pub fn succession_ms(self) -> u64 {
         self.not_after_ms - (self.not_after_ms.saturating_sub(self.not_before_ms) / 3).min(WEEK_MS)
     }
 }
 
-/// A host name or a wildcard. Its certificates are in [`TlsPems`], so that leases and listings stay small.
+/// The record of a host name or wildcard. The certificates are in [`TlsPems`], to keep this record small.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TlsName {
-    /// The namespace of its key; `None` for a name of the cluster.
+    /// The namespace of the key that has this host name. `None` for one of the cluster's own names.
     pub namespace: Option<String>,
     pub own: Option<Validity>,
     pub issued: Option<IssuedCertificate>,
     pub progress: OrderProgress,
-    /// For each recent certificate, the directory and until when it counts against that CA's weekly limit.
+    /// Each recent certificate's directory, and until when it counts against that CA's weekly limit.
     pub issuances: Vec<(String, u64)>,
-    /// Since when it is no longer served. The record stays for a while, in case the name is added again.
+    /// When proxies stopped serving the name. The record stays for a week, in case the name returns.
     pub retired_at_ms: Option<u64>,
-    /// Its key in `tls_pems`, or 0.
+    /// The name's row key in `tls_pems`, or 0.
     pub revision: u64,
-    /// Its time in `tls_due`.
+    /// The name's time in the index `tls_due`.
     pub indexed_at_ms: u64,
-    /// Why its DNS records no longer lead to the proxies alone, although it has a certificate.
+    /// Why the name's DNS records do not point only at the proxies, although it has a certificate.
     pub dns_problem: Option<String>,
 }
 
@@ -94,36 +94,36 @@ pub struct IssuedCertificate {
     pub renew_at_ms: u64,
 }
 
-/// The dealings with one CA about a name. They start afresh when the directory changes.
+/// The state of a name's orders at one CA. It is reset when the ACME directory changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OrderProgress {
     pub directory: String,
-    /// When the next lease can be taken. During a lease, this is its deadline.
+    /// When the next lease can be taken. During a lease, this is the lease's deadline.
     pub next_at_ms: u64,
-    /// Until when the CA has asked us to wait. Not even an operator's retry comes earlier.
+    /// The end of the CA's `Retry-After`. Even an operator's retry waits until then.
     pub not_before_ms: u64,
     pub lease: Option<OrderLease>,
     pub order: Option<PendingOrder>,
     pub failure: Option<OrderFailure>,
-    /// [Refusals](FailureKind::is_refusal) since the last success.
+    /// The number of [refusals](FailureKind::is_refusal) since the last success.
     pub refusals: u32,
-    /// Other failures since the last success.
+    /// The number of failures other than refusals since the last success.
     pub setbacks: u32,
-    /// For each recent order without a certificate, until when it counts against the hourly limit. An order
-    /// counts from its beginning, since a holder that dies reports no failure.
+    /// When each recent unsuccessful order stops counting against the hourly limit. An order counts from its
+    /// beginning, since a lease holder that dies reports no failure.
     pub attempts: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct OrderLease {
     pub id: u64,
-    /// The holder's member id.
+    /// The member id of the lease holder.
     pub controller: u64,
     /// Whether an order was counted under this lease.
     pub has_begun: bool,
 }
 
-/// What the next holder of the lease needs to resume an order.
+/// The state that the next lease holder needs to resume an order.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PendingOrder {
     pub url: String,
@@ -137,34 +137,34 @@ pub struct PendingOrder {
 pub struct OrderFailure {
     pub kind: FailureKind,
     pub reason: String,
-    /// The member that has made the attempt.
+    /// The member id of the controller that made the attempt.
     pub controller: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum FailureKind {
-    /// The name does not lead to the proxies, so the CA was not asked.
+    /// The name does not resolve to the proxies, so the CA was not contacted.
     Precheck,
-    /// The CA or the DNS did not respond. A stored order stays.
+    /// The CA or the DNS did not respond. A stored order is kept.
     Unreachable,
-    /// The CA has refused. A stored order is dropped.
+    /// The CA refused the order. A stored order is dropped.
     Refused,
-    /// One of our own limits on orders is reached.
+    /// One of Holdfast's own rate limits on orders is reached.
     Limited,
-    /// As `Refused`, but the CA could not connect, and the name has an address at which no proxy responds. The next validation may
-    /// try another.
+    /// Like `Refused`, but the CA could not connect, and no proxy responds at one of the name's addresses.
+    /// The next validation may try another address.
     DeadAddress,
 }
 
 impl FailureKind {
-    /// Whether the CA has counted it against its limit on failed orders.
+    /// Returns true if the CA counts this failure against its limit on failed orders.
     pub fn is_refusal(self) -> bool {
         matches!(self, Self::Refused | Self::DeadAddress)
     }
 }
 
-/// The certificates of a name, each as key and chain in PEM. A change moves the row to the end of its table,
-/// which is therefore also the log that proxies follow.
+/// A name's certificates, each as key and chain in PEM. A change moves the row to the end of its table, so
+/// proxies can follow the table as a change log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TlsPems {
     pub name: String,
@@ -174,10 +174,10 @@ pub struct TlsPems {
     pub is_retired: bool,
 }
 
-/// What it takes to choose among the names that are due, without reading their records.
+/// The value of a `tls_due` entry: enough to rank the due names without reading their records.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TlsDue {
     pub namespace: Option<String>,
-    /// The member whose attempt was the last, if that has failed.
+    /// The controller that made the last attempt, if that attempt failed.
     pub failed_on: Option<u64>,
 }

@@ -1,8 +1,8 @@
-//! The checksums of the replicas differ and no majority has the same (invariant 6): no key is acquired until an operator
-//! decides.
+//! Records a checksum split (invariant 6): the replicas' checksums differ, and none has a majority. No key
+//! can be acquired until an operator accepts one checksum.
 //!
-//! The record depends on the entries alone and not on this replica's own checksum, so even replicas that differ give the same
-//! answer to an acquisition.
+//! The record depends only on the log, not on this replica's own checksum, so even diverged replicas give the
+//! same outcome for an acquisition.
 
 use super::checksums::show_values;
 use crate::entry::{Context, Outcome, Refusal, put_checksums};
@@ -15,14 +15,14 @@ pub(crate) fn note_checksum_split(
     index: u64,
     values: &[(u64, u64)],
 ) -> Result<Outcome, StateError> {
-    // A late entry must not reopen what an operator has decided.
+    // Ignore a late report of a split that an operator has already resolved.
     if cx.checksums.accepted.is_some_and(|accepted| index <= accepted.index) {
         return Ok(Outcome::Updated(false));
     }
     let mut split = match &cx.checksums.split {
         None => ChecksumSplit { index, values: Vec::new() },
         Some(known) if known.index == index => known.clone(),
-        // One decision at a time: this one says which replicas are right at later indexes too.
+        // Keep the recorded split: resolving it also decides which replicas are right at other indexes.
         Some(_) => return Ok(Outcome::Updated(false)),
     };
     for (member, value) in values {

@@ -1,46 +1,47 @@
 //! Compares the replicas' checksums (invariant 6). `raft-store` collects them and acts on the verdict.
 //!
-//! Only values at equal log indexes are compared, so a replica that lags has no value yet, rather than a wrong one. A checksum
-//! includes the one before it, so replicas that differ at one index differ at all later ones. Hence two rules: once a member
-//! differs from a majority its later values are ignored, and an agreement with a majority settles every earlier index.
+//! Only values at equal log indexes are compared, so a lagging replica has no value rather than a wrong one.
+//! Each checksum includes the previous one, so replicas that differ at one index differ at all later ones.
+//! Therefore the later values of a member that differs from a majority are ignored, and agreement with a
+//! majority settles every earlier index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Published checksums of one replica: log index → value.
 pub type Published = BTreeMap<u64, u64>;
 
-/// What one replica knows.
+/// The checksums that one replica has collected, and the membership to judge them by.
 #[derive(Debug, Clone, Copy)]
 pub struct ChecksumReports<'a> {
     /// This replica's member id.
     pub me: u64,
-    /// The voters of the applied membership. Two sets while it changes; a majority must then be one of both.
+    /// The applied voter set, or two sets during a joint membership, which both need a majority.
     pub voters: &'a [BTreeSet<u64>],
     pub own: &'a Published,
-    /// The last answers of the other members, learners included.
+    /// The latest checksums of the other members, including learners.
     pub others: &'a BTreeMap<u64, Published>,
 }
 
-/// What a replica concludes about itself.
+/// A replica's conclusion about its own checksums.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Too few values are known to say anything, and none of them contradicts another.
+    /// Too few checksums are known for a verdict, and none of them conflict.
     Waiting,
-    /// Its value at this index, the newest that can be judged, is that of a majority.
+    /// This replica agrees with a majority at `index`, the newest index that can be judged.
     Agrees { index: u64 },
-    /// Voters' values differ, none is held by a majority, and the missing ones could still make one.
+    /// The voters' checksums differ and none has a majority, but the missing ones could still make one.
     Undecided {
         index: u64,
-        /// Member ids with their values, in the order of ids.
+        /// Pairs of member id and checksum, sorted by id.
         values: Vec<(u64, u64)>,
         missing: Vec<u64>,
     },
-    /// A majority of the voters has another value than this replica.
+    /// A majority of the voters has a different checksum than this replica.
     Minority { index: u64, own: u64, majority: u64 },
-    /// Voters' values differ, and whatever the missing ones are, none will be held by a majority.
+    /// The voters' checksums differ, and none can get a majority, whatever the missing ones are.
     Split {
         index: u64,
-        /// Member ids with their values, in the order of ids.
+        /// Pairs of member id and checksum, sorted by id.
         values: Vec<(u64, u64)>,
     },
 }
@@ -50,8 +51,7 @@ pub struct Comparison {
     pub verdict: Verdict,
     /// Other members whose value differs from that of a majority.
     pub differing: BTreeSet<u64>,
-    /// The newest index at which a majority has this replica's value. Its state is right up to there, even if values differ
-    /// later.
+    /// The newest index at which this replica agrees with a majority. Its state is correct up to there.
     pub agreed: Option<u64>,
 }
 
@@ -107,7 +107,7 @@ pub fn compare(known: &ChecksumReports<'_>) -> Comparison {
     Comparison { verdict, differing, agreed }
 }
 
-/// The voters differ at an index and no value has a majority. Could the missing values still make one?
+/// Judges an index without a majority: `Undecided` if the `missing` voters could make one, else `Split`.
 fn judge(
     voters: &[BTreeSet<u64>],
     index: u64,
@@ -126,8 +126,7 @@ fn judge(
     }
 }
 
-/// Orders contested indexes. A certain split is reported first, and of those the one that all replicas keep longest, since an
-/// operator has to decide by it.
+/// Ranks contested indexes: splits first, then the index that replicas retain longest, for the operator.
 fn weight(contested: &Verdict) -> (bool, u32, u64) {
     match contested {
         Verdict::Split { index, .. } => (true, index.trailing_zeros(), *index),
@@ -136,7 +135,7 @@ fn weight(contested: &Verdict) -> (bool, u32, u64) {
     }
 }
 
-/// Sixteen hexadecimal digits, as logs, metrics and the command line show a checksum.
+/// Formats a checksum as 16 hexadecimal digits, for logs, metrics and the command line.
 pub fn show_value(value: u64) -> String {
     format!("{value:016x}")
 }

@@ -1,4 +1,4 @@
-//! The first command of a cluster, and the one later change of what it has set.
+//! Forms the cluster, and raises its ceiling on ttls, the only initial setting that can change.
 
 use super::commands::FormCluster;
 use super::format_level::set_format_level;
@@ -19,7 +19,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outco
     if form.max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
         return Ok(Outcome::Refused(Refusal::LevelTooLow));
     }
-    // A restored state has a level already.
+    // Never lower the format level: a restored state already has one.
     set_format_level(cx, form.format_level.max(cx.format_level))?;
     let mut record = ClusterRecord {
         cluster_id: form.cluster_id.clone(),
@@ -30,8 +30,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outco
         max_ttl_ms: form.max_ttl_ms,
     };
     if let Some(mut restored) = cx.view().restored()? {
-        // Id and secret of the old cluster are not kept, so that its drones and connection tokens can be told from those of
-        // this one.
+        // Keep the backup's settings, but not its id or secret, so that old drones and tokens are recognised.
         record.lease = restored.lease;
         record.max_ttl_ms = restored.max_ttl_ms;
         record.terminated_keep_ms = restored.terminated_keep_ms;

@@ -1,4 +1,4 @@
-//! The format level in force ([`holdfast_tables::codec`]).
+//! Sets and raises the cluster's format level ([`holdfast_tables::codec`]).
 
 use crate::backends::backfill;
 use crate::entry::{Context, Outcome, Refusal};
@@ -6,11 +6,11 @@ use holdfast_tables::codec::check_level;
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{StateError, Table, row_keys};
 
-/// Puts a level in force. What this entry writes from here on has its layouts.
+/// Sets the format level. The rest of this entry already writes the new level's layouts.
 pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), StateError> {
     check_level(level, || format!("the log sets the format level {level}"))?;
     cx.txn.put(Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
-    // A restored state may lack the index whatever its level.
+    // A restored state may lack the index of backends by namespace, whatever its level.
     let may_lack_index = cx.cluster.is_none() || cx.format_level < FORMAT_LEVEL_TENANTS;
     cx.format_level = level;
     if may_lack_index && level >= FORMAT_LEVEL_TENANTS {
@@ -19,7 +19,7 @@ pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), State
     Ok(())
 }
 
-/// The members may have changed since they were asked, so those of this point in the log decide.
+/// Raises the format level, unless a member has joined since the members in `asked` confirmed support.
 pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) -> Result<Outcome, StateError> {
     let refused = |why| Ok(Outcome::Refused(Refusal::FormatLevel(why)));
     if level <= cx.format_level {

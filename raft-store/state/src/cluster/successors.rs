@@ -4,7 +4,7 @@ use super::commands::SuccessorCommand;
 use crate::entry::{Context, Outcome};
 use holdfast_tables::{StateError, Table, row_keys};
 
-/// Answers whether the record has changed.
+/// Applies `command`. The outcome is `Updated(true)` if the record changed.
 pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> Result<Outcome, StateError> {
     let before = cx.view().successors()?;
     let mut record = before.clone();

@@ -1,7 +1,7 @@
-//! Judges a key's first start with another version, and lets an operator repeat it.
+//! Judges a key's first start with a new template version, and lets an operator retry that start.
 //!
-//! Two failures send the key back to its own version. If that fails too, a machine or the key's data is at fault, and the key tries
-//! the other version again.
+//! After two failures, the key returns to the version that it last served with. If that version fails too, a
+//! machine or the key's data is at fault, and the key tries the new version again.
 
 use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneReads};
@@ -15,7 +15,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 
-/// Follows a backend that has just become ready or terminated.
+/// Updates the key's version history after its backend has become ready or terminated.
 pub(crate) fn judge_first_start(
     cx: &mut Context,
     id: &str,
@@ -34,7 +34,8 @@ pub(crate) fn judge_first_start(
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
-        // It may have opened the files before the format level was raised.
+        // Begin the period here too: the backend may have opened the files before the format level was
+        // raised.
         begin_period(cx, key, from, &record)?;
         return change_key_versions(cx, key, note_served).map(drop);
     }
@@ -50,7 +51,7 @@ pub(crate) fn judge_first_start(
     if !is_current || !has_undo || cx.view().lacked_files(backend, &drone)? {
         return Ok(());
     }
-    // Even on a drone with a problem: the key's own version then shows whether that was the cause.
+    // Count a strike even on a faulty drone: falling back to the old version then shows the real cause.
     let strikes = strikes_for(cx, backend, &drone).max(1);
     let add = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != from.version || setback.strikes == 0);

@@ -1,11 +1,9 @@
-//! How much a backend's failure says about its version.
-
 use crate::backends::{BackendRecord, DroneRecord};
 use crate::entry::Context;
 use crate::starts::Need;
 use crate::templates::STRIKES_PER_FAILURE;
 
-/// The weight of a failure on this drone. It is only 1 on a suspect drone, and 0 on one that reports a problem.
+/// Returns a failure's strikes against its version: only 1 on a suspect drone, and 0 on one with a problem.
 pub(super) fn strikes_for(cx: &Context, backend: &BackendRecord, drone: &DroneRecord) -> u32 {
     let scheduling = drone.scheduling();
     let condition = &scheduling.condition;

@@ -1,4 +1,4 @@
-//! Storing a template, rolling it back, and deleting it.
+//! Stores, rolls back and deletes templates.
 
 use crate::alarms::void_alarms;
 use crate::entry::{Context, Outcome, Refusal};

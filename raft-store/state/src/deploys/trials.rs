@@ -1,6 +1,6 @@
 //! The trial of a template's new version.
 //!
-//! A trial is decided here, so it ends safely even if the command that began it is interrupted.
+//! The state machine decides a trial, so it ends safely even if the command that began it is interrupted.
 
 use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneRecord};
@@ -53,7 +53,7 @@ pub(crate) fn end_trial(
     Ok(Outcome::Updated(true))
 }
 
-/// Judges a backend that has just terminated, if it was trying a version.
+/// Releases or fails the version on trial, if the backend that has just terminated was trying it.
 pub(crate) fn judge_trial(
     cx: &mut Context,
     id: &str,
@@ -65,12 +65,12 @@ pub(crate) fn judge_trial(
     else {
         return Ok(());
     };
-    // A kept key is meant to run, while any other may be a job.
+    // Any exit of a kept key's backend is a failure. Other backends may be jobs.
     let has_failed = backend.has_failed() || (backend.ended_unasked() && is_kept(cx, &backend.key)?);
-    // The backend of a lost drone may have died long before its lifetime was over.
+    // Exclude interrupted backends: one on a lost drone may have died long before its lifetime limit.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
-    // What passes for a finished job here would end the template's kept keys.
+    // A clean exit is no success if the template has kept keys, since their backends must keep running.
     let is_done = backend.exited_cleanly() && cx.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
     if !has_failed && backend.has_worked() && (is_done || has_outlived) {
         return close_trial(cx, name, VersionState::Released);
@@ -78,7 +78,7 @@ pub(crate) fn judge_trial(
     if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {
         trial.strikes += strikes_for(cx, backend, drone);
     }
-    // The version may have ruined this key's files. Keep it from other keys, since even an undo can fail.
+    // Confine the trial to this key: the version may have corrupted its files, and even an undo can fail.
     if cx.format_level >= FORMAT_LEVEL_UNDO
         && has_failed
         && start.is_evidence

@@ -1,4 +1,4 @@
-//! Notes whether a version that has had no trial works.
+//! Records whether a template version that was released without a trial works.
 
 use crate::backends::{BackendRecord, DroneReads};
 use crate::entry::Context;
@@ -7,7 +7,7 @@ use crate::templates::{TemplateVersion, Unproven, VersionReads, put_version};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 
-/// Follows a backend that has just become ready or terminated.
+/// Marks an unproven version as working or failing, after its backend has become ready or terminated.
 pub(crate) fn judge_unproven(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     let from = backend.template.as_ref().filter(|_| cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS);
     let Some(from) = from else { return Ok(()) };

@@ -1,5 +1,3 @@
-//! The commands of drones.
-
 use crate::entry::{encode_with_mask, extensible};
 use bincode::{Decode, Encode};
 use holdfast_keys::{RenewKey, RenewRound};
@@ -7,23 +5,22 @@ use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS};
 use holdfast_types::{BackendState, BackendsDigest, DroneCondition, Offer};
 
-/// A command of a drone, as part of a [`crate::log::Command::Batch`]. One that names a session or an incarnation is ignored if the drone
-/// has a newer one.
+/// A drone's command in a [`crate::log::Command::Batch`]. Ignored if its session or incarnation is stale.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FromDrone {
     Renew(Renew),
     ReportStates(ReportStates),
-    /// The drone has received actions. Without any: it has closed the socket of this session.
+    /// Acknowledges actions. An empty `action_ids` means that the drone has closed this session's socket.
     AckActions {
         drone_id: i32,
         session: String,
         action_ids: Vec<String>,
     },
-    /// What the drone sees of the connections to its backends.
+    /// An activity notice: how long the drone's backends have been without connections.
     Activity {
         drone_id: i32,
         incarnation: String,
-        /// Grows within the incarnation. Of two notices about one backend the later one counts.
+        /// The notice's sequence number within the incarnation. For each backend, the latest wins.
         activity_id: i64,
         items: Vec<ActivityReport>,
     },
@@ -33,7 +30,7 @@ pub enum FromDrone {
         session: String,
     },
     Listed(Listed),
-    /// As [`Renew`], and the keys that are renewed join the drone's rounds of their ttls.
+    /// Like [`Renew`], but the renewed keys also join the drone's rounds for their ttls.
     RenewAndJoin(Renew),
     RenewRound {
         drone_id: i32,
@@ -54,7 +51,7 @@ impl FromDrone {
         }
     }
 
-    /// The command's share of [`crate::drones::BATCH_ITEMS_MAX`]: its keys, reports or ids, plus one.
+    /// Returns the command's share of [`crate::drones::BATCH_ITEMS_MAX`]: its items, plus one.
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),
@@ -71,27 +68,28 @@ impl FromDrone {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegisterDrone {
     pub cluster: String,
-    /// Unique in the cluster.
+    /// The drone's name, unique within `cluster`.
     pub name: String,
     pub pool: String,
-    /// One run of the drone's process. A Plane drone gives none, so the controller makes one per session.
+    /// Identifies one run of the drone's process. For a Plane drone, the controller makes one per session.
     pub incarnation: String,
     /// Identifies the data directory; `None` for a Plane drone.
     pub data_id: Option<String>,
-    /// IP address of the drone; empty if unknown.
+    /// The drone's IP address, or empty if unknown.
     pub address: String,
-    /// Random.
+    /// The session's random id.
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
-    /// Take the name even from a recently heard incarnation, because the proposer found its session dead.
+    /// Take the name even from a recently active incarnation, because the proposer found its session dead.
     pub take_over: bool,
     pub offer: Offer,
     pub version: String,
     pub git_hash: String,
-    /// The drone takes keys with timelines of their own.
+    /// The drone supports keys with their own ttl.
     pub own_leases: bool,
-    /// The session needs no list if the drone's record has this digest ([`crate::drones::Listing`]). Set it only with `own_leases`.
+    /// The digest of the drone's backends, only with `own_leases`. If it matches the record, the session
+    /// needs no list ([`crate::drones::Listing`]).
     pub digest: Option<BackendsDigest>,
     pub condition: DroneCondition,
 }
@@ -99,7 +97,7 @@ pub struct RegisterDrone {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HeartbeatItem {
     pub drone_id: i32,
-    /// Ignored if the drone has a newer one.
+    /// The heartbeat is ignored if the drone has a newer session.
     pub session: String,
     /// The drone's clock, in milliseconds.
     pub local_time_ms: i64,
@@ -107,10 +105,10 @@ pub struct HeartbeatItem {
     pub clock_error_ppm: Option<i32>,
 }
 
-/// States of backends, in the order in which the drone reported them.
+/// A drone's reports of its backends' states, in the order in which it sent them.
 ///
-/// A drone repeats on its next session what was not acknowledged. So reports of an older session can be ignored; they may
-/// come from an earlier process, which does not know what its successor was sent.
+/// Reports of an older session are ignored, since the drone resends unacknowledged reports. They may also
+/// come from an earlier process, which does not know of the spawns sent to its successor.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ReportStates {
     pub drone_id: i32,
@@ -122,43 +120,42 @@ pub struct ReportStates {
 pub struct StateReport {
     pub backend_id: String,
     pub state: BackendState,
-    /// `None` from a Plane drone.
+    /// The backend's fencing token. `None` from a Plane drone.
     pub token: Option<u64>,
 }
 
-/// Part of what follows from a drone's complete list of backends ([`crate::drones::Listing`]).
+/// One batch of differences between the state and a drone's backend list ([`crate::drones::Listing`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Listed {
     pub drone_id: i32,
     pub session: String,
     /// Backends that the drone did not list, with their tokens.
     pub absent: Vec<(String, u64)>,
-    /// Listed backends whose end was asked for, or that are leaving. The drone is asked again.
+    /// Listed backends that are leaving or were asked to terminate. The order is sent again.
     pub ending: Vec<String>,
-    /// Listed backends whose spawn was not acknowledged. It has arrived.
+    /// Listed backends whose spawn arrived but was not acknowledged.
     pub received: Vec<String>,
-    /// No part follows: the list takes effect.
+    /// This is the last batch, with which the list takes effect.
     pub last: bool,
 }
 
 impl Listed {
-    /// How many backends it names.
     pub fn items(&self) -> usize {
         self.absent.len() + self.ending.len() + self.received.len()
     }
 }
 
-/// What a drone sees of the connections to one backend.
+/// A drone's report of one backend's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityReport {
     pub backend_id: String,
-    /// `None` if the drone does not know it.
+    /// The backend's fencing token, if the drone knows it.
     pub token: Option<u64>,
-    /// For how long the backend has had no connection, in milliseconds; `None` if it has some.
+    /// How long the backend has had no connection. `None` while it has one.
     pub idle_ms: Option<u64>,
 }
 
-// The order is the format: append optional fields, and change nothing else.
+// The field order is the stored format. Only append optional fields.
 extensible!(RegisterDrone {
     cluster, name, pool, incarnation, data_id, address, session, controller, take_over, offer, version, git_hash;
     own_leases: FORMAT_LEVEL_OWN_LEASES,

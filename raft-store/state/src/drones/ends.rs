@@ -1,4 +1,4 @@
-//! The end of a backend and what follows when a key becomes free, with the keys' [`Platform`].
+//! Records a backend's end and handles the release of its key. Implements the keys' [`Platform`] trait.
 
 use crate::alarms::finish_alarm;
 use crate::backends::{
@@ -36,7 +36,7 @@ impl Platform for PlatformState {
     }
 }
 
-/// Follows the release of a key. `ended` is the backend whose reported end has freed it.
+/// Prepares the next start of a released key. `ended` is the backend whose reported end released it.
 pub(super) fn prepare_next_start(
     cx: &mut Context,
     namespace: &str,
@@ -55,7 +55,7 @@ pub(super) fn prepare_next_start(
     schedule_restart(cx, namespace, name, key, ended)
 }
 
-/// Records a backend as lost, whose key was freed without its report. If the drone returns, it is told to kill it.
+/// Marks a backend as lost after its key was freed without a report, and queues an order to kill it.
 fn end_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
     let mut backend = cx.view().known_backend(id)?;
     ensure(backend.token == key.token, || {
@@ -77,8 +77,8 @@ fn end_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<(
     Ok(())
 }
 
-/// Records a later state of a backend. The caller writes the record, and calls [`index_terminated`] once the key of a
-/// terminated backend is free.
+/// Appends a later state to a backend's history. The caller writes the record, and calls [`index_terminated`]
+/// once a terminated backend's key is free.
 pub(super) fn record_state(
     cx: &mut Context,
     id: &str,
@@ -99,7 +99,7 @@ pub(super) fn record_state(
         judge_first_start(cx, id, backend)?;
         judge_unproven(cx, id, backend)?;
     }
-    // An end that has begun is not taken back.
+    // An idle termination cannot be cancelled once the backend is terminating.
     backend.ends_as_idle &= status < BackendStatus::Terminating;
     if status == BackendStatus::Terminated {
         cx.txn.delete(Table::DroneBackends, row_keys::drone_backend(backend.drone.id, id));

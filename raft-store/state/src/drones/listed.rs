@@ -1,4 +1,4 @@
-//! What follows from a drone's complete list of its backends ([`crate::drones::Listing`]).
+//! Reconciles the state with a drone's complete list of its backends ([`crate::drones::Listing`]).
 
 use super::commands::Listed;
 use super::limits::DIGESTED_BACKENDS_MAX;
@@ -18,7 +18,7 @@ use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome, StateError> {
     let drone_id = listed.drone_id;
     let drone = drone_of_session(cx, drone_id, &listed.session)?;
-    // A retry after the list took effect would mistake backends started since then for missing ones.
+    // Ignore a retry after the list took effect: it would mistake newer backends for missing ones.
     let Some(mut drone) = drone.filter(|drone| !drone.session.is_listed) else {
         return Ok(Outcome::Done);
     };
@@ -27,7 +27,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
     }
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
-        // What was acquired in this session is not delivered yet.
+        // Keep a spawn that was queued during this session, since it has not been delivered yet.
         if let Some(backend) = backend.filter(|backend| backend.token < drone.session.registered_index) {
             delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
         }
@@ -37,7 +37,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
             continue;
         };
         let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
-        // The drone may ignore an order to end it as idle.
+        // Cancel an idle termination first, because the drone is free to ignore it.
         if is_leaving && take_back_idle_end(cx, &mut backend)? {
             put_backend(cx, id, &mut backend);
         }
@@ -53,7 +53,8 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // Once for each incarnation. Controllers compare few lists at a time, and more slowly, which paces these scans.
+            // This full scan runs once per incarnation. Controllers throttle lists, which also paces the
+            // scans.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }
@@ -63,8 +64,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
     Ok(Outcome::Done)
 }
 
-/// Handles a backend that is absent from its drone's disk: the spawn is sent again, or the backend is
-/// marked as leaving. The key stays held.
+/// Resends the spawn of a backend that its drone did not list, or marks it as leaving. Its key stays held.
 fn handle_absent(
     cx: &mut Context,
     drone_id: i32,
@@ -82,7 +82,7 @@ fn handle_absent(
         return Ok(());
     }
     let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
-    // A drone that was downgraded would take the key's timeline for the cluster's.
+    // A downgraded drone would apply the default ttl instead of the key's own.
     let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
     if is_same_disk && knows_lease && spawn_again(cx, drone_id, drone, id, &backend)? {
         return Ok(());
@@ -102,7 +102,7 @@ fn handle_absent(
     Ok(())
 }
 
-/// Redirects a spawn that was not delivered to the drone's present incarnation. Returns whether it could.
+/// Redirects an undelivered spawn to the drone's current incarnation. Returns false if it cannot be sent.
 fn spawn_again(
     cx: &mut Context,
     drone_id: i32,
@@ -118,14 +118,14 @@ fn spawn_again(
     let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
         return Ok(false);
     };
-    // The drone may have been downgraded, or restarted without the flag.
+    // The drone may have been downgraded, or restarted without `--isolate-backends`.
     if launch.needs_isolation() && !drone.isolates_backends() {
         return Ok(false);
     }
     if !drone.can_fetch_code(cx.view().code_store(launch)?.as_deref()) {
         return Ok(false);
     }
-    // The same limit as in `due_actions`: a connect must not find a backend whose spawn is never sent.
+    // Use the deadline of `due_actions`, so that no connect finds a backend whose spawn is never sent.
     let is_late = cx.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
     if backend.termination_asked.is_some() || is_late || !cx.view().is_to_start(id, backend)? {
         return Ok(false);

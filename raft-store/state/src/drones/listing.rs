@@ -1,4 +1,4 @@
-//! Compares the state with a registering drone's list of all backends that have left anything on its disk.
+//! Compares the state with a registering drone's list of all backends that have data on its disk.
 //!
 //! ```text
 //!   pages of a session ──page──▶ Listing ──finish──▶ entries: Listed, Listed, … Listed { last }
@@ -6,13 +6,13 @@
 //!             state of a replica ──┘
 //! ```
 //!
-//! The controller that has the session compares, and proposes only what differs. Apply checks the differences again
-//! (`listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
+//! The session's controller compares, and proposes only the differences, which `listed.rs` checks again.
+//! Nothing is proposed until the last page arrives, so an interrupted list changes nothing.
 //!
-//! A drone *resumes* without a list if a list of its incarnation was applied, no other incarnation has registered since, and its
-//! digest of backends is the state's, apart from the latest spawns if those can still be sent. Then no backend is lost or unknown,
-//! and the process still knows every order that it has acknowledged. Whatever was lost with the last session is repeated as within
-//! one session.
+//! A drone *resumes* without a list if its incarnation has had a list applied, no other has registered since,
+//! and its digest of backends matches the state's, apart from recent spawns that can still be sent. Then no
+//! backend is lost or unknown, and the process still knows every order that it acknowledged. Messages that
+//! were lost with the old session are resent as usual.
 
 use super::commands::Listed;
 use super::limits::LISTED_PER_ENTRY_MAX;
@@ -21,15 +21,15 @@ use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::{BackendStatus, ListedBackend};
 use std::collections::BTreeMap;
 
-/// The list of one session, as far as it was received.
+/// A session's backend list, as far as it has been received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
     drone_id: i32,
     session: String,
     data_id: Option<String>,
-    /// Later sessions may have no list, so an order to kill a backend that is leaving must be recorded.
+    /// Later sessions may resume without a list, so an order to kill a leaving backend must be stored.
     may_resume: bool,
-    /// Backends of the drone that were not listed so far, with their tokens.
+    /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
     absent: BTreeMap<String, u64>,
     ending: Vec<String>,
     received: Vec<String>,
@@ -39,14 +39,14 @@ pub struct Listing {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Differences {
-    /// To be applied in this order. There is at least one, and only the last one has `last`.
+    /// The commands to propose, in order. There is at least one, and only the last has `last` set.
     pub entries: Vec<Listed>,
-    /// Backends that the drone has although they hold no key. It must end them.
+    /// Backends on the drone that hold no key. The drone must kill them.
     pub not_held: Vec<String>,
 }
 
 impl Listing {
-    /// Begins the list of a session. `view` must show its registration, of which `drone` is the record.
+    /// Begins a session's list. `view` must include the session's registration, and `drone` is its record.
     pub fn begin<R: ReadState>(
         view: &View<R>,
         drone_id: i32,
@@ -66,7 +66,6 @@ impl Listing {
         })
     }
 
-    /// How many backends were listed so far.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -79,7 +78,7 @@ impl Listing {
             let known = view.backend(&item.backend)?.filter(|backend| {
                 backend.drone.id == self.drone_id
                     && item.token.is_none_or(|token| token == backend.token)
-                    // What was started on another disk is not on this machine, whatever was copied here.
+                    // A backend started on another disk does not run here, even if its files were copied.
                     && backend.drone.data_id == self.data_id
             });
             let Some(backend) = known else {
@@ -101,8 +100,7 @@ impl Listing {
             if backend.termination_asked.is_some() && !must_end {
                 self.ending.push(item.backend.clone());
             }
-            // Any report would have done the same. Without a state it may not be on the disk yet, and must not be lost with
-            // the process.
+            // A listed state acknowledges the spawn. Without one, the backend may not be on disk yet.
             if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
                 self.received.push(item.backend.clone());
             }
@@ -110,7 +108,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Call it after the last page.
+    /// Returns the differences. Call this after the last page.
     pub fn finish(self) -> Differences {
         let part = || Listed { drone_id: self.drone_id, session: self.session.clone(), ..Listed::default() };
         let absent: Vec<_> = self.absent.into_iter().collect();

@@ -1,15 +1,15 @@
 //! An operator declares a drone's machine dead, which frees the keys of its backends before they expire.
 //!
-//! No one can check the operator's word. If a backend runs on after all, its key can get a second one: invariant 1 excludes
-//! this case. But nothing that the drone has sent or will send may touch the next holders of its keys:
+//! The declaration cannot be verified. If a backend is still running, its key can get a second backend, a
+//! case that invariant 1 excludes. But no message from the drone may affect the keys' next holders:
 //!
-//! - Its session ends with this entry. Reports, lists, heartbeats and acknowledgements of a past session are ignored.
+//! - The drone's session ends, so its reports, lists, heartbeats and acknowledgements are ignored.
 //! - Renewals name no session. They are refused because the backends have terminated.
-//! - It gets no backend from an acquisition that is in flight, and no spawn that was not delivered.
-//! - Its incarnation never registers again. After a restart one of our own drones has another incarnation: it lists its
-//!   backends, and is ordered to kill them. Plane's drones give none, so none may use the name until the operator allows it.
+//! - The drone gets no backend from an acquisition in flight, and no undelivered spawn.
+//! - The incarnation never registers again. A restarted Holdfast drone has a new one: it lists its backends,
+//!   and is ordered to kill them. Plane drones have none, so they are refused until the operator allows it.
 //!
-//! One entry frees a bounded number of keys. Until all are free no one else can register under the name, because a new
+//! One entry frees a bounded number of keys. The name stays blocked until all are free, because a new
 //! incarnation would adopt the remaining backends.
 
 use super::commands::RegisterDrone;
@@ -33,7 +33,7 @@ pub(crate) fn declare_drone_lost(
     let mut lost = cx.view().lost_drone(cluster, name)?.unwrap_or_default();
     let is_known = lost.names(incarnation);
     if drone.incarnation != incarnation {
-        // A repeated request must not reach the successor.
+        // A retried request must not affect the drone's next incarnation.
         return Ok(match is_known {
             true => Outcome::Drained { updated: false, remaining: 0 },
             false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),
@@ -50,7 +50,7 @@ pub(crate) fn declare_drone_lost(
         lost.refuses_plane = true;
         lost.at_ms = cx.now_ms;
         put_lost_drone(cx, cluster, name, &lost)?;
-        // No one has to wait for this drone's name.
+        // Backdate the registration, so that a new incarnation can take the name at once.
         drone.registered_at_ms = drone.heard_at_ms().min(cx.now_ms.saturating_sub(NAME_HELD_MS));
         drone.session.id = String::new();
         drone.heartbeat = None;
@@ -84,7 +84,7 @@ pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> Re
     Ok(Outcome::Updated(updated))
 }
 
-/// Why a drone can't register under a name that was declared lost. `old` is that name's current record.
+/// Refuses a registration that a declaration of loss forbids. `old` is the name's current drone record.
 pub(super) fn refuse_lost(
     cx: &Context,
     register: &RegisterDrone,

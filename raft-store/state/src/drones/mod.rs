@@ -1,4 +1,4 @@
-//! What drones tell the cluster: their sessions, lists and reports, and the ends of backends that follow.
+//! Applies drones' registrations, backend lists and state reports, and ends backends accordingly.
 
 mod commands;
 mod ends;

@@ -1,4 +1,4 @@
-//! Drones register, send heartbeats, are drained and shut down.
+//! Applies drones' registrations, heartbeats, drains and shutdowns.
 
 use super::commands::{HeartbeatItem, RegisterDrone};
 use super::limits::{DRONE_ID_MAX, HEARTBEATS_PER_ENTRY_MAX, NAME_HELD_MS, RESUME_ACTIONS_MAX};
@@ -75,7 +75,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
         },
         offer: register.offer.clone(),
         registered_at_ms: cx.now_ms,
-        // Another process has another clock: nothing can be chosen for it before its own first heartbeat.
+        // A new process has a new clock, so it gets no backends before its own first heartbeat.
         heartbeat: if keeps_heartbeat { old.heartbeat } else { None },
         stopping: old.stopping && !restarted,
         own_leases: register.own_leases && register.data_id.is_some(),
@@ -84,7 +84,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     };
     record.change_scheduling(|scheduling| {
         scheduling.condition = register.condition.clone();
-        // A restart often follows a repair.
+        // Allow probes of demoted workloads at once, since a restart often follows a repair.
         if restarted {
             scheduling.demotions.iter_mut().for_each(|demotion| demotion.probe_at_ms = 0);
         }
@@ -96,8 +96,8 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     Ok(Outcome::Registered { drone_id })
 }
 
-/// Whether the drone's digest lacks only its latest spawns, and those can still be sent. A list would change nothing about
-/// them. Connects continue while a drone looks for a controller, so after a change of leader this is common.
+/// Returns true if the `offered` digest lacks only the latest spawns, and those can still be sent, so that no
+/// list is needed. This is common after a leader change, since connects continue while a drone reconnects.
 fn lacks_only_spawns(
     cx: &Context,
     drone_id: i32,
@@ -118,9 +118,9 @@ fn lacks_only_spawns(
     }))
 }
 
-/// A Plane drone has opened another session, and gets the spawns that it did not acknowledge a second time, unchanged:
-/// their deadlines are times of its machine's wall clock. It may then start a backend twice, so that is recorded before
-/// the spawn is sent. A spawn that may not be repeated is deleted; the drone may have received it all the same.
+/// Resends unacknowledged spawns on a Plane drone's new session, unchanged, since their deadlines use its
+/// wall clock. The drone may then start a backend twice, which is recorded first. A spawn that cannot be
+/// repeated is deleted, although the drone may have received it.
 fn repeat_spawns(cx: &mut Context, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);
@@ -184,7 +184,7 @@ pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Re
             continue;
         }
         if drone.heartbeat.is_none() {
-            // Its actions have waited for this (`ActionReads::due_actions`).
+            // Wake the session: actions are held back until the first heartbeat (`ActionReads::due_actions`).
             actions_changed(cx, item.drone_id);
         }
         drone.heartbeat = Some(HeartbeatRecord {

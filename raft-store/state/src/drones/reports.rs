@@ -1,9 +1,9 @@
-//! Drones report the states of their backends.
+//! Applies drones' reports of their backends' states.
 //!
-//! A `terminated` report frees the key in the same step if it proves that nothing of the backend runs. It must come from the
-//! data directory that the backend was started from: a drone of the same name on another disk knows nothing of the backend.
-//! Two reports of Plane drones do not prove it, and the key stays held until it expires. If a spawn was sent twice, a second
-//! process may run. And `lost` says only that the drone does not know the backend, which the spawn may still reach.
+//! A `terminated` report frees the key at once if it proves that no process of the backend runs. It must come
+//! from the data directory that started the backend, since a drone with the same name on another disk knows
+//! nothing of it. For a Plane drone, the key stays held until it expires in two cases: the spawn was sent
+//! twice, so a second process may run, or the report is `lost`, so the spawn may still arrive.
 
 use super::commands::{ReportStates, StateReport};
 use super::ends::{prepare_next_start, record_state};
@@ -43,7 +43,7 @@ pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<O
     Ok(Outcome::Reported(outcomes))
 }
 
-/// Also returns whether the record has changed. The caller writes it.
+/// Applies one report, and also returns whether `backend` changed. The caller writes the record.
 fn report_one(
     cx: &mut Context,
     drone_id: i32,
@@ -60,7 +60,7 @@ fn report_one(
     }
     let status = report.state.status();
     let is_alive = status < BackendStatus::Terminated;
-    // Any report shows that the spawn has arrived. A backend that is gone needs no orders.
+    // Any report acknowledges the spawn, and a terminated backend needs no `Terminate` either.
     if is_alive {
         delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
     } else {
@@ -73,7 +73,7 @@ fn report_one(
     }
     let has_ended = backend.state().status() == BackendStatus::Terminated;
     let must_end = is_alive && (has_ended || backend.drone.presence == Presence::Leaving);
-    // Queued, so that the order reaches the drone even if this session breaks first.
+    // Queue the kill order, so that it reaches the drone even if this session breaks first.
     let is_asked =
         must_end && queue_terminate(cx, id, backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
     let is_news = status > backend.state().status();
@@ -98,8 +98,8 @@ fn report_one(
     Ok((outcome, has_changed))
 }
 
-/// Replaces the reason `lost` if the drone has ended the backend in time, and only its report came after the key's expiry, as
-/// after an outage of the controllers. Both ends count as interruptions, so nothing that was decided at the expiry changes.
+/// Replaces `lost` with the reported state if the drone ended the backend in time but reported after the
+/// key's expiry, as after an outage. Both count as interruptions, so earlier decisions stay valid.
 fn correct_lost(
     cx: &mut Context,
     id: &str,
@@ -109,7 +109,7 @@ fn correct_lost(
     let applies = cx.format_level >= FORMAT_LEVEL_LATE_ENDS
         && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
         && backend.lost_at_ms().is_some()
-        // The backends of a backup stay `lost`.
+        // Backends that were restored from a backup stay `lost`.
         && cx.view().restored()?.is_none_or(|restored| backend.token > restored.index);
     if applies && let Some((_, state)) = backend.history.last_mut() {
         *state = reported.clone();
@@ -118,7 +118,7 @@ fn correct_lost(
     Ok(applies)
 }
 
-/// Frees the key of a terminated backend, if that is certain.
+/// Frees a terminated backend's key, or marks the backend as leaving if a process of it might still run.
 pub(super) fn release_key_of(
     cx: &mut Context,
     id: &str,

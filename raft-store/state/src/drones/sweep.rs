@@ -28,8 +28,7 @@ pub(crate) fn sweep_terminated(cx: &mut Context) -> Result<(), StateError> {
     Ok(())
 }
 
-/// Deletes the records of drones that have been silent for long and have neither backends nor unsaved files. The others are
-/// looked at again a day later.
+/// Deletes long-silent drones that have no backends and no unsaved files. Rechecks the others a day later.
 pub(crate) fn sweep_drones(cx: &mut Context) -> Result<(), StateError> {
     let Some(until_ms) = cx.now_ms.checked_sub(DRONE_KEEP_MS) else { return Ok(()) };
     let end = row_keys::after_time(until_ms);

@@ -1,15 +1,15 @@
 //! Ends backends at their lifetime limit, at their idle limit, and at their drone's drain deadline.
 //!
-//! *Lifetimes and drains* are found through time indexes, a bounded number by each entry. The state holds how far a drain has
-//! come, so it continues through leader changes and restarts.
+//! *Lifetimes and drains* are found through time indexes, a bounded number per entry. A drain's cursor is in
+//! the state, so the drain continues through leader changes and restarts.
 //!
-//! *Idle* backends of our own drones are ended only by a new notice of their drone, never by time alone. So a drone that is
-//! cut off, cannot look at connections or was restarted ends nothing. The answer to a notice says when the limit will be
-//! reached; the drone then looks again and sends another notice. A connection may arrive while notice and order are in
-//! flight. So the order names the notice, the drone ignores it if it has seen a connection since, and its next notice takes
-//! the order back. What proxies say of the backend counts beside what its drone sees.
+//! *Idle* backends of Holdfast drones are ended only by a new activity notice, never by time alone, so a
+//! drone that is cut off, restarted or unable to see connections ends nothing. The outcome of a notice tells
+//! the drone when to send the next. A connection may race with the order to terminate. The order therefore
+//! names its notice, the drone ignores it after a later connection, and the next notice cancels it. Proxies'
+//! keep-alives also count as activity.
 //!
-//! Plane's drones send no notices, so each keep-alive of a proxy moves the backend's entry in the time index.
+//! Plane drones send no notices, so each keep-alive from a proxy moves the backend in the time index.
 
 use super::commands::ActivityReport;
 use super::limits::{DRAIN_ENDS_PER_ENTRY_MAX, DRAINS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
@@ -22,10 +22,10 @@ use crate::entry::{Context, Outcome};
 use holdfast_tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
 use holdfast_types::{TerminationKind, TerminationReason};
 
-/// The drone kills what has not ended after its grace period.
+/// A soft termination suffices, since the drone kills the backend after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
 const REASON: TerminationReason = TerminationReason::Swept;
-/// No backend is ended as idle while its alarm is due. Its drone reports it again after the idle limit, but no sooner than this.
+/// The minimum delay before a drone again reports an idle backend that a rung alarm keeps awake.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
 pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateError> {
@@ -39,7 +39,7 @@ pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateErro
     Ok(Outcome::Done)
 }
 
-/// Asks the remaining backends of drones past their drain deadline to end.
+/// Requests the termination of the remaining backends on drones that are past their drain deadline.
 fn end_drained(cx: &mut Context, until: &[u8]) -> Result<(), StateError> {
     let mut room = DRAIN_ENDS_PER_ENTRY_MAX;
     for (entry, cursor) in cx.txn.scan(Table::DrainEnds, &[], Some(until), DRAINS_PER_ENTRY_MAX)? {
@@ -82,8 +82,7 @@ pub(crate) fn record_activity(
     Ok(Outcome::Idle(idle))
 }
 
-/// Records a notice about one backend, and ends it if it has been idle for too long. Otherwise returns after how many
-/// milliseconds it will have been.
+/// Records a backend's activity, and ends it if idle for too long. Otherwise returns the milliseconds left.
 fn activity_of_one(
     cx: &mut Context,
     drone_id: i32,
@@ -102,7 +101,7 @@ fn activity_of_one(
         return Ok(None);
     }
     let was_ending = take_back_idle_end(cx, &mut backend)?;
-    // No backend is idle before it is ready.
+    // Idle time counts only from when the backend became ready.
     let ready_at_ms = backend.ready_at_ms().unwrap_or(cx.now_ms);
     let kept_alive_at_ms = backend.activity.as_ref().and_then(|known| known.kept_alive_at_ms);
     let earliest_ms = ready_at_ms.max(kept_alive_at_ms.unwrap_or(0));

@@ -1,5 +1,3 @@
-//! The entry that is being applied, as the platform's rules see it.
-
 use super::wakeup::Wakeup;
 use holdfast_keys::EntryContext;
 use holdfast_tables::clock::Stamp;
@@ -9,10 +7,10 @@ use std::collections::BTreeSet;
 /// Number of the `Spawn` action within its entry. `Terminate` actions are numbered from 1.
 pub(crate) const SPAWN_SUB: u32 = 0;
 
-/// One entry while it is applied. Every rule takes it as `cx`.
+/// The context of the log entry that is being applied. Every rule takes it as `cx`.
 pub(crate) type Context<'s, 'b> = EntryContext<'s, 'b, PlatformState>;
 
-/// What the platform keeps during one entry.
+/// This crate's part of the entry's context, which lasts for one entry.
 pub(crate) struct PlatformState {
     /// See [`Stamp::own_term_only`].
     pub(crate) own_term_only: bool,

@@ -1,7 +1,7 @@
-//! The encoding of the parts of commands that can gain fields, each at a format level of its own.
+//! Encodes command structs that can gain optional fields, each at its own format level.
 //!
-//! A struct is encoded as a bit mask of the optional fields that are set, its required fields, and the optional fields that are
-//! set. A field is set unless it has its type's default value, so appending one changes the bytes of no earlier command.
+//! The encoding is a bit mask of the optional fields that are set, then the required fields, then the set
+//! optional fields. A field is set unless it has its default value, so a new field changes no old command.
 
 use bincode::Decode;
 use bincode::de::Decoder;
@@ -38,16 +38,16 @@ macro_rules! encode_with_mask {
 pub(crate) use encode_with_mask;
 
 pub(crate) trait Extensible: Sized {
-    /// The lowest format level that has all the fields that are set. It does not look inside them.
+    /// Returns the lowest format level that has all the set fields, without inspecting their values.
     fn level(&self) -> u32;
     fn encode_required<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError>;
-    /// Leaves the optional fields unset.
+    /// Decodes the required fields, and leaves the optional fields unset.
     fn decode_required<D: Decoder>(decoder: &mut D) -> Result<Self, DecodeError>;
     fn encode_all<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError>;
     fn decode_all<D: Decoder>(decoder: &mut D) -> Result<Self, DecodeError>;
 }
 
-/// Takes the required fields of a struct and, after a semicolon, up to 64 optional ones with their levels.
+/// Implements [`Extensible`]. Takes the required fields, a `;`, and up to 64 optional fields with levels.
 macro_rules! extensible {
     ($name:ident { $($required:ident),*; $($optional:ident: $level:expr,)* }) => {
         const _: () = {
@@ -98,7 +98,7 @@ pub(crate) fn is_set<T: Default + PartialEq>(field: &T) -> bool {
     *field != T::default()
 }
 
-/// The first field has the lowest bit.
+/// Packs `are_set` into a bit mask, with the first field in the lowest bit.
 pub(crate) fn mask_of(are_set: &[bool]) -> u64 {
     are_set.iter().rev().fold(0, |mask, is_set| (mask << 1) | u64::from(*is_set))
 }
@@ -114,6 +114,6 @@ where
     if !is_present {
         return Ok(T::default());
     }
-    // A default value would pass the check of the level here, while a program that lacks the field refuses the command.
+    // Reject an encoded default: it would pass the level check here, but fail on a replica without the field.
     Some(T::decode(decoder)?).filter(is_set).ok_or(DecodeError::Other(UNKNOWN_FIELD))
 }

@@ -9,24 +9,23 @@ use holdfast_keys::IDEMPOTENCY_KEEP_MS;
 use holdfast_tables::codec::OneVersion;
 use holdfast_tables::{ReadState, StateError, Table, View, count_down, row_keys};
 
-/// Makes a request safe to repeat.
+/// Identifies a request, so that a retry gets the recorded outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Idempotency {
     /// The caller's `Idempotency-Key`.
     pub key: String,
-    /// Digest of method, path and body. Another request under the same key is refused.
+    /// The digest of method, path and body. A different request under the same key is refused.
     pub body_digest: [u8; 16],
 }
 
 impl OneVersion for IdempotencyRecord {}
 
-/// `idempotency/{key}`: a recorded answer.
+/// `idempotency/{key}`: the recorded outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct IdempotencyRecord {
-    /// Digest of the request.
     pub body_digest: [u8; 16],
     pub expires_at_ms: u64,
-    /// Log index of the entry that recorded it.
+    /// The log index of the entry that recorded the outcome.
     pub index: u64,
     pub outcome: Outcome,
 }
@@ -70,7 +69,7 @@ pub(crate) fn sweep_idempotency(cx: &mut Context) -> Result<(), StateError> {
     Ok(())
 }
 
-/// The name of the idempotency record for a key of a namespace. Neither contains `\0`.
+/// Returns the row key for an `Idempotency-Key` in a namespace. Neither argument contains `\0`.
 pub(crate) fn record_name(namespace: &str, key: &str) -> String {
     if namespace.is_empty() { key.to_owned() } else { format!("{namespace}\0{key}") }
 }

@@ -1,4 +1,4 @@
-//! What all features share: the entry that is being applied, its outcome, and whom it wakes.
+//! The parts that all features share: the context of the entry being applied, its outcome and its wakeups.
 
 mod context;
 mod extensible;

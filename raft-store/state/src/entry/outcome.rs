@@ -1,14 +1,12 @@
-//! What applying an entry answers.
-
 use bincode::{Decode, Encode};
 use holdfast_keys::{Grant, KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 
-/// The answer to one command. Idempotency records keep it, so its bytes are a format too.
+/// The result of applying one command. Idempotency records store it, so its encoding is a stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
-    /// Applied; there is nothing to say.
+    /// The command was applied and has no result.
     Done,
     /// Whether this entry formed the cluster.
     Formed(bool),
@@ -16,28 +14,27 @@ pub enum Outcome {
     Acquired(Holder),
     /// The key is held under the same tag.
     Found(Holder),
-    /// The key is held under the same tag, but its backend is ending or may be gone: retry after its release.
+    /// The key is held under the same tag, but its backend is ending or may be gone. Retry once it is free.
     Leaving(Holder),
-    /// Nothing changed.
+    /// The command was refused, and nothing changed.
     Refused(Refusal),
-    /// One for each renewal, in order.
+    /// One outcome per renewal, in order.
     Renewed(Vec<RenewOutcome>),
     Registered {
         drone_id: i32,
     },
-    /// Whether anything changed.
+    /// Whether the command changed the state.
     Updated(bool),
-    /// One for each report, in order; none if the drone has a newer session.
+    /// One outcome per state report, in order. Empty if the drone has a newer session.
     Reported(Vec<ReportOutcome>),
-    /// Backends that will be ended as idle unless they are used, and after how many milliseconds.
+    /// The ids of idle backends, each with the milliseconds until its idle timeout.
     Idle(Vec<(String, u64)>),
-    /// One for each command of a batch, in order.
+    /// One outcome per command of a batch, in order.
     Batch(Vec<Outcome>),
-    /// The answer to [`crate::log::Command::Drain`] and [`crate::log::Command::DeclareDroneLost`].
+    /// The outcome of [`crate::log::Command::Drain`] and [`crate::log::Command::DeclareDroneLost`].
     Drained {
-        /// Whether anything changed.
         updated: bool,
-        /// Backends of the drone that have not terminated.
+        /// The number of the drone's backends that have not terminated.
         remaining: u64,
     },
     /// A program holds the key under this lease, which counts from the request.
@@ -45,24 +42,24 @@ pub enum Outcome {
         token: u64,
         lease: LeaseConfig,
     },
-    /// [`Self::Acquired`] or [`Self::Found`], of a key with a ttl of its own.
+    /// Like [`Self::Acquired`] or [`Self::Found`], for a key with its own ttl.
     HeldFor {
         holder: Holder,
         /// Whether the key was free.
         is_new: bool,
         ttl_ms: u64,
     },
-    /// A template was written.
+    /// A template version was stored.
     Stored {
         version: u64,
         kept_keys: u64,
     },
-    /// What became of a change of a key's files, and their record after it.
+    /// The verdict on a change to a key's files, and their record after the change.
     Files(Verdict, Box<FilesRecord>),
 }
 
 impl Outcome {
-    /// A backend holds the key, with this ttl of its own or the cluster's timeline.
+    /// Returns the outcome for a key that a backend holds. `own_ttl_ms` is `None` for the default ttl.
     pub fn held(holder: Holder, is_new: bool, own_ttl_ms: Option<u64>) -> Self {
         match own_ttl_ms {
             Some(ttl_ms) => Self::HeldFor { holder, is_new, ttl_ms },
@@ -82,25 +79,24 @@ pub struct Holder {
     pub drone: String,
     pub token: u64,
     pub state: BackendState,
-    /// The hardest end that was asked for.
+    /// The hardest termination that has been requested.
     pub termination_asked: Option<TerminationKind>,
     /// See [`crate::backends::BackendRecord::is_waited_for`].
     pub is_waited_for: bool,
-    /// One token for all connections, instead of one for each.
+    /// A connection token that all users share, instead of one token per user.
     pub static_token: Option<String>,
-    /// Shows the backend that a request came through a proxy.
+    /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
 }
 
-/// Why nothing was done.
+/// The reason why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 pub enum Refusal {
     #[error("the cluster is not formed yet")]
     NotFormed,
     #[error("the key is held with another tag ({held:?})")]
     TagMismatch {
-        /// The holder's tag.
         held: String,
     },
     #[error("the key is free and the request has no spawn_config")]
@@ -117,15 +113,15 @@ pub enum Refusal {
     NoSuchBackend(String),
     #[error("there is no drone {0:?}")]
     NoSuchDrone(String),
-    /// Another incarnation has the drone's name and was heard of lately.
+    /// Another incarnation has the drone's name and was recently active.
     #[error("another live drone has that name")]
     NameTaken,
     #[error("this Idempotency-Key was used for another request")]
     IdempotencyMismatch,
-    /// A bound of `limits` is reached.
+    /// A limit from one of the `limits` modules is reached.
     #[error("{0} has reached its limit")]
     Full(String),
-    /// The lease durations break the rule of the timeline.
+    /// The lease durations or the ttl are invalid.
     #[error("{0}")]
     Lease(String),
     /// Backends that the cluster of the backup started may still be running.
@@ -134,10 +130,9 @@ pub enum Refusal {
          terminated", .wait_ms.div_ceil(1000)
     )]
     Restored {
-        /// How long until keys can be acquired, in milliseconds.
         wait_ms: u64,
     },
-    /// The states of the replicas differ, and it is not known which is right.
+    /// The replicas' states differ, and it is unknown which replica is right.
     #[error(
         "the controllers' checksums differ at log index {index} and no majority agrees, so no key can be acquired until an \
          operator decides: see \"holdfast cluster status\", then run \"holdfast cluster accept-checksum\""
@@ -146,47 +141,44 @@ pub enum Refusal {
     /// [`crate::log::Command::AcceptChecksum`] names no value that can be accepted.
     #[error("{0}")]
     Checksum(String),
-    /// The format level can't become what was asked for.
+    /// The requested format level cannot be set.
     #[error("{0}")]
     FormatLevel(String),
-    /// The command belongs to a later format level.
     #[error("the cluster's format level does not support this yet: see \"holdfast cluster format-level\"")]
     LevelTooLow,
-    /// A connect finds a program, or a program finds any holder, itself included.
+    /// A connect found the key locked by a program, or a lock request found any holder, even itself.
     #[error("the key is held by {holder:?}")]
     Held {
-        /// The backend's id, or what the program calls itself.
+        /// The holding backend's id, or the holding program's name.
         holder: String,
     },
     #[error("this token does not hold the key, or no longer does: stop any work that relies on it")]
     NotHolder,
     #[error("renewal of this key is prevented; it stays held until its deadline")]
     RenewalPrevented,
-    /// The incarnation, or each drone of that name that gives none, was declared lost.
+    /// The drone's incarnation was declared lost. For a Plane drone, its name was.
     #[error(
         "this drone was declared lost: restart it (for a Plane drone: \"holdfast drones lost NAME --undo\")"
     )]
     DeclaredLost,
-    /// Another incarnation than the one that was to be declared lost has the name.
+    /// The incarnation to declare lost has been replaced by another.
     #[error("drone {0:?} was restarted, so it is not lost: see \"holdfast drones list\"")]
     DroneRestarted(String),
     #[error("name is already used by another access token, {0:?}; revoke it first, or choose another name")]
     AccessTokenExists(String),
     #[error("there is no access token {0:?}")]
     NoSuchAccessToken(String),
-    /// Without it no one could make another.
+    /// Without an admin token, nobody could create another.
     #[error("this would leave no admin token that never expires; create one first")]
     LastAdmin,
-    /// The last backends of the key have all failed to start.
     #[error(
         "the last {failed_starts} backends of this key failed to start ({cause}); the next one can be \
          started in {} s", .wait_ms.div_ceil(1000)
     )]
     BacksOff {
-        /// How long until the next one can be started, in milliseconds.
         wait_ms: u64,
         failed_starts: u32,
-        /// Of the last one, for people.
+        /// A description of the last failure, for messages to users.
         cause: String,
     },
     #[error("spawn_config.subdomain {0:?} belongs to another namespace; choose another subdomain")]
@@ -225,7 +217,7 @@ pub enum Refusal {
         "this join token is unknown; it may have expired or been revoked. Get another with \"holdfast join-tokens create\""
     )]
     JoinTokenUnknown,
-    /// The machine may not join as it has asked.
+    /// The machine's join request is not allowed, for the given reason.
     #[error("{0}")]
     NotAdmitted(String),
     #[error("there is already a join token {0:?}; revoke it first, or choose another name")]
@@ -237,14 +229,14 @@ pub enum Refusal {
     Checkpoint(String),
     #[error("the host name {0} belongs to another key")]
     HostTaken(String),
-    /// Unlike [`Self::Full`], it is the request that is at fault.
+    /// The request itself exceeds a per-key limit, whereas [`Self::Full`] is about stored state.
     #[error("a key can have at most {0}")]
     TooMuchForKey(String),
     #[error("the code {0} is not stored for this template; upload it with `--code DIR`")]
     NoSuchCode(SaveId),
     #[error("the holder of this key was told to stop: end the work, and then release the key")]
     Stopped,
-    /// `by` is the id of the restored cluster.
+    /// A restored cluster, with id `by`, has replaced this cluster.
     #[error(
         "this cluster grants and renews no key, because cluster {by} goes on in its place: see \
          \"holdfast cluster status\""
@@ -262,24 +254,24 @@ pub enum Refusal {
     ForeignFiles,
 }
 
-/// All reports are acknowledged to the drone, whatever became of them.
+/// The outcome of one state report. The drone gets an acknowledgement in every case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum ReportOutcome {
     Recorded,
-    /// Not later than what is recorded.
+    /// The reported state is not later than the recorded one.
     Old,
-    /// The backend lives but must not: it is recorded as terminated, or is [leaving](crate::backends::Presence::Leaving).
-    /// An order to kill it is queued for the drone.
+    /// The backend is alive but recorded as terminated or [leaving](crate::backends::Presence::Leaving). An
+    /// order to kill it has been queued.
     Ended,
-    /// Another drone, data directory or token has the backend. No record of this drone can hold an order to end it, so the
-    /// session orders it directly. The same goes for [`Self::Unknown`].
+    /// The backend belongs to another drone, data directory or fencing token. No order can be queued for it,
+    /// so the session sends one directly, as for [`Self::Unknown`].
     NotHolder,
     /// There is no such backend.
     Unknown,
 }
 
 impl ReportOutcome {
-    /// Whether the session has to order the end of the backend, if it lives.
+    /// Returns true if the session itself must order the drone to kill the backend, should it be alive.
     pub fn is_foreign(self) -> bool {
         matches!(self, Self::NotHolder | Self::Unknown)
     }

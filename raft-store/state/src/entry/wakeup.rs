@@ -1,8 +1,6 @@
-//! What an entry has changed, for those who wait for it.
-
 use holdfast_keys::{KeyNotice, Renewal};
 
-/// What changed, for the sessions and requests that wait for it.
+/// A notification of a change that an entry made, for the sessions and requests that wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Wakeup {
     /// The drone has a new pending action.
@@ -32,13 +30,12 @@ pub enum Wakeup {
     },
     /// An access token was revoked or has expired.
     AccessTokens,
-    /// A controller has reported its addresses and those of its proxies.
+    /// A controller has reported its own and its proxies' addresses.
     Addresses,
     /// A certificate, its schedule, a challenge or the ACME settings have changed.
     Tls,
-    /// The cluster was formed.
     Formed,
-    /// A snapshot replaced the whole state. No entry causes this one.
+    /// A snapshot replaced the whole state. No log entry causes this wakeup.
     Everything,
 }
 

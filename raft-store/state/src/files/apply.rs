@@ -1,5 +1,3 @@
-//! Passes each command for files to its rule.
-
 use super::changes::{OnChange, change_files};
 use super::checkpoints::apply_checkpoint;
 use super::code::apply_code;
@@ -23,7 +21,8 @@ pub(crate) fn apply_replicas(
 ) -> Result<Outcome, StateError> {
     let mut record = cx.view().copies()?;
     match command {
-        // A lock needs no confirmation, and the checks before a proposal would not see it in here.
+        // Ignore a wrapped `Reserve`: it needs no confirmation, and would bypass the checks before a
+        // proposal.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {
@@ -54,7 +53,7 @@ pub(crate) fn apply_replicas(
     Ok(Outcome::Updated(true))
 }
 
-/// `replicas` have confirmed the save that the command names.
+/// Applies a files command. `replicas` are the replicas that have confirmed the save that it names.
 pub(crate) fn apply_files(
     cx: &mut Context,
     FilesCommand { store: url, epoch, action }: &FilesCommand,

@@ -1,4 +1,4 @@
-//! The age and result of backups, by the wall clock: cluster time stands still while the cluster is down.
+//! Records the age and result of backups. Uses the wall clock, since cluster time stops in an outage.
 
 use super::limits::BACKUP_TARGETS_MAX;
 use crate::entry::{Context, Outcome};
@@ -11,13 +11,12 @@ use std::collections::BTreeMap;
 
 impl OneVersion for BackupsRecord {}
 
-/// `meta/backups`. A restore keeps it.
+/// `meta/backups`: the status of the backup targets. A restore keeps it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackupsRecord {
-    /// By URL; at most [`BACKUP_TARGETS_MAX`].
+    /// The targets by URL, at most [`BACKUP_TARGETS_MAX`].
     pub targets: BTreeMap<String, BackupTarget>,
-    /// The target of the machines' backup timers. It survives [`BackupChange::Forgotten`], so that it is not
-    /// scheduled again.
+    /// The backup timers' target. It survives [`BackupChange::Forgotten`], so it is not scheduled again.
     pub scheduled: Option<String>,
 }
 
@@ -26,15 +25,15 @@ pub struct BackupTarget {
     /// When the last successful run ended, or else when the target was recorded.
     pub since_wall_ms: u64,
     pub has_succeeded: bool,
-    /// Why the last run has failed.
+    /// The error of the last run, if it failed.
     pub failure: Option<String>,
-    /// For how long the target keeps generations.
+    /// How long the target retains backup generations.
     pub keep_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum BackupChange {
-    /// The shared settings name the target.
+    /// The cluster's shared settings name this target for scheduled backups.
     Scheduled,
     Started,
     Succeeded {
@@ -45,7 +44,7 @@ pub enum BackupChange {
 }
 
 impl BackupsRecord {
-    /// One target too many displaces the oldest of the others that are not scheduled.
+    /// Applies `change` to the target `url`. Over the limit, evicts the oldest other unscheduled target.
     pub fn change(&mut self, url: &str, wall_ms: u64, change: &BackupChange) {
         let new = BackupTarget { since_wall_ms: wall_ms, ..BackupTarget::default() };
         let target = self.targets.entry(url.to_owned()).or_insert_with(|| new.clone());

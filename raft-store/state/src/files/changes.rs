@@ -1,4 +1,4 @@
-//! A drone or an operator changes the record of a key's files.
+//! Applies a drone's or an operator's change to the record of a key's files.
 
 use super::copies::{is_built_in, require_head};
 use super::history::update_checkpoints;
@@ -19,7 +19,7 @@ use holdfast_types::files::{
     ChangeContext, FilesChange, FilesRecord, Holding, Home, ReplicaId, SaveFormat, Verdict,
 };
 
-/// Called as soon as the record of a key's files has changed, so that an alarm can wait for a save.
+/// A callback that runs after a key's files record changes, to settle an alarm that waits for a save.
 pub(crate) type OnChange = fn(&mut Context, &KeyConfig) -> Result<(), StateError>;
 
 pub(super) fn change_files(
@@ -40,7 +40,7 @@ pub(super) fn change_files(
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
-    // Healing the save of a failed start would begin another generation, and so void the undo.
+    // Refuse to heal the save of a failed start: that would begin a new generation, and void the undo.
     if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
         return Ok(Outcome::Files(Verdict::Changed, Box::new(before)));
     }
@@ -66,7 +66,7 @@ pub(super) fn change_files(
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
-        // A drone with many working copies is not lost while it brings them.
+        // Extend the wait, so that a drone with many working copies is not given up while it reopens them.
         store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     }
     if record.loss != before.loss
@@ -83,7 +83,7 @@ pub(super) fn change_files(
     put_files(cx, key, stored.as_ref(), &record);
     on_change(cx, key)?;
     if !now.is_held {
-        // For starts that wait for the files.
+        // Wake the starts that are waiting for the files.
         wake(cx, Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
     }
     Ok(Outcome::Files(verdict, Box::new(record)))
@@ -121,7 +121,7 @@ fn change_context(
             let backend = view.known_backend(id)?;
             let is_callers =
                 caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
-            // The drone's format of saves may have changed since the backend was placed on it.
+            // Recheck the drone's save format, which may have changed since the backend was placed.
             let files = backend.start.and_then(|start| start.files);
             let files = files.filter(|files| is_callers && files.needed_format() <= caller_format);
             let on_loss = files.map(|files| files.on_loss);

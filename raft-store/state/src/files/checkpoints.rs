@@ -1,10 +1,10 @@
-//! The names of saves, the pause around the restore of a running key, the commit of a fork, and a change of the files' owner.
+//! Names saves, pauses a running key for a restore, commits forks, and changes the files' owner.
 //!
 //! ```text
 //!   pause ─▶ the backend ends ─▶ its final save ─▶ a drone restores under the pause's token, which ends the pause ─▶ next backend
 //! ```
 //!
-//! A pause that is not renewed ends with cluster time alone, and the key then starts from its final save.
+//! A pause that is not renewed expires by cluster time, and the key then starts from its final save.
 
 use super::changes::{OnChange, change_files};
 use super::commands::CheckpointAction;
@@ -36,8 +36,8 @@ fn being_replaced() -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
 }
 
-/// Keeps the head for [`crate::files::ASKED_SAVE_KEPT_MS`], and evicts the oldest such save if there are too many. The save
-/// is dated `now_ms`, since the files have not changed since. The `spared` saves do not count.
+/// Retains the head for [`crate::files::ASKED_SAVE_KEPT_MS`], dated `now_ms` since the files are unchanged.
+/// Evicts the oldest such save if there are too many, not counting those in `spared`.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
     let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
@@ -51,7 +51,7 @@ fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId
     }
 }
 
-/// Gives the head a name, or says why it cannot have that one. `epoch` is that of the store.
+/// Names the head save, or returns why it cannot have `name`. `epoch` is the store's epoch.
 fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), String> {
     let head = record.head.filter(|head| head.kind != SaveKind::Delete).ok_or("the key has no save yet")?;
     let saves = &record.checkpoints.saves;
@@ -115,7 +115,7 @@ pub(super) fn apply_checkpoint(
                 return refused(why);
             }
         }
-        // A restore may be about to use that save's objects, so they must not be collected meanwhile.
+        // Refuse during a restore, which may need a save's objects that garbage collection would delete.
         CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
             if paused_by.is_some() || is_reserved(cx, key)? =>
         {
@@ -155,7 +155,7 @@ pub(super) fn apply_checkpoint(
             {
                 return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.clone())));
             }
-            // A backend that opens the files afterwards would take them back.
+            // A starting backend would reclaim the files for its own template when it opens them.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }
@@ -174,7 +174,7 @@ pub(super) fn apply_checkpoint(
     Ok(Outcome::Files(Verdict::Done, Box::new(record)))
 }
 
-/// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
+/// Schedules a drone to garbage-collect saves that lost their names, except in the built-in store.
 pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     if !is_built_in(cx, &record.store)
         && let Some(anchor) = record.head_id()
@@ -184,7 +184,7 @@ pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     }
 }
 
-/// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
+/// Notifies the built-in store's replicas to fetch newly named saves, and to collect forgotten ones.
 pub(super) fn announce_checkpoints(cx: &mut Context, key: &KeyConfig, url: &str) -> Result<(), StateError> {
     if is_built_in(cx, url)
         && let Some(required) = cx.view().required_save(key)?

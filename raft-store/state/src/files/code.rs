@@ -4,9 +4,9 @@
 //!   Begin ─▶ objects ─▶ Commit pins ─▶ versions, backends ─▶ Release unpins ─▶ no pin left: a drone deletes
 //! ```
 //!
-//! Only a commit pins a save, only a pinned save can enter a version, and a release spares what a version or
-//! a backend has. No one ever holds the key: the token of an upload or a deletion is that of the record's
-//! pause, so the next upload fences either.
+//! Only a commit pins a save, a version can use only a pinned save, and a release keeps the saves that
+//! versions or backends use. Nobody holds the reserved key. An upload or deletion uses the token of the
+//! record's pause instead, so the next upload fences both.
 
 use super::changes::{OnChange, change_files};
 use super::checkpoints::{announce_checkpoints, schedule_collection};
@@ -49,7 +49,7 @@ pub(super) fn apply_code(
             return Ok(Outcome::Refused(Refusal::Full(what)));
         }
         CodeAction::Begin => record.checkpoints.pause = Some(pause_for(cx, cx.at.index, CODE_UPLOAD_MS)),
-        // A repetition must not pin again: the deletion of that save may have begun.
+        // A retried commit must not pin the save again, because its deletion may have begun.
         CodeAction::Commit(save)
             if record.head == Some(save) || record.checkpoints.saves.values().any(|it| *it == save) => {}
         CodeAction::Commit(save) => {
@@ -112,7 +112,7 @@ pub(crate) fn end_code_upload(cx: &mut Context, template: &str) -> Result<(), St
     Ok(())
 }
 
-/// Updates the number of backends with its code, for one that has just been scheduled or has terminated.
+/// Updates the count of backends that use `backend`'s code, after it was scheduled or has terminated.
 pub(crate) fn count_code_backend(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some((template, id)) = backend.template_name().zip(backend.code) else { return Ok(()) };
     let mut count = cx.view().code_backends(template, id)?;

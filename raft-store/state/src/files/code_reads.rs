@@ -1,5 +1,3 @@
-//! Which saves of a template's code are pinned, and which of them are still needed.
-
 use super::limits::CODE_UPLOADS_KEPT;
 use super::reads::FileReads;
 use crate::backends::Launch;
@@ -11,33 +9,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[ext(CodeReads)]
 pub impl<R: ReadState> View<R> {
-    /// The code with this id if it is pinned, which it must be for a new version to name it.
+    /// Returns the code with save id `id` if it is pinned. A new version may use only pinned code.
     fn code(&self, template: &str, id: SaveId) -> Result<Option<Code>, StateError> {
         let record = self.files(&code_key(template))?.unwrap_or_default();
         let save = record.checkpoints.saves.get(&id.to_string());
         Ok(save.map(|save| Code { template: template.to_owned(), save: *save }))
     }
 
-    /// The URL of the store that has the code of a launch, if it has code.
+    /// Returns the URL of the store that holds the code of `launch`, if it has code.
     fn code_store(&self, launch: &Launch) -> Result<Option<String>, StateError> {
         let Some(code) = launch.code() else { return Ok(None) };
         Ok(Some(self.files(&code.key())?.unwrap_or_default().store))
     }
 
-    /// The number of backends with this code that have not terminated.
+    /// Returns the number of live backends that use this code.
     fn code_backends(&self, template: &str, id: SaveId) -> Result<u64, StateError> {
         let row = row_keys::pair(template, &id.to_string());
         Ok(self.number(Table::CodeBackends, &row, "a number of backends")?.unwrap_or(0))
     }
 
-    /// The generation of the only upload or deletion that can still be committed to this record.
+    /// Returns the generation of the only upload or deletion that can still be committed to `record`.
     fn code_writer(&self, record: &FilesRecord, now_ms: u64) -> Result<Option<Generation>, StateError> {
         let writer = self.owned_files_store(&record.store)?.zip(record.checkpoints.paused_by(now_ms));
         let generation = writer.map(|(store, token)| Generation { epoch: store.epoch, token });
         Ok(generation.filter(|generation| *generation > record.generation))
     }
 
-    /// The pins of a template's record that must stay.
+    /// Returns the pinned saves that are still needed by a version, a backend or a recent upload.
     fn needed_code(
         &self,
         template: &str,
@@ -57,7 +55,7 @@ pub impl<R: ReadState> View<R> {
             needed.extend(pinned.iter().rev().take(CODE_UPLOADS_KEPT));
         }
         if !needed.is_empty() {
-            // The next upload builds on it.
+            // Also keep the head, because the next upload builds on it.
             needed.extend(record.head_id());
         }
         let mut saves = record.checkpoints.saves.clone();
@@ -65,7 +63,7 @@ pub impl<R: ReadState> View<R> {
         Ok(saves)
     }
 
-    /// Whether [`crate::files::CodeAction::Release`] would change the record of a template's code.
+    /// Returns true if [`crate::files::CodeAction::Release`] would change the template's code record.
     fn has_unneeded_code(
         &self,
         template: &str,

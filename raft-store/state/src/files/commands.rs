@@ -10,23 +10,22 @@ use holdfast_types::files::{DirectoryId, FilesChange, ReplicaId, Save, SaveId};
     reason = "the command has it in a box, and the large one is the usual one"
 )]
 pub enum ReplicasCommand {
-    /// A member has another directory, or none any more.
+    /// Records a member's new replica directory, or with `None` that it has none.
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The voter sets that the member had applied after the format level was raised. They are used only
-        /// if none are on record, in which case they have not changed since.
+        /// The voter sets that the member applied after the format level was raised. Used only if the record
+        /// has none, in which case they have not changed since.
         voters: Vec<Vec<u64>>,
     },
     /// An operator lets the promotion or removal of this member go ahead without waiting for the replicas.
     AcceptLoss { member: u64 },
-    /// A command that names a save, with the replicas that have that save.
+    /// A files command, with the replicas that have confirmed the save that it names.
     Confirmed { copies: Vec<ReplicaId>, command: FilesCommand },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct FilesCommand {
-    /// The URL of the store.
     pub store: String,
     /// The epoch of the store that the command was made for.
     pub epoch: u64,
@@ -35,8 +34,8 @@ pub struct FilesCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FilesAction {
-    /// The store names this cluster as its owner in that epoch. An earlier epoch is ignored. From format
-    /// level 4 on, the present one replaces the drones that are awaited.
+    /// Records that this cluster owns the store in the command's epoch. An earlier epoch is ignored. From
+    /// format level 4 on, repeating the current epoch replaces the awaited drones.
     Own {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,
@@ -45,24 +44,24 @@ pub enum FilesAction {
     Listed {
         data_id: String,
     },
-    /// Locks a key for an operator who replaces its files. It is renewed and released as any lock.
+    /// Locks a key while an operator replaces its files. The lock is renewed and released like any other.
     Reserve {
         key: KeyConfig,
     },
     Change {
         key: KeyConfig,
-        /// The id and data id of the drone that asks; `None` for an operator.
+        /// The id and data id of the requesting drone. `None` for an operator.
         drone: Option<(i32, String)>,
         change: FilesChange,
     },
-    /// Points the record of a free key at this store, which has `head`, the key's last save in the store
-    /// `from`. Below format level 5 the record must be closed.
+    /// Moves a free key's record from the store `from` to this store, which has a copy of its last save,
+    /// `head`. Below format level 5 the record must be closed.
     Move {
         key: KeyConfig,
         from: String,
         head: Option<Save>,
     },
-    /// The key's newest save, as found by a take-over of the built-in store. Ignored once the store is owned.
+    /// Records a key's newest save, found by a take-over of the built-in store. Ignored once that is owned.
     Adopt {
         key: KeyConfig,
         save: Option<Save>,
@@ -79,22 +78,21 @@ pub enum FilesAction {
     },
 }
 
-/// The outcome is that of a [`FilesAction::Change`], or a refusal.
+/// A step in uploading or deleting code. The outcome is as for [`FilesAction::Change`], or a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum CodeAction {
     /// Begins an upload, whose token is the index of this entry. It fences any earlier upload or deletion.
     Begin,
-    /// Makes the save of that upload the head, and pins it.
+    /// Makes the upload's save the head, and pins it.
     Commit(Save),
-    /// Unpins what is no longer needed. If that is everything, the index of this entry is the token under
-    /// which a drone may delete the code.
+    /// Unpins unneeded saves. If none remain, a drone may delete the code, with this entry's index as token.
     Release,
 }
 
-/// The outcome is that of a [`FilesAction::Change`], or a refusal.
+/// A change to a key's checkpoints. The outcome is as for [`FilesAction::Change`], or a refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CheckpointAction {
-    /// Gives the head this name.
+    /// Gives the head save this name.
     Name(String),
     Forget(String),
     /// Begins a [`holdfast_types::files::Pause`], whose token is the index of this entry.
@@ -102,7 +100,7 @@ pub enum CheckpointAction {
     /// Renews the pause with this token, unless it has ended.
     RenewPause(u64),
     EndPause(u64),
-    /// Keeps the head for a while without a name, if it is of a format that allows that.
+    /// Retains the head for a while as an unnamed checkpoint, if its save format allows that.
     KeepHead,
     /// Like [`FilesChange::Replace`], for a key without files. The fork gets the source key's template.
     Fork {
@@ -110,6 +108,6 @@ pub enum CheckpointAction {
         save: Save,
         template: Option<String>,
     },
-    /// Makes the files those of this template, or of none.
+    /// Transfers ownership of the files to this template, or with `None` to no template.
     GiveTo(Option<String>),
 }

@@ -1,4 +1,4 @@
-//! The voters, their replicas, and the required saves. [`holdfast_types::files::Voters`] has the rules.
+//! Tracks the built-in store's voters, replicas and required saves ([`holdfast_types::files::Voters`]).
 
 use super::copy_reads::CopyReads;
 use super::records::{ReplicasRecord, RequiredSave};
@@ -9,7 +9,7 @@ use holdfast_tables::{StateError, Table, Txn, View, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesChange, FilesRecord, ReplicaId, Save};
 
-/// Takes the voters of a membership entry.
+/// Records the voter sets of the membership entry at `index`.
 pub(crate) fn set_voters(
     txn: &mut Txn,
     index: u64,
@@ -35,7 +35,7 @@ pub(super) fn is_built_in(cx: &Context, url: &str) -> bool {
     url == CLUSTER_STORE && cx.format_level >= FORMAT_LEVEL_COPIES
 }
 
-/// Whether these replicas may vouch for a save. Nothing has to be vouched for without one.
+/// Returns true if `replicas` are enough to confirm `save`, or if there is no save to confirm.
 pub(super) fn is_confirmed(
     cx: &Context,
     save: Option<Save>,
@@ -44,7 +44,7 @@ pub(super) fn is_confirmed(
     Ok(save.is_none() || cx.view().copies()?.voters.are_enough(replicas))
 }
 
-/// Replaces what is required of a key, and moves it to the end of the log that the replicas follow.
+/// Replaces a key's required save, and moves the key to the end of the log that the replicas follow.
 pub(super) fn require_save(
     cx: &mut Context,
     key: &KeyConfig,
@@ -61,8 +61,8 @@ pub(super) fn require_save(
     Ok(())
 }
 
-/// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes
-/// nothing, if the change must not be applied.
+/// Applies the built-in store's rules to `record`, the result of `change`. Returns false, and writes nothing,
+/// if the change must be rejected.
 pub(super) fn require_head(
     cx: &mut Context,
     key: &KeyConfig,
@@ -70,7 +70,7 @@ pub(super) fn require_head(
     record: &mut FilesRecord,
     replicas: &[ReplicaId],
 ) -> Result<bool, StateError> {
-    // Each controller collects its own replica.
+    // Drones collect no garbage here: each controller collects its own replica.
     record.collection = None;
     let before = cx.view().required_save(key)?.unwrap_or_default();
     let required_id = before.save.map(|save| save.id);
@@ -82,7 +82,7 @@ pub(super) fn require_head(
         required.save = record.head;
     }
     let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
-    // The drone's listing has missed a save, because too few of the replicas that responded had it.
+    // Reject an open whose listing missed a save, because too few of the responding replicas had it.
     if opens && record.is_open && record.head_id() < required_id {
         return Ok(false);
     }

@@ -1,4 +1,4 @@
-//! What the controllers' replicas of the built-in store are to have.
+//! Reads the saves that the replicas of the built-in store are required to have.
 
 use super::reads::{FileReads, key_of};
 use super::records::{ReplicasRecord, RequiredSave};
@@ -14,7 +14,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::Meta, row_keys::COPIES)?.unwrap_or_default())
     }
 
-    /// Whether all keys have moved out of the built-in store, so that a controller needs no replica any more.
+    /// Returns true if all keys have moved out of the built-in store, so that controllers need no replica.
     fn has_left_built_in_store(&self) -> Result<bool, StateError> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);
@@ -32,7 +32,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::RequiredSaves, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// Up to `limit` keys after this one, in the order of namespaces and names.
+    /// Returns the required saves of up to `limit` keys after `after`, sorted by namespace and name.
     fn required_saves(
         &self,
         after: Option<&KeyConfig>,
@@ -44,8 +44,8 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, required)| Ok((key_of(row)?, decode(required)?))).collect()
     }
 
-    /// Up to `limit` keys whose required save has last changed after this log index, each with the index of
-    /// that change, the earliest first. A key that changes again moves to the end.
+    /// Returns up to `limit` keys whose required save last changed after log index `index`, each with the
+    /// index of its change, earliest first. A key that changes again moves to the end.
     fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
         let rows = self.0.scan(
             Table::RequiredSaveLog,

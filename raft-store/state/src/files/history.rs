@@ -1,4 +1,4 @@
-//! How a change of a key's files affects the saves that are kept.
+//! Updates a key's checkpoints after a change to its files.
 
 use super::last_saves::spared_saves;
 use super::limits::ASKED_SAVE_KEPT_MS;
@@ -13,7 +13,7 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind, is_unnamed};
 use holdfast_types::time::{ClusterTime, WallTime};
 
-/// Cluster time is behind the time of day, by which saves are dated.
+/// Returns the leader's wall-clock time, by which saves are dated. Cluster time lags behind it.
 pub(super) fn time_of_day_ms(cx: &Context) -> Result<u64, StateError> {
     let now = cx.view().wall_clock()?.leaders_time(ClusterTime::from_ms(cx.now_ms));
     Ok(now.map_or(cx.now_ms, WallTime::wall_ms))
@@ -25,7 +25,7 @@ pub(super) fn is_reserved(cx: &Context, key: &KeyConfig) -> Result<bool, StateEr
         .is_some_and(|held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)))
 }
 
-/// Adds what a change that has made `record` of `before` means for its checkpoints and its owner.
+/// Expires checkpoints and updates the owning template, after `change` turned `before` into `record`.
 pub(super) fn update_checkpoints(
     cx: &Context,
     key: &KeyConfig,

@@ -1,4 +1,4 @@
-//! Keeps the last save of a version that a key leaves, and the save of an undo. The history would soon thin them out.
+//! Pins the last save of a key's previous version, and an undo's save, so that the history cannot drop them.
 
 use super::limits::{LAST_SAVE_KEPT_MS, LAST_SAVES_MAX};
 use super::undo::lasting_undo_point;
@@ -9,13 +9,13 @@ use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Save, SaveFormat, SaveId, SaveKind, is_unnamed};
 
-/// The head, if it can become a checkpoint without a name. `epoch` is that of the store.
+/// Returns the head save, if it can become an unnamed checkpoint. `epoch` is the store's epoch.
 pub(super) fn head_to_keep(record: &FilesRecord, epoch: u64) -> Option<Save> {
     let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
     record.head.filter(|head| can_keep && head.kind != SaveKind::Delete)
 }
 
-/// Keeps the head if a backend of another version is about to change it, since an operator's rollback may need it.
+/// Pins the head before a backend of another version changes the files, since a rollback may need it.
 pub(super) fn keep_last_save(
     cx: &mut Context,
     key: &KeyConfig,
@@ -34,7 +34,7 @@ pub(super) fn keep_last_save(
         let obsolete = versions.last_saves.iter().position(is_obsolete);
         let kept = &mut versions.last_saves;
         if let Some(at) = obsolete.or((kept.len() >= LAST_SAVES_MAX).then_some(0)) {
-            // If someone has asked for it since, it has a later date.
+            // Keep the checkpoint if a user has requested that save since: it then has a later date.
             let dropped = kept.remove(at).save;
             saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));
         }
@@ -44,8 +44,8 @@ pub(super) fn keep_last_save(
     change_key_versions(cx, key, keep).map(drop)
 }
 
-/// Makes the save of an undo a checkpoint when the starting backend's first save follows it, and drops that checkpoint
-/// when the files are replaced. A change has made `record` of `before`.
+/// Pins an undo's save once the new backend's first save follows it, and unpins it when the files are
+/// replaced. `before` and `record` are the record before and after the change.
 pub(super) fn keep_undo_point(
     cx: &Context,
     key: &KeyConfig,
@@ -60,18 +60,18 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // If someone has asked for that save, its checkpoint has a later date than its restored copy.
+        // Keep a checkpoint that a user requested: its date is later than that of its restored copy.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())
 }
 
-/// The checkpoints without a name that neither their age nor their number removes.
+/// Returns the unnamed checkpoints that are exempt from the limits on age and number.
 pub(super) fn spared_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
     Ok(last_saves(cx, key)?.into_iter().chain(lasting_undo_point(cx, key)?).collect())
 }
 
-/// The saves that are kept now as the last ones of their versions.
+/// Returns the saves that are currently pinned as the last saves of their versions.
 fn last_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
     let all = cx.view().key_versions(key)?.map(|it| it.last_saves).unwrap_or_default();
     Ok(all.iter().filter(|it| it.kept_until_ms > cx.now_ms).map(|it| it.save.id).collect())

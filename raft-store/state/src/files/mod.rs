@@ -1,4 +1,4 @@
-//! The files of keys: their stores, saves and checkpoints, and the code of templates, which is saved the same way.
+//! Keys' files, with their stores, saves and checkpoints, and templates' code, which is saved the same way.
 //!
 //! [`holdfast_types::files`] has the rules for one key's record.
 

@@ -1,5 +1,3 @@
-//! Reads of keys' files, of their stores, and of the drones that are their homes.
-
 use super::limits::FILES_STORES_MAX;
 use super::records::FilesStoreRecord;
 use crate::backends::{BackendRecord, DroneReads, DroneRecord};
@@ -22,7 +20,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// Up to `limit` records with `start <= row < end`, where a row is a [`holdfast_tables::row_keys::pair`].
+    /// Returns up to `limit` files records in `start..end`, by [`holdfast_tables::row_keys::pair`].
     fn files_from(
         &self,
         start: &[u8],
@@ -33,7 +31,7 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
     }
 
-    /// Up to `limit` keys that are open or damaged, with the data ids of their homes: of one home, or of all.
+    /// Returns up to `limit` open or damaged keys with their homes' data ids. `data_id` selects one home.
     fn unsaved_files(
         &self,
         data_id: Option<&str>,
@@ -49,7 +47,7 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, _)| split(row)).collect()
     }
 
-    /// Up to `limit` keys of a store whose collection is due, the earliest first.
+    /// Returns up to `limit` keys of a store whose garbage collection is due, earliest first.
     fn due_collections(&self, store: &str, now_ms: u64, limit: usize) -> Result<Vec<KeyConfig>, StateError> {
         let start = row_keys::collection(store, 0, &[]);
         let end = row_keys::collection(store, now_ms.saturating_add(1), &[]);
@@ -61,18 +59,18 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::FilesStores, url.as_bytes())
     }
 
-    /// Every store that this cluster, or the one of its backup, has owned.
+    /// Returns every store that this cluster has owned, or the cluster that it was restored from.
     fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
         self.named_rows(Table::FilesStores, FILES_STORES_MAX)
     }
 
-    /// The record of a store, unless it came with a backup and has not been taken over.
+    /// Returns a store's record, unless it came from a backup and the store has not been taken over.
     fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
         let cluster_id = self.cluster()?.map(|cluster| cluster.cluster_id);
         Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))
     }
 
-    /// The drone of a home, if it still runs on that data directory.
+    /// Returns the drone that is `home`, if it still has the same data directory.
     fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
         let drone = self.drone_by_name(&home.cluster, &home.drone)?;
         Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
@@ -87,7 +85,7 @@ pub impl<R: ReadState> View<R> {
                 && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
         };
         let is_present = |drone: &DroneRecord| {
-            // One that was restarted without the store can neither start the key nor close the record.
+            // Ignore heartbeats of a drone without the store: it can neither start the key nor save it.
             let at_ms =
                 if can_save(self, drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
             Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)
@@ -101,7 +99,7 @@ pub impl<R: ReadState> View<R> {
         })
     }
 
-    /// Whether a backend may have failed for want of its files, and not by a fault of its program.
+    /// Returns true if `backend` may have failed because its files were unavailable, not by its own fault.
     fn lacked_files(&self, backend: &BackendRecord, drone: &DroneRecord) -> Result<bool, StateError> {
         if backend.was_ready() || backend.start.as_ref().is_none_or(|start| start.files.is_none()) {
             return Ok(false);
@@ -118,7 +116,7 @@ pub impl<R: ReadState> View<R> {
         Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
     }
 
-    /// Whether a key may be waiting for this drone, so that an operator may still have to declare it lost.
+    /// Returns true if a key may be waiting for `drone`, which an operator may yet have to declare lost.
     fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         let Some(data_id) = &drone.data_id else { return Ok(false) };
         let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
@@ -127,14 +125,14 @@ pub impl<R: ReadState> View<R> {
             || (!self.is_declared_lost(drone)? && !self.unsaved_files(Some(data_id), 1)?.is_empty()))
     }
 
-    /// Whether an operator has declared the drone lost, and it has not been restarted since.
+    /// Returns true if an operator declared `drone` lost, and it has not restarted since.
     fn is_declared_lost(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         Ok(self.lost_drone(&drone.cluster, &drone.name)?.is_some_and(|lost| lost.names(&drone.incarnation)))
     }
 }
 
-/// Whether a drone uses the record's store, or an earlier store of this cluster, as it does after a move
-/// until it is switched over.
+/// Returns true if `drone` uses the record's store or, as just after a move, an earlier store of this
+/// cluster.
 fn can_save(
     view: &View<impl ReadState>,
     drone: &DroneRecord,

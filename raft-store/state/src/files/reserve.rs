@@ -9,8 +9,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
-/// Whether a restore may take a kept key. A pause is part of the key's record in that store, so a key
-/// without one needs none.
+/// Returns true if a restore may lock a kept key: it is paused, or has no record in this store to pause.
 fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
@@ -19,7 +18,7 @@ fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, S
     Ok(record.is_none_or(|record| record.checkpoints.paused_by(cx.now_ms).is_some()))
 }
 
-/// As a lock, for which a kept key must be suspended or paused.
+/// Locks a key so that an operator can replace its files. A kept key must be suspended or paused.
 pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
     let mut held = cx.view().key(&key.namespace, &key.name)?;
     let rules = cx.view().key_rules(&key.namespace, &key.name)?;
@@ -36,7 +35,7 @@ pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Resul
     let lease = cx.cluster()?.lease;
     let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
     let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
-    // A kept key that is resumed meanwhile must not be due before the lock has ended.
+    // Dequeue a kept key, so that resuming it does not make it due before the lock ends.
     kept_key_started(cx, key, 0)?;
     Ok(Outcome::Locked { token, lease })
 }

@@ -1,4 +1,4 @@
-//! Which stores the cluster owns, and which drones it awaits after a take-over.
+//! Tracks the stores that the cluster owns, and the drones that it awaits after a take-over.
 
 use super::limits::{FILES_AWAITED_MAX, FILES_STORES_MAX};
 use super::reads::FileReads;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// Another directory has taken its name. Counts only before the take-over, by which the operator agrees.
+    /// Another data directory took the drone's name. Counts only before the take-over, which confirms it.
     Replaced,
 }
 

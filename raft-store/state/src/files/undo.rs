@@ -1,4 +1,4 @@
-//! What keeps a new version from harming a key's files.
+//! Undoes a failed first start, so that a broken template version cannot harm a key's files.
 //!
 //! ```text
 //!   old backend ends ─▶ its final save ─▶ first backend of the version ─▶ ready: its writes stay
@@ -9,8 +9,8 @@
 //! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
 //! has opened or replaced the files.
 //!
-//! A start that changes a key's version gets its undo when it is scheduled. Any other first start gets one when it
-//! opens the files, because after a take-over only its drone knows the save.
+//! A start that changes a key's version gets its undo when it is scheduled. Any other first start gets its
+//! undo when it opens the files, because after a take-over only its drone knows the save.
 
 use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_CHECKED, UNDOS_MAX};
 use super::reads::FileReads;
@@ -27,21 +27,19 @@ use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveKind
 use holdfast_types::run_options::ReadyCheck;
 use holdfast_types::{BackendStatus, KeyConfig};
 
-/// A restore that a drone is to make now.
+/// An undo whose save is ready to be restored by a drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueUndo {
     pub key: KeyConfig,
-    /// The URL of the key's store.
     pub store: String,
-    /// While the undo is due, this token may replace the files as that of a lock may.
+    /// The token that may replace the files while the undo is due, like a lock's fencing token.
     pub token: u64,
     pub save: SaveId,
 }
 
 #[ext(UndoReads)]
 pub impl<R: ReadState> View<R> {
-    /// The token under which a drone is to restore the files of a free key: that of a pause once they are
-    /// saved, or that of an undo.
+    /// Returns the token for restoring a free key's files: a pause's once they are saved, or a due undo's.
     fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
@@ -50,7 +48,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// Up to `limit` rows of `undos` from the row `start` on, including void ones.
+    /// Returns up to `limit` rows of `undos` from the row key `start`, including void undos.
     fn undos(&self, start: &[u8], limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
         let decoded = |(row, undo): &(Vec<u8>, Vec<u8>)| {
             let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("a key of undos"))?;
@@ -65,13 +63,13 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Undos, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// The save to which an undo may still take the key back.
+    /// Returns the save that the key's undo would restore, unless the undo is void.
     fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
-    /// The backend of an undo, unless its record was swept, and its key's files. `None` if the undo is void.
+    /// Returns an undo's backend (unless swept) and its key's files record, or `None` if the undo is void.
     fn undo_subject(
         &self,
         key: &KeyConfig,
@@ -85,8 +83,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !has_ended(backend) && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The end of a backend that has served deletes its undo. Below format level 6 it did not, and a key
-            // whose files were last opened there has no versions.
+            // The backend was swept, and had it served, its undo would have been deleted. That is not so
+            // below format level 6, but a key whose files were last opened there has no versions.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
@@ -97,7 +95,7 @@ pub impl<R: ReadState> View<R> {
         Ok((is_needed && epoch == Some(undo.generation.epoch)).then_some((backend, record)))
     }
 
-    /// The restore that a free key needs, once the failed start's changes are in the history or cannot get there.
+    /// Returns a free key's undo, once the failed start's writes are saved or cannot be saved any more.
     fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
@@ -117,8 +115,8 @@ pub impl<R: ReadState> View<R> {
         }))
     }
 
-    /// The undos that are due among [`UNDOS_MAX`] rows from `start` on, and the `start` of the next call, which is
-    /// empty after the last row. Undos that keep failing therefore hold up no others.
+    /// Returns the due undos among [`UNDOS_MAX`] rows from `start`, and the next cursor, which is empty after
+    /// the last row. Paging keeps undos that fail repeatedly from blocking the others.
     fn due_undos(&self, start: &[u8], now_ms: u64) -> Result<(Vec<DueUndo>, Vec<u8>), StateError> {
         let rows = self.undos(start, UNDOS_MAX)?;
         let last = rows.get(UNDOS_MAX - 1).map(|(key, _)| row_keys::pair(&key.namespace, &key.name));
@@ -126,7 +124,7 @@ pub impl<R: ReadState> View<R> {
         Ok((due.collect::<Result<_, _>>()?, last.map(row_keys::after).unwrap_or_default()))
     }
 
-    /// Whether the final save of `last` is worth waiting for.
+    /// Returns true if the final save of the backend `last` is still expected.
     fn is_being_saved(
         &self,
         record: &FilesRecord,
@@ -141,8 +139,8 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// How to undo the writes of the backend that this entry starts. `None` if it has no files, if they
-/// have no complete save, or if it will count as ready from its start.
+/// Returns the undo for the backend that this entry starts. Returns `None` if the backend has no files, they
+/// have no complete save, or it has no readiness check.
 pub(crate) fn undo_for(
     cx: &Context,
     key: &KeyConfig,
@@ -157,15 +155,15 @@ pub(crate) fn undo_for(
     }
     let Some(record) = cx.view().files(key)? else { return Ok(None) };
     let Some(store) = cx.view().owned_files_store(&record.store)? else { return Ok(None) };
-    // The store may have a newer save than a record from a backup knows.
+    // Require the current epoch: the store may have a newer save than a record from a backup.
     let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
     let generation = Generation { epoch: store.epoch, token: cx.at.index };
     let save = if is_complete { record.head_id() } else { None };
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Gives an undo to a backend whose working copy equals the head, unless its version was the last to have the files.
-/// The backend has made `record` of `before` by opening it.
+/// Creates an undo for a backend that opened a clean working copy, unless its version had the files last.
+/// `before` and `record` are the files record before and after the open.
 pub(super) fn guard_first_start(
     cx: &mut Context,
     key: &KeyConfig,
@@ -197,14 +195,14 @@ pub(super) fn guard_first_start(
     put_undo(cx, key, &Undo { backend_id, generation: record.generation, save: head.id })
 }
 
-/// The save of the key's undo, for the rules that keep the undo possible. `None` below their format level.
+/// Returns the save of the key's undo, or `None` below the format level that protects that save.
 pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
     if cx.format_level < FORMAT_LEVEL_LASTING_UNDOS { Ok(None) } else { cx.view().undo_point(key) }
 }
 
-/// Also deletes rows that have become void.
+/// Stores a key's undo, and deletes some undos that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
-    // From format level 6 on nearly every row is deleted when its backend serves or its files are restored.
+    // Check only a few rows from level 6 on, where serving or restoring already deletes nearly all of them.
     let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
     for (other, earlier) in cx.view().undos(&[], checked)? {

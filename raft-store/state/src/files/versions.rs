@@ -12,7 +12,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveKind};
 
-/// Follows a change that has made `record` of `before`.
+/// Updates the key's version history, after `change` turned the files record `before` into `record`.
 pub(super) fn update_versions(
     cx: &mut Context,
     key: &KeyConfig,
@@ -28,7 +28,7 @@ pub(super) fn update_versions(
         FilesChange::Open { continues, .. } => {
             let Some((id, backend)) = cx.view().last_backend(key)? else { return Ok(()) };
             let Some(from) = backend.template else { return Ok(()) };
-            // A working copy that continues may have writes that no save has, and an undo would discard them.
+            // Create no undo for a continued working copy, since it would discard any unsaved writes.
             if !continues {
                 guard_first_start(cx, key, id, &from, before, record)?;
             }
@@ -40,8 +40,8 @@ pub(super) fn update_versions(
     }
 }
 
-/// Deletes a record that has only failed starts once an operator, or a backend without a template, has the files. Someone
-/// may rely on them from then on, so every start must ask for them.
+/// Clears a version history of only failed starts once an operator or a backend without a template takes the
+/// files. Someone may rely on the files from then on, so every start must ask for them.
 fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
     let view = cx.view();
     if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES
@@ -61,7 +61,7 @@ fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange)
     Ok(())
 }
 
-/// A backend of this version has the files that `record` describes.
+/// Records that a backend of the version `from` has opened the files in `record`.
 pub(crate) fn begin_period(
     cx: &mut Context,
     key: &KeyConfig,
@@ -69,7 +69,7 @@ pub(crate) fn begin_period(
     record: &FilesRecord,
 ) -> Result<(), StateError> {
     let view = cx.view();
-    // The copy of the key's own version that a rollback has stored has nothing to prove.
+    // A rollback's copy of the version that the key has served with counts as served from the start.
     let is_copy = match view.key_versions_of(key, &from.name)?.and_then(|versions| versions.served()) {
         Some(own) if own != from.version => {
             view.version_order(&from.name, own)? == view.version_order(&from.name, from.version)?
@@ -94,7 +94,8 @@ pub(crate) fn begin_period(
     change_key_versions(cx, key, begin).map(drop)
 }
 
-/// A restored save brings its version back. An import leaves the version as it is.
+/// Updates the version history after a replacement. A restore brings back the save's version, unlike an
+/// import.
 fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save) -> Result<(), StateError> {
     let undo = cx.view().undo(key)?;
     if undo.is_some() {
@@ -107,7 +108,8 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default()).map(drop);
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            // An undone start counts as served only if it ran a copy of the key's version. The original may be deleted by now.
+            // An undone start counts as served only if it ran a copy of the key's version, whose original may
+            // be deleted.
             let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
             known
                 .periods
@@ -126,7 +128,7 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
     let restore = |versions: &mut KeyVersions| {
         versions.begin(period);
         if undo.is_none() {
-            // The failures were those of other files.
+            // Clear the setback, because its failures happened with different files.
             versions.setback = None;
         }
     };

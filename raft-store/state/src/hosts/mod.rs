@@ -1,4 +1,4 @@
-//! The host names of keys, as they are stored. `key_settings` changes them, and `certificates` reads them.
+//! The stored host names of keys. `key_settings` changes them, and `certificates` reads them.
 
 mod reads;
 mod records;

@@ -1,16 +1,14 @@
-//! The record of a host name.
-
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::KeyConfig;
 
 impl OneVersion for HostRecord {}
 
-/// `hosts/{host name}`: requests for this name go to a key, and start it.
+/// `hosts/{host name}`: the key that requests for this host name are routed to, and start.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HostRecord {
     pub key: KeyConfig,
     pub template: String,
-    /// Requests need no token.
+    /// Whether requests are admitted without a token.
     pub is_public: bool,
 }

@@ -1,5 +1,3 @@
-//! Reads of kept keys, and of those that are due to start.
-
 use super::records::{KeyRules, StartQueue};
 use crate::templates::TemplateReads;
 use easy_ext::ext;
@@ -13,7 +11,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::KeyRules, &row_keys::pair(namespace, name))?.unwrap_or_default())
     }
 
-    /// Up to `limit` keys that are kept or suspended, after the [`holdfast_tables::row_keys::pair`] `after`.
+    /// Returns up to `limit` kept or suspended keys after the [`holdfast_tables::row_keys::pair`] `after`.
     fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
         let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
         rows.into_iter()
@@ -27,7 +25,7 @@ pub impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// The templates that have keys in a queue.
+    /// Returns the templates that have keys waiting in `queue`.
     fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
         let (mut found, mut start) = (Vec::new(), Vec::new());
         while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {
@@ -38,14 +36,14 @@ pub impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`. Those that wait for its
-    /// next version do not count.
+    /// Counts, up to `limit`, the free and unsuspended keys that an operator keeps with `template`. Keys that
+    /// wait for the template's next version do not count.
     fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
         let end = queue_end(self, template)?;
         Ok(self.0.scan(Table::DueStarts, &row_keys::pair(template, ""), Some(&end), limit)?.len())
     }
 
-    /// Up to `limit` kept keys that are due to start at `now_ms` from a template, given its current version.
+    /// Returns up to `limit` keys of `template` that are due to start. `version` is its current version.
     fn due_keys(
         &self,
         queue: StartQueue,
@@ -75,7 +73,7 @@ fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
     row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
 }
 
-/// Where the entries of a queue end that do not wait for the template's next version.
+/// Returns the end of a template's queue entries, excluding those that wait for its next version.
 fn queue_end(view: &View<impl ReadState>, template: &str) -> Result<Vec<u8>, StateError> {
     let next = view.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
     Ok(row_keys::due_start(template, next, 0, &[]))

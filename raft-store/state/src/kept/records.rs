@@ -1,5 +1,3 @@
-//! What is remembered of a key while it is free.
-
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
 use holdfast_tables::{Table, row_keys};
@@ -10,24 +8,25 @@ appended_field!(KeyRules, is_by_alarm: bool);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRules {
     pub keep: Option<Keep>,
-    /// Neither the leader nor a key URL starts it.
+    /// The key is suspended: neither the leader nor a key URL starts it.
     pub is_suspended: bool,
     /// The key has `keep` only because its alarm has rung.
     pub is_by_alarm: bool,
 }
 
 impl KeyRules {
-    /// `keep`, unless it is that of an alarm.
+    /// Returns `keep` if an operator set it, and `None` if an alarm did.
     pub fn operators_keep(&self) -> Option<&Keep> {
         if self.is_by_alarm { None } else { self.keep.as_ref() }
     }
 
-    /// Whether it counts towards [`crate::templates::TemplateCounts::key_rules`].
+    /// Returns true if an operator keeps or suspends the key
+    /// ([`crate::templates::TemplateCounts::key_rules`]).
     pub fn is_by_operator(&self) -> bool {
         self.is_suspended || self.operators_keep().is_some()
     }
 
-    /// Its queue and its entry there, if the leader is to start it. `key` is that of its own row.
+    /// Returns the key's start queue and entry, if the leader should start it. `key` is its row key.
     pub fn due_entry(&self, key: &[u8]) -> Option<(StartQueue, Vec<u8>)> {
         if self.is_suspended {
             return None;
@@ -38,12 +37,12 @@ impl KeyRules {
     }
 }
 
-/// Free keys that the leader is to start.
+/// A queue of free keys that the leader should start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartQueue {
-    /// Those that an operator keeps. They come first, and drones reserve room for them.
+    /// Keys that an operator keeps. They start first, and drones reserve room for them.
     Kept,
-    /// Those that only their alarm keeps. They have a visitor's priority.
+    /// Keys that only a rung alarm keeps. They have the priority of an ordinary connect.
     Alarms,
 }
 
@@ -56,21 +55,21 @@ impl StartQueue {
     }
 }
 
-/// The leader acquires the key whenever it is free.
+/// The rule that makes the leader start a key whenever it is free.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Keep {
     pub template: String,
     pub tag: String,
-    /// `None` while the key is held.
+    /// When the key is next started. `None` while the key is held.
     pub due: Option<Due>,
     /// How many consecutive backends of one version ended soon after starting, or failed before being ready.
     pub quick_ends: u32,
-    /// The last backend that has ended.
+    /// The id of the key's last backend that ended.
     pub last_backend: Option<String>,
 }
 
-/// When a free kept key is started: at this time, or as soon as its template is newer than this version. A key that the current
-/// version does not serve, or whose files it does not ask for, has the number after that version, and so waits for the next one.
+/// When a free kept key is started: at `at_ms`, or as soon as its template is newer than `version`. A key
+/// that cannot start with the current version has that number plus one, and so waits for the next version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,
@@ -78,7 +77,7 @@ pub struct Due {
 }
 
 impl Due {
-    /// How long the back-off still lasts, if the template has this version.
+    /// Returns the remaining back-off, given that the template is at `version`.
     pub fn wait_ms(self, version: u64, now_ms: u64) -> u64 {
         if version == self.version { self.at_ms.saturating_sub(now_ms) } else { 0 }
     }

@@ -1,6 +1,7 @@
-//! Kept keys, which the leader starts whenever they are free, and keys whose starts are suspended.
+//! Keeps and suspends keys, and schedules the restarts of kept keys.
 //!
-//! A kept key is in its [`StartQueue`] exactly while it is free and not suspended, so a new leader knows what to start without a search.
+//! A kept key is in its [`StartQueue`] exactly while it is free and not suspended, so a new leader finds the
+//! keys to start without a search.
 
 use super::limits::KEY_RULES_MAX;
 use super::reads::KeptReads;
@@ -16,12 +17,12 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
 use holdfast_types::KeyConfig;
 
-/// Whether an operator keeps the key.
+/// Returns true if an operator, not just an alarm, keeps the key.
 pub(crate) fn is_kept(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
     Ok(cx.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
 }
 
-/// Changes the rules of a key, with their index and counts. Answers whether they differ now.
+/// Applies `change` to a key's rules, and updates the start queue and the counts.
 pub(crate) fn change_rules(
     cx: &mut Context,
     namespace: &str,
@@ -76,7 +77,7 @@ pub(crate) fn change_rules(
     Ok(Outcome::Updated(true))
 }
 
-/// Whatever holds the key now keeps it until it ends.
+/// Makes `key` a kept key of `template`. The current holder, if any, keeps the key until it ends.
 pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
     if cx.view().template_in(&key.namespace, template)?.is_none() {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
@@ -109,13 +110,13 @@ pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Res
 
 pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Outcome, StateError> {
     if cx.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
-        // For programs that wait for it.
+        // Wake the programs that are waiting to lock the key.
         wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
     }
     change_rules(cx, namespace, name, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
 }
 
-/// Suspends or resumes the starts of a key. `None` if it is not a key that starts itself: nothing then outlasts its holder.
+/// Suspends or resumes a key's starts. Returns `None`, and stores nothing, if the key cannot start itself.
 pub(crate) fn suspend(
     cx: &mut Context,
     namespace: &str,
@@ -126,7 +127,7 @@ pub(crate) fn suspend(
     let may_have_urls = match held.map(KeyRecord::backend_id) {
         Some(Some(id)) => cx.view().known_backend(id)?.template.is_some(),
         Some(None) => false,
-        // Key URLs are not recorded.
+        // Key URLs are not stored, so any free key may have one if the cluster has a template.
         None => is_suspended && cx.view().template_counts()?.templates > 0,
     };
     if !may_have_urls && cx.view().key_rules(namespace, name)? == KeyRules::default() {
@@ -145,8 +146,8 @@ pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) ->
     change_rules(cx, &key.namespace, &key.name, hurry).map(drop)
 }
 
-/// Has a free kept key that cannot start with the `current` version wait for the next one, so that the leader stops proposing it
-/// and gets to the keys behind it. Returns whether that is a change.
+/// Defers a free kept key that cannot start with the `current` version until the next version, so that it
+/// does not block the leader's queue. Returns true if that changed the key's rules.
 pub(crate) fn await_next_version(
     cx: &mut Context,
     key: &KeyConfig,
@@ -174,7 +175,7 @@ pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) 
     change_rules(cx, &key.namespace, &key.name, started).map(drop)
 }
 
-/// Schedules the next start of a key that has become free, if it is kept. `ended` is its backend, if the drone reported the end.
+/// Schedules the restart of a kept key that became free. `ended` is its backend, if the end was reported.
 pub(crate) fn schedule_restart(
     cx: &mut Context,
     namespace: &str,
@@ -183,7 +184,7 @@ pub(crate) fn schedule_restart(
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let now_ms = cx.now_ms;
-    // Due starts are found up to the current version, which is below one on trial.
+    // Cap the version at the current one: the queue is read only up to it, and a trial's is higher.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
         Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
             cx.view().template(template)?
@@ -191,14 +192,14 @@ pub(crate) fn schedule_restart(
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
-    // A key that was started with an older version than the current one is pinned to it, and backs off all the same.
+    // A key that is pinned to an older version must back off too, so record the current version for it.
     let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token > version_max {
         true => version_max,
         false => 0,
     };
     let freed = |rules: &mut KeyRules| {
         let Some(keep) = &mut rules.keep else { return };
-        // A job that overruns its period has not failed.
+        // A job that finishes with its next alarm already due has not failed, so it does not back off.
         let ended = ended.filter(|ended| !(rules.is_by_alarm && ended.is_finished_job()));
         let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
         let failed = ended

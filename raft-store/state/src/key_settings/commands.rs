@@ -1,22 +1,21 @@
-//! The commands for a key's settings.
-
 use crate::hosts::HostRecord;
 use bincode::{Decode, Encode};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum KeySettingsCommand {
-    /// Sets some of a key's variables, and removes those without a value.
+    /// Sets some of a key's environment variables. A value of `None` removes the variable.
     ChangeEnv { namespace: String, name: String, changes: BTreeMap<String, Option<String>> },
-    /// Gives a key a host name, or changes what one of its names does.
+    /// Adds a host name to a key, or updates the record of one that it has.
     AddHost { host: String, record: HostRecord },
     /// Removes a host name, if it still belongs to this key.
     RemoveHost { host: String, namespace: String, name: String },
-    /// Removes all that could start the key, revokes its tokens, and kills its backend. Its files stay.
+    /// Removes everything that could start the key, revokes its tokens, and kills its backend. Keeps its
+    /// files.
     Delete {
         namespace: String,
         name: String,
-        /// The key stays suspended until the last step, since its dying backend can still set an alarm.
+        /// Marks the final step. Until then the key is suspended, as its dying backend could set an alarm.
         is_last: bool,
     },
 }

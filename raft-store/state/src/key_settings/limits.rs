@@ -1,12 +1,10 @@
-//! Bounds of keys' settings.
-
-/// Most variables of one key.
+/// Maximum number of environment variables per key.
 pub const KEY_VARIABLES_MAX: usize = 64;
-/// Most bytes of their names and values together.
+/// Maximum total size of the names and values of a key's environment variables.
 pub const KEY_ENV_BYTES_MAX: usize = 16 * 1024;
-/// Most host names of one key.
+/// Maximum number of host names per key.
 pub const KEY_HOSTS_MAX: usize = 16;
-/// Most bytes of the variables and host names of all keys.
+/// Maximum total size of the variables and host names of all keys.
 pub const SETTINGS_BYTES_MAX: u64 = 1 << 30;
-/// The same for one namespace.
+/// Maximum total size of the variables and host names in one namespace.
 pub const NAMESPACE_SETTINGS_BYTES_MAX: u64 = 256 << 20;

@@ -1,4 +1,4 @@
-//! A key's own variables and host names, and its deletion.
+//! A key's own environment variables and host names, and the deletion of a key.
 
 mod commands;
 mod limits;

@@ -1,4 +1,4 @@
-//! Reads of keys' variables and host names, and the listing of all keys of which anything is stored.
+//! Reads keys' variables and host names, and lists all keys that have any stored state.
 
 use super::records::KeySettings;
 use easy_ext::ext;
@@ -6,7 +6,7 @@ use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::KeyConfig;
 use std::collections::BTreeSet;
 
-/// A key exists if one of these has a row for it.
+/// A key exists if any of these tables has a row for it.
 const TABLES_OF_KEYS: [Table; 6] =
     [Table::Keys, Table::Files, Table::Alarms, Table::UnsavedAlarms, Table::KeyRules, Table::KeySettings];
 
@@ -20,8 +20,8 @@ pub impl<R: ReadState> View<R> {
         Ok(self.number(Table::SettingsBytes, row, "the size of keys' settings")?.unwrap_or(0))
     }
 
-    /// Up to `limit` keys, held or not, whose [`holdfast_tables::row_keys::pair`] is from `start` to before `end`. Those with
-    /// deleted files are among them.
+    /// Returns up to `limit` known keys whose [`holdfast_tables::row_keys::pair`] is in `start..end`.
+    /// Includes free keys, and keys whose files were deleted.
     fn known_keys(
         &self,
         start: &[u8],

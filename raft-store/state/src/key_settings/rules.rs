@@ -1,5 +1,3 @@
-//! A key's variables and host names, and the deletion of a key.
-
 use super::commands::KeySettingsCommand;
 use super::limits::{
     KEY_ENV_BYTES_MAX, KEY_HOSTS_MAX, KEY_VARIABLES_MAX, NAMESPACE_SETTINGS_BYTES_MAX, SETTINGS_BYTES_MAX,
@@ -18,7 +16,7 @@ use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::{TerminationKind, TerminationReason};
 
-/// The row of `settings_bytes` for all namespaces.
+/// The row key in `settings_bytes` of the total over all namespaces.
 const ALL: &[u8] = b"all";
 
 fn excess(settings: &KeySettings) -> Option<Refusal> {
@@ -56,7 +54,7 @@ pub(crate) fn apply_key_settings(
     }
 }
 
-/// Changes a key's settings within their limits, and deletes the rows of the host names that it loses.
+/// Changes a key's settings within their limits, and deletes the rows of any removed host names.
 fn change_settings(
     cx: &mut Context,
     namespace: &str,
@@ -137,7 +135,7 @@ fn delete_key_and_starts(
         Some(KeyHolder::Backend { id, .. }) => Some(id),
         None => None,
     };
-    // Nothing may be refused once something is written.
+    // Check the limit up front, because a command must not be refused after it has written.
     let needs_rule = !is_last && !cx.view().key_rules(namespace, name)?.is_by_operator();
     if needs_rule && cx.view().template_counts()?.key_rules >= KEY_RULES_MAX {
         let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
@@ -155,7 +153,8 @@ fn delete_key_and_starts(
     change_rules(cx, namespace, name, |rules| rules.is_suspended = !is_last)?;
     drop_keep(cx, namespace, name)?;
     if is_last {
-        // A later key of this name has neither its backends' output nor their template.
+        // Forget the last backend, so that a new key of this name inherits neither its output nor its
+        // template.
         cx.txn.delete(Table::FailedStarts, row_keys::pair(namespace, name));
     }
     if let Some(id) = backend_id {

@@ -1,4 +1,4 @@
-//! Applying a log entry.
+//! Applies a log entry to the state.
 //!
 //! ```text
 //!   apply ─▶ formed? ─▶ cluster time ─▶ idempotency ─▶ command ─▶ progress, checksum
@@ -6,9 +6,9 @@
 //!                          recorded answer ◀┘
 //! ```
 //!
-//! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
-//! ([`StateError`]) means that this program or the disk has failed: two records contradict each other, or a token would
-//! not grow, or the log raises the format level beyond what this program knows. The replica then stops.
+//! Every command checks before it writes, so a refusal changes only cluster time and the checksum. A
+//! [`StateError`] means a bug or a disk failure: two records contradict each other, a fencing token would not
+//! grow, or the log raises the format level beyond this program's. The replica then stops.
 
 use super::command::{Command, Proposal};
 use super::dispatch::dispatch;
@@ -21,11 +21,11 @@ use holdfast_tables::codec::encode_at;
 use holdfast_tables::old_levels::FORMAT_LEVEL_COPIES;
 use holdfast_tables::{Head, Position, StateError, Table, Txn, View, row_keys, seal};
 
-/// What follows from one entry, besides its writes.
+/// The result of applying one entry, apart from its writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub outcome: Outcome,
-    /// The outcome is that of an earlier entry with the same idempotency key or claim.
+    /// The outcome is replayed from an earlier entry with the same idempotency key or claim.
     pub replayed: bool,
     pub wakeups: Vec<Wakeup>,
     /// Cluster time after the entry.
@@ -46,7 +46,7 @@ pub fn apply_encoded(
     apply_if_known(txn, at, stamp, head, known.as_ref())
 }
 
-/// As [`apply_encoded`], for a proposal in the layout of the level in force.
+/// Like [`apply_encoded`], for a proposal that is already decoded.
 pub fn apply(txn: &mut Txn, at: Position, stamp: Stamp, proposal: &Proposal) -> Result<Applied, StateError> {
     txn.begin_entry();
     let head = txn.take_head()?;
@@ -61,7 +61,7 @@ fn apply_if_known(
     proposal: Option<&Proposal>,
 ) -> Result<Applied, StateError> {
     let allowed = proposal.filter(|proposal| proposal.command.level() <= head.format_level);
-    // Forming the cluster anchors cluster time, so nothing before it may move it.
+    // Cluster time starts when the cluster is formed, so earlier entries must not advance it.
     let forms = allowed.is_some_and(|proposal| matches!(proposal.command, Command::FormCluster(_)));
     let is_formed = head.cluster.is_some() || forms;
     if is_formed {
@@ -91,8 +91,8 @@ pub fn apply_blank(txn: &mut Txn, at: Position) -> Result<(), StateError> {
     Ok(())
 }
 
-/// Applies a membership entry. The ids of the members that it names can never be given out again. `voters`
-/// has two sets in a joint membership.
+/// Applies a membership entry, and marks the member `ids` as used forever. A joint membership has two
+/// `voters`.
 pub fn apply_membership(
     txn: &mut Txn,
     at: Position,

@@ -1,6 +1,6 @@
-//! What can be asked of the state machine: the payload of a log entry.
+//! The commands of the state machine, which are the payload of log entries.
 //!
-//! The order of variants and fields is the format of the log: [`holdfast_tables::codec`] says how to change it.
+//! The order of variants and fields is the log's format. [`holdfast_tables::codec`] says how to change it.
 
 use crate::alarms::AlarmCommand;
 use crate::backends::{Spawn, has_isolation_fields, needs_paged_saves};
@@ -36,7 +36,7 @@ use holdfast_types::{
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// What a proposer encodes.
+/// The payload of a log entry, as its proposer encodes it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
     pub command: Command,
@@ -47,7 +47,7 @@ pub struct Proposal {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[expect(clippy::large_enum_variant, reason = "commands are encoded at once, and never stored in bulk")]
 pub enum Command {
-    /// Forms the cluster. Until then all other commands are refused; a second one changes nothing.
+    /// Forms the cluster. All other commands are refused until then, and a repeat changes nothing.
     FormCluster(FormCluster),
     /// Acquires a key for a new backend, or finds the backend that holds it.
     Acquire(Box<Acquire>),
@@ -62,24 +62,23 @@ pub enum Command {
         namespace: String,
         name: String,
     },
-    /// A drone has opened a session.
+    /// Registers a drone's new session.
     RegisterDrone(RegisterDrone),
-    /// Heartbeats of many drones.
+    /// Records the heartbeats of many drones.
     Heartbeats(Vec<HeartbeatItem>),
-    /// Asks for the end of a backend.
+    /// Requests a backend's termination.
     Terminate {
         backend_id: String,
         kind: TerminationKind,
         reason: TerminationReason,
     },
-    /// Keeps new backends away from a drone, or no longer.
+    /// Drains a drone, so that it gets no new backends, or ends the drain.
     Drain {
         cluster: String,
         drone: String,
         /// `false` also cancels the deadline.
         draining: bool,
-        /// After this time the remaining backends are asked to end, in milliseconds of cluster time. `None` leaves an
-        /// earlier deadline as it is.
+        /// The cluster time until the remaining backends are terminated. `None` keeps an earlier deadline.
         deadline_in_ms: Option<u64>,
     },
     /// Revokes the connection tokens that a user has for a backend.
@@ -91,41 +90,38 @@ pub enum Command {
     Sweep(Sweep),
     /// Advances cluster time and does nothing else.
     Tick,
-    /// Commands of many drones in one entry. Each is applied as if it had an entry of its own, in this order. Acquisitions
-    /// cannot be batched, since a token is the index of an entry.
+    /// Applies many drones' commands in order, each as if it were its own entry. Acquisitions cannot be
+    /// batched, since a fencing token is the index of an entry.
     Batch(Vec<FromDrone>),
-    /// Asks backends to end whose lifetime is over or whose drone must be empty by now, a bounded number of them. Apply
-    /// decides which, by the cluster time of the entry.
+    /// Terminates a bounded batch of backends that are past their lifetime limit or drain deadline.
     EnforceTimeLimits,
-    /// The checksums of the voters differ at a log index, and no majority has the same. No key is acquired from this entry
-    /// on until an operator decides. A second one for the same index adds the values that were missing.
+    /// Records that the voters' checksums differ at `index` with no majority. No key is acquired until an
+    /// operator decides. A repeat for the same index adds the missing checksums.
     ChecksumSplit {
         index: u64,
         /// Member ids with their checksums; at most [`holdfast_tables::CHECKSUM_SPLIT_VALUES_MAX`].
         values: Vec<(u64, u64)>,
     },
-    /// Ends a split: the operator has decided that this checksum is right.
+    /// Ends a checksum split: the operator has decided that `value` is the right checksum.
     AcceptChecksum {
         index: u64,
-        /// One of the recorded values.
         value: u64,
     },
-    /// Raises the format level ([`holdfast_tables::codec`]), if no one is a member who is not named here.
+    /// Raises the format level ([`holdfast_tables::codec`]), if every current member is in `members`.
     RaiseFormatLevel {
         level: u32,
-        /// Ids of the members that know the level.
+        /// The ids of the members that have confirmed support for the level.
         members: Vec<u64>,
     },
-    /// Proxies say that these backends are in use; at most [`crate::proxies::KEEP_ALIVES_PER_ENTRY_MAX`].
+    /// Marks backends as in use, on proxies' behalf. At most [`crate::proxies::KEEP_ALIVES_PER_ENTRY_MAX`].
     KeepAlives(Vec<String>),
-    /// The proxies that a controller serves, in place of those that it has named before.
+    /// Replaces the list of proxies that are connected to a controller.
     Proxies {
-        /// Member id of the controller.
         controller: u64,
         /// At most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`].
         proxies: Vec<ConnectedProxy>,
     },
-    /// A proxy obtains the certificate of its cluster's domain.
+    /// Applies a proxy's step in obtaining the certificate of its cluster's domain.
     Certificate {
         cluster: String,
         proxy: String,
@@ -133,46 +129,45 @@ pub enum Command {
     },
     /// Acquires a key for a program that renews it itself, without a drone.
     Lock(Lock),
-    /// Renews such a key.
     RenewLock(LockToken),
-    /// Frees such a key.
+    /// Releases a lock.
     Unlock(LockToken),
-    /// An operator declares that the machine of a drone is dead (`drones/lost.rs`). Frees up to
-    /// [`crate::drones::LOST_BACKENDS_PER_ENTRY_MAX`] keys; the proposer repeats it while some are left.
+    /// Declares a drone's machine dead (`drones/lost.rs`), and frees up to
+    /// [`crate::drones::LOST_BACKENDS_PER_ENTRY_MAX`] of its keys. The proposer repeats it until none remain.
     DeclareDroneLost {
         cluster: String,
         drone: String,
-        /// The incarnation that is dead. A later one is left alone.
+        /// The dead incarnation. A later incarnation is not affected.
         incarnation: String,
     },
-    /// Lets drones without an incarnation use the name of a lost drone again.
+    /// Lets Plane drones, which have no incarnation, use the name of a lost drone again.
     UndoDroneLost {
         cluster: String,
         drone: String,
     },
-    /// Makes an access token. The proposer draws the secret.
+    /// Creates an access token. The proposer generates the secret.
     CreateAccessToken {
         /// SHA-256 of the secret, hexadecimal.
         digest: String,
         name: String,
         grant: AccessGrant,
-        /// In milliseconds of cluster time.
+        /// The token's lifetime, in cluster time.
         expires_in_ms: Option<u64>,
-        /// The only templates that it may use, if it is restricted.
+        /// If set, the token may start backends only from these templates.
         templates: Option<Vec<String>>,
     },
     RevokeAccessToken {
         name: String,
     },
-    /// As [`Lock`], and stores with the key which request acquired it ([`holdfast_keys::claim_lock`]).
+    /// Like [`Lock`], but records which request acquired the key ([`holdfast_keys::claim_lock`]).
     Claim {
         lock: Lock,
-        /// The same in all attempts of one request.
+        /// The request's id, which is the same in all of its attempts.
         claim: u128,
-        /// Random for each attempt.
+        /// A random id of this attempt.
         attempt: u64,
     },
-    /// Frees a key that was acquired for a program and never handed to it.
+    /// Frees a key that was acquired for a program that never received the grant.
     Withdraw {
         namespace: String,
         name: String,
@@ -186,19 +181,19 @@ pub enum Command {
     DeleteTemplate {
         name: String,
     },
-    /// As [`Acquire`], with the current version of a template, or the one on trial.
+    /// Like [`Acquire`], with a template's current version or its version on trial.
     Start(Box<Start>),
-    /// Has the leader start a key from this template whenever it is free; without a template, no longer.
+    /// Makes the leader start `key` from `template` whenever it is free. `None` stops keeping the key.
     Keep {
         key: KeyConfig,
         template: Option<String>,
     },
-    /// Revokes the key URLs and connection tokens that a user has for a key, or those of everyone.
+    /// Revokes a user's key URLs and connection tokens for a key, or with no `user` those of all users.
     RevokeKeyTokens {
         namespace: String,
         name: String,
         user: Option<String>,
-        /// Revokes only what the access token with this [`crate::access::issuer_id`] has issued, within a quota of its own.
+        /// If set, revokes only tokens from this [`crate::access::issuer_id`], and uses that issuer's quota.
         issuer: Option<String>,
         /// Proxies also close the connections that these tokens have opened.
         closes: bool,
@@ -210,14 +205,14 @@ pub enum Command {
         key: Option<KeyConfig>,
         watch_ms: u64,
     },
-    /// Ends the trial of this version, if it still lasts.
+    /// Ends the trial of `version`, if it is still running.
     EndTrial {
         name: String,
         version: u64,
         /// Release the version, provided that it has passed. Otherwise it is withdrawn.
         releases: bool,
     },
-    /// Stores the version `to` again as a new one, provided that `from` is the current version.
+    /// Stores a copy of version `to` as a new version, provided that `from` is still the current version.
     RollBack {
         name: String,
         from: u64,
@@ -225,49 +220,49 @@ pub enum Command {
         /// Why `from` is broken, if it is.
         cause: Option<String>,
     },
-    /// A drone's own checks have new results. Ignored if it has a newer session.
+    /// Records the results of a drone's self-checks. Ignored if the drone has a newer session.
     DroneCondition {
         drone_id: i32,
         session: String,
         condition: DroneCondition,
     },
-    /// The leader's wall clock, in milliseconds since 1970. No key depends on it ([`holdfast_tables::WallClockRecord`]).
+    /// Records the leader's clock in Unix milliseconds. No lease uses it
+    /// ([`holdfast_tables::WallClockRecord`]).
     WallClock {
         wall_ms: u64,
     },
     /// Changes the record of a key's files, or of their store.
     Files(Box<FilesCommand>),
-    /// Changes a key's alarm, or rings those that are due.
+    /// Changes a key's alarm, or rings the due alarms.
     Alarm(AlarmCommand),
-    /// Changes the join tokens or the machines.
     Machine(Box<MachineCommand>),
-    /// Concerns the controllers' replicas of the built-in store for files.
+    /// Changes the record of the built-in store's replicas, or applies a files command that they confirmed.
     Copies(Box<ReplicasCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
-    /// Raises the longest ttl of a key. It is never lowered, since keys may be held for that long.
+    /// Raises the ceiling on ttls. The ceiling is never lowered, since keys may be held for that long.
     RaiseMaxTtl {
         max_ttl_ms: u64,
     },
-    /// Renews locks of one client ([`crate::log::RenewalPlan`]). The outcome is a `Batch`, with an item for each step.
+    /// Renews a client's locks ([`crate::log::RenewalPlan`]). The outcome is a `Batch` of one item per step.
     RenewLocks {
         client: LockClient,
         steps: Vec<RenewStep>,
     },
-    /// Records what has become of the backups to a target. `wall_ms` is the proposer's wall clock.
+    /// Records the progress of backups to `target`. `wall_ms` is the proposer's wall clock.
     Backup {
         target: String,
         wall_ms: u64,
         change: BackupChange,
     },
-    /// Records the public addresses of a controller's machine, and that these proxies are connected to it.
+    /// Records the public addresses of a controller's machine and of the proxies that are connected to it.
     Addresses {
         controller: u64,
         own: BTreeSet<IpAddr>,
         /// At most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`].
         proxies: BTreeSet<ProxyAddresses>,
     },
-    /// Concerns the certificates that our proxies serve.
+    /// Changes the proxies' TLS certificates or their orders.
     Tls(Box<TlsCommand>),
     /// As [`holdfast_keys::Claim`], and marks the key as [managed](holdfast_keys::KeyRecord::is_managed).
     ClaimManaged {
@@ -277,16 +272,16 @@ pub enum Command {
     },
     /// Refuses all further renewals of a lock. It stays held until it is released or expires.
     StopLock(LockToken),
-    /// Concerns the clusters that restores have made from this one.
+    /// Changes the record of the clusters that were restored from this cluster's backups.
     Successor(SuccessorCommand),
-    /// As [`Self::RollBack`], but keys with files that have served with a later version than `to` keep theirs.
+    /// Like [`Self::RollBack`], but keys with files that have served with a version after `to` stay on it.
     RollBackSparingKeys {
         name: String,
         from: u64,
         to: u64,
         cause: Option<String>,
     },
-    /// Lets a key that is pinned to another version try the current one of this template.
+    /// Lets a key that is pinned to another version try the current version of `template`.
     UnpinKey {
         template: String,
         key: KeyConfig,
@@ -296,8 +291,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The lowest format level at which the command may be proposed. For a command that can hold a variant or
-    /// a field of a later level, this must inspect the content.
+    /// Returns the lowest format level at which the command may be proposed. This must inspect the content of
+    /// any command that can hold a variant or field of a later level.
     pub fn level(&self) -> u32 {
         let own = match self {
             Self::FormCluster(form) => form.level(),
@@ -405,12 +400,11 @@ impl Command {
         }
     }
 
-    /// Whether it can acquire a key.
     pub fn acquires(&self) -> bool {
         self.acquired_key().is_some()
     }
 
-    /// The key that it can acquire, for whatever holder.
+    /// Returns the key that the command can acquire, for a backend or a program.
     pub fn acquired_key(&self) -> Option<&KeyConfig> {
         match self {
             Self::Acquire(acquire) => Some(&acquire.key),
@@ -423,7 +417,7 @@ impl Command {
         }
     }
 
-    /// The key that it acquires for a program.
+    /// Returns the lock request, if the command acquires a key for a program.
     pub fn lock(&self) -> Option<&Lock> {
         match self {
             Self::Lock(lock) | Self::Claim { lock, .. } | Self::ClaimManaged { lock, .. } => Some(lock),
@@ -431,7 +425,7 @@ impl Command {
         }
     }
 
-    /// The lock, the claim and the attempt of an acquisition that has a claim.
+    /// Returns the lock request, claim id and attempt id, if the command is a claim.
     pub fn claim(&self) -> Option<(&Lock, u128, u64)> {
         match self {
             Self::Claim { lock, claim, attempt } | Self::ClaimManaged { lock, claim, attempt } => {
@@ -442,12 +436,12 @@ impl Command {
     }
 }
 
-/// The proposer names the keys that it saw in the expiry index; apply checks them again. It finds those in pages and rounds by itself.
+/// A sweep of expired keys and old records. Apply finds the expired keys in pages and rounds by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
-    /// Keys that looked expired; at most [`holdfast_keys::SWEEP_KEYS_MAX`].
+    /// Keys that the proposer saw as expired, which apply rechecks. At most
+    /// [`holdfast_keys::SWEEP_KEYS_MAX`].
     pub keys: Vec<SweepKey>,
-    /// Also delete old terminated backends, idempotency records, supplied ids and silent drones, of each kind up to
-    /// [`crate::entry::SWEEP_RECORDS_MAX`].
+    /// Whether to delete old records too, up to [`crate::entry::SWEEP_RECORDS_MAX`] of each kind.
     pub records: bool,
 }

@@ -1,5 +1,3 @@
-//! Passes each command to the rule that applies it.
-
 use super::command::Command;
 use super::keys::{
     apply_allow_renew, apply_claim, apply_managed_claim, apply_round, apply_withdrawal, renew_locks,

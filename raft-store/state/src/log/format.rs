@@ -8,12 +8,13 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_TYPED_OP
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;
-/// The version for a [`crate::backends::Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which is refused unread below that level.
+/// The version byte for a [`crate::backends::Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`]. Lower levels refuse
+/// it.
 const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
-    /// Levels 1 and 2 refuse all layouts but the first. Only two commands are proposed there: a new cluster is formed at level 1, and an
-    /// old one raises itself. Any other command is written in a later layout, so that `apply` refuses it.
+    /// Encodes the proposal. Only forming a cluster and raising its level use the first layout, the only one
+    /// that levels 1 and 2 accept. Other commands use a later layout, so `apply` refuses them there.
     fn write(&self, level: u32, to: &mut Vec<u8>) {
         let needs_first_layout = level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE;
         match &self.command {
@@ -41,7 +42,7 @@ impl Format for Proposal {
 }
 
 impl Proposal {
-    /// Its version byte from [`FORMAT_LEVEL_EXTENSIBLE`] on.
+    /// Returns the proposal's version byte from [`FORMAT_LEVEL_EXTENSIBLE`] on.
     fn version(&self) -> u8 {
         if self.command.launch_level() < FORMAT_LEVEL_TYPED_OPTIONS {
             EXTENSIBLE_VERSION
@@ -50,8 +51,8 @@ impl Proposal {
         }
     }
 
-    /// Decodes an entry while `level` is in force. Returns `None` for a layout, variant or field of a later level that some member
-    /// may be unable to read: all replicas must then decide as that one does.
+    /// Decodes an entry at format level `level`. Returns `None` for a layout, variant or field of a later
+    /// level: some member may be unable to read it, so every replica must refuse it.
     pub(crate) fn decode_at(bytes: &[u8], level: u32) -> Result<Option<Self>, StateError> {
         match bytes.first() {
             Some(&EXTENSIBLE_VERSION) if level < FORMAT_LEVEL_EXTENSIBLE => return Ok(None),

@@ -1,6 +1,6 @@
-//! Requests with an `Idempotency-Key` can be repeated safely (invariant 8): the answer is recorded in the same step as what it
-//! tells of. The answer to [`Command::Lock`] is repeated only while the key is held under its token, because a program begins its
-//! work with it (invariant 1).
+//! Makes requests with an `Idempotency-Key` safe to retry (invariant 8), by recording the outcome atomically
+//! with the command's writes. The outcome of [`Command::Lock`] is replayed only while its token holds the
+//! key, because a program starts work on receiving it (invariant 1).
 
 use super::command::Command;
 use super::dispatch::dispatch;
@@ -20,10 +20,10 @@ use holdfast_types::planted::{Bug, planted};
 
 #[ext(ReplayReads)]
 pub impl<R: ReadState> View<R> {
-    /// The name of a request's idempotency record at a format level, and the record, which may have expired.
+    /// Returns the row key of a request's idempotency record at `level`, and the possibly expired record.
     ///
-    /// From level 2 on, each namespace has its own `Idempotency-Key`s for the commands that a tenant can propose. That is decided
-    /// here and not by the proposer, which may not know yet that the level was raised.
+    /// From level 2 on, tenants' commands have separate `Idempotency-Key`s per namespace. The state machine
+    /// decides this, because the proposer may not know yet that the level was raised.
     fn recorded(
         &self,
         command: &Command,
@@ -49,14 +49,14 @@ pub impl<R: ReadState> View<R> {
         let name = name.unwrap_or_else(|| key.clone());
         let mut record = self.idempotency(&name)?;
         if record.is_none() && name != *key {
-            // The first attempt may have been recorded at level 1. No request of another namespace has its digest.
+            // Fall back to a record from level 1. The digest rules out a request of another namespace.
             record = self.idempotency(key)?.filter(|record| record.body_digest == *body_digest);
         }
         Ok((name, record))
     }
 }
 
-/// Runs a command unless an answer is recorded under its key.
+/// Applies `command` and records its outcome, or replays the outcome recorded for its idempotency key.
 pub(super) fn run_once(
     cx: &mut Context,
     idempotency: &Idempotency,
@@ -75,7 +75,7 @@ pub(super) fn run_once(
         cx.replayed = true;
         return Ok(record.outcome);
     }
-    // Repeating one of these would start another backend, or find the key held by the caller itself.
+    // Without a record, a retry of these would start a second backend or conflict with its own lock.
     let needs_record = matches!(command, Command::Lock(_))
         || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
         || matches!(command, Command::Acquire(acquire) if acquire.is_generated);
@@ -83,14 +83,14 @@ pub(super) fn run_once(
         return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
     }
     let outcome = dispatch(cx, command)?;
-    // A request that was refused or has to wait may get another answer when it is repeated.
+    // Do not record a refusal or `Leaving`, since a retry may get a different outcome.
     if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
         remember_response(cx, &name, idempotency.body_digest, &outcome)?;
     }
     Ok(outcome)
 }
 
-/// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
+/// Returns false if `recorded` grants a lock that has since been lost, and so must not be replayed.
 fn is_still_held(cx: &Context, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
     let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
         return Ok(true);

@@ -1,4 +1,4 @@
-//! The commands for keys that need more than one of the keys' own rules.
+//! Applies the key commands that combine several rules of `holdfast_keys` and of this crate.
 
 use crate::drones::BATCH_ITEMS_MAX;
 use crate::entry::{
@@ -12,7 +12,7 @@ use holdfast_keys::{
 };
 use holdfast_tables::StateError;
 
-/// The idempotency record that marks a claim as withdrawn. No caller's `Idempotency-Key` contains a space.
+/// Returns the idempotency key that marks `claim` as withdrawn. No caller's key contains a space.
 fn tombstone(claim: u128) -> String {
     format!("claim {claim:x}")
 }
@@ -36,7 +36,7 @@ pub(super) fn apply_managed_claim(
     attempt: u64,
 ) -> Result<Outcome, StateError> {
     let outcome = apply_claim(cx, lock, id, attempt)?;
-    // A replay marks the key too, since the first attempt may have come before the level was raised.
+    // Mark the key on a replay too, since the first attempt may predate the raise of the format level.
     if matches!(outcome, Outcome::Locked { .. }) {
         mark_managed(cx, &lock.key)?;
     }
@@ -51,11 +51,12 @@ pub(super) fn apply_withdrawal(
 ) -> Result<Outcome, StateError> {
     let is_freed = withdraw(cx, namespace, name, what)?;
     match what {
-        // A retry then acquires the key afresh, instead of being told that it has lost it.
+        // Forget the recorded grant, so that a retry acquires the key again instead of being refused.
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
             forget_response(cx, &record_name(namespace, record))?
         }
-        // An attempt may still be on its way, or wait behind a proxy that hides the closed connection.
+        // Leave a tombstone: an attempt may still be in flight, or queued in a proxy that hides the
+        // disconnect.
         Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
             remember_response(cx, &tombstone(*id), [0; 16], &Outcome::Done)?;
         }
@@ -89,7 +90,7 @@ pub(super) fn renew_locks(
     Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
 }
 
-/// Also suspends or resumes the starts of the key, whether it is held or not.
+/// Allows or prevents a key's renewal. Also resumes or suspends its starts, even if the key is free.
 pub(super) fn apply_allow_renew(
     cx: &mut Context,
     namespace: &str,

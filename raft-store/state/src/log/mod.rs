@@ -1,4 +1,4 @@
-//! The entries of the log: the commands of all features, and which rule applies each.
+//! Log entries: the commands of all features, their encoding, and their dispatch to the rules.
 
 mod apply;
 mod command;

@@ -1,7 +1,7 @@
-//! The layout of proposals and templates at format levels 1 and 2, which old logs and records have. It never changes.
+//! The frozen layout of proposals and templates at format levels 1 and 2, as found in old logs and records.
 //!
-//! It has a variant for each combination of a command's optional fields, which follow the required ones. The other variants below
-//! [`FORM_WITH_CEILING`] have the same number and fields as in [`Command`].
+//! The layout has a variant for each combination of a command's optional fields, which follow the required
+//! fields. The other variants below [`FORM_WITH_CEILING`] have the same number and fields as in [`Command`].
 
 use super::command::{Command, Proposal};
 use crate::backends::Spawn;
@@ -36,7 +36,7 @@ const REVOKE_KEY_TOKENS: u32 = 36;
 const CREATE_RESTRICTED_TOKEN: u32 = 37;
 const RESUME_DRONE: u32 = 38;
 
-/// The required fields of a struct.
+/// Encodes and decodes only the required fields of an [`Extensible`] struct.
 struct Required<T>(T);
 
 impl<T: Extensible> Encode for Required<&T> {
@@ -88,7 +88,7 @@ pub(super) fn write_form_cluster(form: &FormCluster, to: &mut Vec<u8>) {
     }
 }
 
-/// Also returns how many bytes follow.
+/// Decodes a proposal in the frozen layout, and also returns the number of unread bytes.
 pub(super) fn read_released(body: &[u8]) -> Result<(Proposal, usize), StateError> {
     let (variant, left) = read_body::<u32>(body)?;
     let rest = &body[body.len() - left..];

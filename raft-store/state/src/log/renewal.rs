@@ -1,12 +1,12 @@
-//! Which commands renew the keys that a drone or a client has named.
+//! Plans the commands that renew the keys in a drone's or a lock client's renewal request.
 //!
-//! A drone names every key that it wants renewed. Its controller compares the names with the members of the drone's
-//! [rounds](Round) and proposes the difference, so a drone whose keys stay the same costs the log a few bytes.
+//! A drone names every key that it wants renewed. Its controller compares the names with the members of the
+//! drone's [rounds](Round) and proposes only the difference, so an unchanged set costs a few bytes of log.
 //!
-//! Nothing is remembered from one request to the next, so a key that the drone stops naming leaves its round, whatever the reason.
-//! The state that is read may be stale or may change meanwhile. `apply` then refuses the round, and its keys are renewed by name.
+//! The plan keeps no state between requests, so a key that the drone stops naming leaves its round. The state
+//! that it reads may be stale. `apply` then refuses the round, and its keys are renewed by name.
 //!
-//! The same holds for a client and its locks.
+//! A client's locks are renewed in the same way.
 
 use super::command::Command;
 use crate::drones::{FromDrone, Renew};
@@ -17,16 +17,16 @@ use holdfast_keys::{
 };
 use holdfast_tables::{ReadState, StateError, View};
 
-/// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
+/// Maximum number of keys in one command. This fills a log entry, and other drones' commands wait behind it.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
-/// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.
+/// A renewal in progress. Keys are identified by position, so every method must get the same `keys`.
 #[derive(Debug, Clone)]
 pub struct RenewalPlan<Owner = i32> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
-    /// Rounds come first: a key that joins one would void its command.
+    /// The commands to propose. Rounds come first, since a key that joins a round invalidates its command.
     parts: Vec<Part>,
     outcomes: Vec<RenewOutcome>,
 }
@@ -34,12 +34,12 @@ pub struct RenewalPlan<Owner = i32> {
 /// One command, and the keys that it renews.
 #[derive(Debug, Clone)]
 struct Part {
-    /// `None` to name the keys.
+    /// The round to renew, or `None` to renew the keys by name.
     round: Option<RenewRound>,
     positions: Vec<usize>,
 }
 
-/// A page, and which of its leases were named.
+/// A page of leases, with a flag for each lease that the request names.
 #[derive(Default)]
 struct NamedPage {
     page: LeasePage,
@@ -47,7 +47,7 @@ struct NamedPage {
 }
 
 impl RenewalPlan {
-    /// Names every key and adds none to a round. For a drone that asks for each key by itself.
+    /// Plans to renew every key by name, without rounds, for a drone that requests each key separately.
     pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
         let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
         plan.name(keys, (0..keys.len()).collect());
@@ -58,7 +58,7 @@ impl RenewalPlan {
         Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
     }
 
-    /// What to propose next, in this order. Each may be applied twice.
+    /// Returns the commands to propose next, in order. Each is safe to apply twice.
     pub fn commands(&self, keys: &[&RenewKey]) -> Vec<FromDrone> {
         let drone_id = self.owner;
         let command = |step| match step {
@@ -71,7 +71,7 @@ impl RenewalPlan {
 }
 
 impl RenewalPlan<LockClient> {
-    /// Renew a lock singly if its outcome is `Unknown`.
+    /// Plans the renewal of a client's locks. The caller must renew any `Unknown` lock individually.
     pub fn of_locks<R: ReadState>(
         view: &View<R>,
         client: &LockClient,
@@ -80,22 +80,22 @@ impl RenewalPlan<LockClient> {
         Self::empty(client.clone(), keys).in_rounds(view, client.into(), keys)
     }
 
-    /// What to propose next. It may be applied twice.
+    /// Returns the command to propose next, which is safe to apply twice.
     pub fn command(&self, keys: &[&RenewKey]) -> Command {
         Command::RenewLocks { client: self.owner.clone(), steps: self.steps(keys).collect() }
     }
 }
 
 impl<Owner> RenewalPlan<Owner> {
-    /// Renews each round of which at least half is named, and names the other keys.
+    /// Plans to renew each round of which at least half is in `keys`, and the remaining keys by name.
     fn in_rounds<R: ReadState>(
         mut self,
         view: &View<R>,
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Read the rounds before the pages. If a round still has this serial when its command is applied, the
-        // pages have then shown its members.
+        // Read the rounds before the pages. If a round's serial is unchanged at apply, the pages were
+        // current.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {
@@ -123,7 +123,7 @@ impl<Owner> RenewalPlan<Owner> {
         Self { owner, joins: true, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
     }
 
-    /// Adds commands that name these keys, sorted by page so that no command reads and writes all pages.
+    /// Adds commands that renew keys by name, sorted by page so that no command touches all pages.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
         positions.sort_by_cached_key(|at| page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
@@ -137,7 +137,7 @@ impl<Owner> RenewalPlan<Owner> {
         })
     }
 
-    /// Takes the outcomes of what was proposed. The error is one that its command cannot have.
+    /// Records the outcomes of the proposed commands. Fails with any outcome that does not fit its command.
     pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), Box<Outcome>> {
         if outcomes.len() != self.parts.len() {
             return Err(Box::new(Outcome::Batch(outcomes)));
@@ -160,14 +160,14 @@ impl<Owner> RenewalPlan<Owner> {
         Ok(())
     }
 
-    /// The outcome of each key, once nothing is left to propose. That takes two turns at most.
+    /// Returns each key's outcome once nothing is left to propose, which takes at most two round trips.
     pub fn outcomes(&self) -> Option<&[RenewOutcome]> {
         self.parts.is_empty().then_some(&self.outcomes)
     }
 }
 
 impl NamedPage {
-    /// Marks a key as named if it is a member under that token, and returns the position of its round.
+    /// Marks `key` as named and returns its round's position, if it is in a round under the same token.
     fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
         let at = self.page.find(&key.id).ok()?;
         let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;
@@ -178,7 +178,8 @@ impl NamedPage {
     }
 }
 
-/// `None` if most members were not named. Such a request is a repetition or is for new keys, and the others would join again.
+/// Builds a round's renewal. Returns `None` if fewer than half of its members are named: such a request is a
+/// retry or is for new keys, and the other members would only leave and rejoin.
 fn renew_round(round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
     let &Round { own_ttl_ms, serial, .. } = round;
     let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));

@@ -11,7 +11,7 @@ use holdfast_tables::{ReadState, StateError, Table, View};
 
 #[ext(SweepReads)]
 pub impl<R: ReadState> View<R> {
-    /// The sweep that a leader should propose at `now_ms`, if it would find anything.
+    /// Returns the sweep that the leader should propose at `now_ms`, if there is anything to sweep.
     fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
         let keys = self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?;
         let records = self.has_old_records(now_ms)?;
@@ -22,7 +22,7 @@ pub impl<R: ReadState> View<R> {
         Ok(is_due.then_some(Command::Sweep(Sweep { keys, records })))
     }
 
-    /// Whether a sweep at `now_ms` would find records to delete or to index.
+    /// Returns true if a sweep at `now_ms` would find records to delete or to backfill.
     fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
         let Some(cluster) = self.cluster()? else { return Ok(false) };
         for (table, keep_ms) in [

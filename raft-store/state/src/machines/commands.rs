@@ -18,9 +18,9 @@ pub enum MachineCommand {
     RevokeJoinToken {
         name: String,
     },
-    /// Records a machine and creates its access tokens. A repetition changes nothing.
+    /// Records a machine and creates its access tokens. Idempotent.
     Join(Join),
-    /// Forgets the machine whose token has this digest, and revokes its access tokens and their key URLs.
+    /// Deletes the machine whose token has `digest`, and revokes its access tokens and their key URLs.
     Remove {
         digest: String,
     },
@@ -51,9 +51,9 @@ pub struct Join {
     pub digest: String,
     pub name: String,
     pub address: String,
-    /// The cluster that its drone and its proxy serve.
+    /// The cluster that the machine's drone and proxy serve.
     pub cluster: String,
     pub roles: BTreeSet<MachineRole>,
-    /// Digests of access tokens. Those of roles that the machine does not have are ignored.
+    /// The digests of the machine's access tokens. Tokens for roles that it lacks are ignored.
     pub tokens: Vec<(ProgramToken, String)>,
 }

@@ -1,8 +1,6 @@
-//! Bounds of machines.
-
-/// Most machines that have joined. Each has up to four access tokens.
+/// Maximum number of joined machines. Each has up to four access tokens.
 pub const MACHINES_MAX: usize = 2_000;
-/// So many of them can only be controllers, so that drones cannot keep a dead one from being replaced.
+/// Machine slots reserved for controllers, so that drones cannot block a dead controller's replacement.
 pub const MACHINES_RESERVED: usize = 20;
-/// Most join tokens that have not expired.
+/// Maximum number of unexpired join tokens.
 pub const JOIN_TOKENS_MAX: usize = 1_000;

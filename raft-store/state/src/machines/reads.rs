@@ -1,4 +1,4 @@
-//! Reads of join tokens and machines, and which machine may join.
+//! Reads join tokens and machines, and decides whether a machine may join.
 
 use super::commands::Join;
 use super::limits::{JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
@@ -10,7 +10,7 @@ use holdfast_tables::{ReadState, StateError, Table, View};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_types::planted::{Bug, planted};
 
-/// What a [`Join`] would do.
+/// The decision about a [`Join`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
     /// The machine to record, and the updated join token.
@@ -22,28 +22,28 @@ pub enum Admission {
 
 #[ext(MachineReads)]
 pub impl<R: ReadState> View<R> {
-    /// The join token whose secret has this digest, unless it has expired.
+    /// Returns the join token whose secret has `digest`, unless it has expired.
     fn join_token(&self, digest: &str, now_ms: u64) -> Result<Option<JoinTokenRecord>, StateError> {
         let found: Option<JoinTokenRecord> = self.read(Table::JoinTokens, digest.as_bytes())?;
         Ok(found.filter(|token| token.expires_at_ms > now_ms))
     }
 
-    /// All join tokens with their digests, expired ones included.
+    /// Returns all join tokens with their digests, including expired tokens.
     fn join_tokens(&self) -> Result<Vec<(String, JoinTokenRecord)>, StateError> {
         self.named_rows(Table::JoinTokens, JOIN_TOKENS_MAX)
     }
 
-    /// The machine whose token has this digest.
+    /// Looks up a machine by the digest of its token.
     fn machine(&self, digest: &str) -> Result<Option<MachineRecord>, StateError> {
         self.read(Table::Machines, digest.as_bytes())
     }
 
-    /// All machines, with the digests of their tokens.
+    /// Returns all machines, each with the digest of its token.
     fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
         self.named_rows(Table::Machines, MACHINES_MAX)
     }
 
-    /// Decides about a join, both for the check that precedes it and for its entry.
+    /// Decides whether a machine may join. Used both before the proposal and when it is applied.
     fn admission(&self, join: &Join, now_ms: u64) -> Result<Admission, StateError> {
         let refused = |why: String| Ok(Admission::Refused(Refusal::NotAdmitted(why)));
         let Some(mut token) = self.join_token(&join.join_token, now_ms)? else {
@@ -87,7 +87,7 @@ pub impl<R: ReadState> View<R> {
                  remove {name}\" on a controller"
             ));
         }
-        // Machines and members are matched by address, so removing one would remove the other's controller.
+        // Refuse a duplicate controller address: removal matches machines to members by address.
         let is_controller = |machine: &MachineRecord| machine.roles.contains(&MachineRole::Controller);
         if is_controller(&machine)
             && let Some((_, other)) =
@@ -99,7 +99,8 @@ pub impl<R: ReadState> View<R> {
             ));
         }
         let machines_max = MACHINES_MAX - if is_controller(&machine) { 0 } else { MACHINES_RESERVED };
-        // The joiner could otherwise act as a drone that was set up by hand, and revoke its token by leaving.
+        // Refuse a name with existing tokens: the joiner could pose as a manually set up drone, or revoke its
+        // token.
         if tokens
             .iter()
             .any(|(digest, token)| machine.owns(token) || join.tokens.iter().any(|(_, new)| new == digest))

@@ -1,5 +1,3 @@
-//! The records of join tokens and machines.
-
 use crate::access::AccessTokenRecord;
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
@@ -9,10 +7,10 @@ use std::collections::BTreeSet;
 impl OneVersion for JoinTokenRecord {}
 impl OneVersion for MachineRecord {}
 
-/// `join_tokens/{SHA-256 of the secret, hexadecimal}`. An expired one is deleted when the next is created.
+/// `join_tokens/{SHA-256 of the secret, hexadecimal}`. Creating a token deletes the expired ones.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinTokenRecord {
-    /// Unique.
+    /// The token's unique name.
     pub name: String,
     pub roles: BTreeSet<MachineRole>,
     /// How many more machines may join as controllers.
@@ -20,28 +18,28 @@ pub struct JoinTokenRecord {
     pub expires_at_ms: u64,
 }
 
-/// `machines/{SHA-256 of the machine's token, hexadecimal}`.
+/// `machines/{SHA-256 of the machine's token, hexadecimal}`: a machine that has joined.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct MachineRecord {
-    /// Unique.
+    /// The machine's unique name.
     pub name: String,
-    /// An IP address, as the machine has stated it.
+    /// The IP address that the machine reported.
     pub address: String,
-    /// The cluster that its drone and its proxy serve.
+    /// The cluster that the machine's drone and proxy serve.
     pub cluster: String,
     pub roles: BTreeSet<MachineRole>,
-    /// Name of the join token that admitted it.
+    /// The name of the join token that admitted the machine.
     pub join_token: String,
     pub joined_at_ms: u64,
 }
 
 impl MachineRecord {
-    /// The name of its drone, if it has one.
+    /// Returns the name of the machine's drone, if it has that role.
     pub fn drone(&self) -> Option<String> {
         self.roles.contains(&MachineRole::Drone).then(|| drone_name(&self.name))
     }
 
-    /// Whether the machine's removal revokes this token. That includes an operator's replacement tokens.
+    /// Returns true if removing the machine revokes `token`, which includes an operator's replacement tokens.
     pub fn owns(&self, token: &AccessTokenRecord) -> bool {
         token.name.starts_with(&token_prefix(&self.name))
             || (token.grant.drone.is_some() && token.grant.drone == self.drone())

@@ -1,5 +1,3 @@
-//! Creating and revoking join tokens, and joining, removing and retiring machines.
-
 use super::commands::{Join, MachineCommand};
 use super::limits::JOIN_TOKENS_MAX;
 use super::reads::{Admission, MachineReads};
@@ -65,7 +63,7 @@ fn join_machine(cx: &mut Context, join: &Join) -> Result<Outcome, StateError> {
     cx.txn.put(Table::Machines, join.digest.as_bytes().to_vec(), cx.encode(&machine));
     for kind in ProgramToken::ALL.into_iter().filter(|kind| machine.roles.contains(&kind.role())) {
         let Some((_, digest)) = join.tokens.iter().find(|(given, _)| *given == kind) else { continue };
-        // A joiner may have given one digest twice.
+        // Skip a digest that the joining machine gave twice.
         if cx.view().access_token(digest)?.is_some() {
             continue;
         }
@@ -78,7 +76,7 @@ fn join_machine(cx: &mut Context, join: &Join) -> Result<Outcome, StateError> {
         };
         put_access_token(cx, digest, &record)?;
     }
-    // A drain outlasts its drone, and an earlier machine of this name may have left.
+    // Clear any drain left by an earlier machine of this name, since a drain outlasts its drone.
     if let Some(drone) = machine.drone() {
         drain_drone(cx, &machine.cluster, &drone, false, None)?;
     }
@@ -96,11 +94,11 @@ fn remove_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError>
     Ok(Outcome::Updated(true))
 }
 
-/// Only controllers' machines leave rows behind, since no other gets a token that can issue key URLs.
+/// Removes a machine, but keeps the key URLs of its admin tokens valid. Only controllers have such tokens.
 fn retire_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
     let mut issuers = cx.view().access_tokens()?;
-    // The key URLs of a token that expires must still end with it.
+    // Do not retire an expiring token: its key URLs must not outlive it.
     issuers.retain(|(_, token)| {
         machine.owns(token) && token.grant.role == AccessRole::Admin && token.expires_at_ms.is_none()
     });

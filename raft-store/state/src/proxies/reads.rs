@@ -1,5 +1,3 @@
-//! Reads of proxies.
-
 use super::limits::PROXY_ADDRESSES_MARGIN_MS;
 use super::records::{AddressesRecord, CertificateRecord, ProxiesRecord};
 use crate::access::AccessReads;
@@ -9,7 +7,7 @@ use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row
 
 #[ext(ProxyReads)]
 pub impl<R: ReadState> View<R> {
-    /// The addresses of the members, and of the proxies that may still have routes.
+    /// Returns the addresses of the members, and of the proxies that may still have routes.
     fn addresses(&self, now_ms: u64) -> Result<AddressesRecord, StateError> {
         let mut record: AddressesRecord = self.read(Table::Meta, row_keys::ADDRESSES)?.unwrap_or_default();
         let ids = self.member_ids()?;
@@ -32,12 +30,12 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Certificates, cluster.as_bytes())
     }
 
-    /// Up to `limit` records of certificates, with their clusters.
+    /// Returns up to `limit` certificate leases, each with its cluster's name.
     fn certificates(&self, limit: usize) -> Result<Vec<(String, CertificateRecord)>, StateError> {
         self.named_rows(Table::Certificates, limit)
     }
 
-    /// The proxies of each controller, with its member id.
+    /// Returns each controller's member id with its list of proxies.
     fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
         let mut found = Vec::new();
         each_row(&self.0, Table::Proxies, Vec::new(), None, |key, value| {

@@ -1,5 +1,3 @@
-//! What is recorded of proxies.
-
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,22 +21,21 @@ pub struct ConnectedProxy {
     pub git_hash: String,
 }
 
-/// `certificates/{cluster}`: the proxy that obtains the certificate of the cluster's domain.
+/// `certificates/{cluster}`: the lease of the proxy that obtains the certificate of the cluster's domain.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateRecord {
-    /// Name of the proxy.
     pub proxy: String,
-    /// Id of the request that got the lease.
+    /// The id of the request that got the lease.
     pub lease_id: String,
-    /// No other proxy gets the lease for [`crate::proxies::CERTIFICATE_LEASE_MS`].
+    /// When the lease began. It excludes other proxies for [`crate::proxies::CERTIFICATE_LEASE_MS`].
     pub leased_at_ms: u64,
-    /// Value of the TXT record that the certificate authority looks for.
+    /// The value of the TXT record that the certificate authority validates.
     pub txt_value: Option<String>,
 }
 
 impl OneVersion for AddressesRecord {}
 
-/// `meta/addresses`.
+/// `meta/addresses`: the network addresses of the controllers and proxies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AddressesRecord {
     /// The public addresses of each member's machine.
@@ -50,12 +47,12 @@ pub struct AddressesRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ProxyAddresses {
     pub cluster: String,
-    /// The digest of its access token. Revoking that, as the removal of its machine does, locks it out.
+    /// The digest of the proxy's access token. Revoking the token drops these addresses.
     pub token: Option<String>,
-    /// The addresses of its machine.
+    /// The addresses of the proxy's machine.
     pub machine: BTreeSet<IpAddr>,
-    /// Another address from which it may arrive, such as that of a NAT gateway.
+    /// Another source address of the proxy's connections, such as a NAT gateway's.
     pub translated: Option<IpAddr>,
-    /// Where it serves visitors.
+    /// The addresses on which the proxy serves visitors.
     pub listeners: BTreeSet<SocketAddr>,
 }

@@ -1,4 +1,4 @@
-//! What proxies say: which backends are in use, that they are connected, and that they obtain a certificate.
+//! Applies proxies' keep-alives, connection reports, addresses and certificate leases.
 
 use super::commands::CertificateRequest;
 use super::limits::{
@@ -51,7 +51,7 @@ pub(crate) fn record_proxies(
     Ok(Outcome::Done)
 }
 
-/// A proxy that is not named stays on record: it may have another controller, or none for a while.
+/// Records the addresses of a controller and its proxies. Unlisted proxies stay: they may be reconnecting.
 pub(crate) fn record_addresses(
     cx: &mut Context,
     controller: u64,
@@ -72,8 +72,8 @@ pub(crate) fn record_addresses(
     Ok(Outcome::Done)
 }
 
-/// As Plane does it: a second request within the minute is refused, the holder's too, and the TXT record may be set for
-/// as long as no other proxy has taken over.
+/// Applies a certificate request as Plane does. A second lease within a minute is refused, even to the
+/// holder, and the holder may set the TXT record until another proxy takes the lease.
 pub(crate) fn lease_certificate(
     cx: &mut Context,
     cluster: &str,
@@ -109,7 +109,7 @@ pub(crate) fn lease_certificate(
         }
         _ => false,
     };
-    // Our proxies then answer DNS queries with this TXT value too.
+    // Wake Holdfast's own proxies, which also serve this TXT value over DNS.
     if accepted && cx.view().tls_settings()?.acme.is_some() {
         wake(cx, Wakeup::Tls);
     }
@@ -120,7 +120,7 @@ fn put_certificate(cx: &mut Context, cluster: &str, record: &CertificateRecord) 
     cx.txn.put(Table::Certificates, cluster.as_bytes().to_vec(), cx.encode(record));
 }
 
-/// Whether another cluster can have a record. If there are too many, the old ones are deleted.
+/// Returns true if another certificate lease can be stored, after evicting old leases if the table is full.
 fn has_room_for_a_certificate(cx: &mut Context) -> Result<bool, StateError> {
     let records = cx.view().certificates(CERTIFICATES_MAX)?;
     let old =

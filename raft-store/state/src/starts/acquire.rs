@@ -1,4 +1,4 @@
-//! Acquiring a key: in one step it is held and its backend scheduled.
+//! Acquires a key and schedules its backend in one atomic step.
 
 use super::commands::Acquire;
 use super::files::{StartFilesReads, Wanted};
@@ -21,7 +21,7 @@ use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
-/// `template` is set for a start, which `StartReads::start_decision` has allowed.
+/// Acquires a key for a new backend. `template` is set once `StartReads::start_decision` has allowed a start.
 pub(crate) fn acquire_for_backend(
     cx: &mut Context,
     acquire: &Acquire,
@@ -50,7 +50,7 @@ pub(crate) fn acquire_for_backend(
         }
     }
     if backend_id_used(cx, &spawn.backend_id)? {
-        // A generated one too: the proposer tries again with another.
+        // Refuse a colliding generated id too. The proposer retries with another.
         return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
     }
     if let Some(refusal) = check_subdomain(cx, &key.namespace, spawn, acquire.is_confined)? {
@@ -92,7 +92,7 @@ pub(crate) fn acquire_for_backend(
     {
         return refused(Refusal::Full("the number of living backends with supplied ids".to_owned()));
     }
-    // From here on nothing is refused.
+    // All checks have passed. No refusal may follow, because the writes begin here.
     let start = need.map(|need| StartRecord { cause, ..need.start });
     let has_last = failed.is_some() || start.as_ref().is_some_and(|start| start.previous.is_some());
     let failed_starts = match &failed {
@@ -118,8 +118,8 @@ pub(crate) fn acquire_for_backend(
     Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
 }
 
-/// Whether a start counts on from a failed one. Another version begins anew, except while a failing key alternates between the
-/// current version and one on trial, or its own: it would never back off.
+/// Returns true if this start inherits the failure count of `failed`. A new version resets the count, unless
+/// the key alternates between two versions (after a setback, or in a trial) and so would never back off.
 fn continues_failures(
     cx: &Context,
     failed: &BackendRecord,
@@ -144,7 +144,7 @@ fn backend_id_used(cx: &Context, id: &str) -> Result<bool, StateError> {
         || (cx.progress.supplied_ids > 0 && cx.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some()))
 }
 
-/// Writes everything that belongs to a new holder. `base` has the record's fields that `spawn` lacks.
+/// Assigns the key, stores the backend and queues its spawn. `base` has the fields that `spawn` lacks.
 fn assign_key(
     cx: &mut Context,
     key: &KeyConfig,
@@ -160,7 +160,7 @@ fn assign_key(
     let token = hold(cx, key, expired, holder, expiry_ms, None)?;
 
     if ends_a_backend {
-        // It may have been one of this drone's.
+        // Reload the drone, because the expired backend that `hold` has ended may have been on it.
         drone = cx.view().known_drone(drone_id)?;
     }
     drone.backend_count += 1;

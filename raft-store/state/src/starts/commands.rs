@@ -14,15 +14,16 @@ pub struct Acquire {
     pub key: KeyConfig,
     /// The proposer generated the key's name for this request, so a retry would start another backend.
     pub is_generated: bool,
-    /// What to start if the key is free. `None` only finds a holder.
+    /// The backend to start if the key is free. With `None`, the command only looks up the holder.
     pub spawn: Option<Spawn>,
-    /// The ttl of a new backend's key, capped at the ceiling. `None` gives it the cluster's timeline.
+    /// The ttl for a new backend's key, capped at the ceiling. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
-    /// The caller may use only the key's namespace, so the backend shares its subdomain with no other.
+    /// The caller is confined to the key's namespace, so no other namespace may share the subdomain.
     pub is_confined: bool,
 }
 
-/// See [`crate::log::Command::Start`]. The proposer draws the random values, which are those of a [`Spawn`].
+/// The arguments of [`crate::log::Command::Start`]. The proposer generates the random values, as for
+/// [`Spawn`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
     pub key: KeyConfig,
@@ -32,11 +33,11 @@ pub struct Start {
     pub secret_token: String,
     pub candidates: Vec<i32>,
     pub memory_bytes: u64,
-    /// The version on trial that the candidates were chosen for. The key gets it if it still may, and otherwise the current one.
+    /// The version on trial that `candidates` were chosen for. Falls back to the current version.
     pub trial_version: Option<u64>,
 }
 
-/// On whose behalf a template is started.
+/// The requester of a start from a template.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Starter {
     Connect {
@@ -45,17 +46,17 @@ pub enum Starter {
     },
     /// The leader, for a kept key.
     Leader,
-    /// A request to a key URL. Apply checks its token again, so that nothing is started after a revocation.
+    /// A request to a key URL. Apply checks its token again, so that a revoked URL starts nothing.
     Url {
         user: Option<String>,
-        /// The row of `access_tokens` that issued it.
+        /// The digest of the access token that issued the URL.
         issuer: Option<String>,
         issued_index: u64,
         expires_at_ms: u64,
     },
 }
 
-// The order is the format: append optional fields, and change nothing else.
+// The field order is the stored format. Only append optional fields.
 extensible!(Acquire {
     key, is_generated;
     spawn: FORMAT_LEVEL_FIRST,
@@ -65,7 +66,7 @@ extensible!(Acquire {
 
 encode_with_mask!(Acquire);
 
-// The order is the format: append optional fields, and change nothing else.
+// The field order is the stored format. Only append optional fields.
 extensible!(Start {
     key, template, by, backend_id, secret_token, candidates;
     memory_bytes: FORMAT_LEVEL_PLACEMENT,

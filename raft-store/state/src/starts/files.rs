@@ -1,4 +1,4 @@
-//! What a key's files demand of its next start.
+//! Decides whether, and on which drones, a key's files allow its next start.
 
 use super::limits::UNDO_WAIT_MS;
 use super::ranks::{FilesNeed, Need};
@@ -19,7 +19,7 @@ use holdfast_types::files::{
 };
 use holdfast_types::{KeyConfig, Labels};
 
-/// What a start asks for.
+/// A start's requested placement and files configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
     pub cluster: &'a str,
@@ -37,7 +37,7 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
-    /// Whether `launch` asks for files that belong to another than `template`, which is `None` for a connect's own program.
+    /// Returns true if `launch` asks for files that `template` does not own. `None` is a start without one.
     fn has_foreign_files(
         &self,
         key: &KeyConfig,
@@ -50,13 +50,13 @@ pub impl<R: ReadState> View<R> {
         let record = self.files(key)?.filter(|record| !record.is_deleted());
         Ok(match record.and_then(|record| record.checkpoints.template).as_deref() {
             None => false,
-            // The tenant may have left a file that the template's program runs, such as `~/.profile`.
+            // Protect the template's secrets: the tenant may have left a script, such as `~/.profile`.
             Some(TENANTS_PROGRAM) => template.is_some() && launch.has_secrets(),
             owner => owner != template,
         })
     }
 
-    /// Why no backend gets the key's files, if a failed start has had them and is not undone yet.
+    /// Returns a refusal if a failed start has opened the key's files and has not been undone yet.
     fn held_back_by_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let opened =
@@ -83,8 +83,8 @@ pub impl<R: ReadState> View<R> {
         Ok(Some(Refusal::FilesUnavailable { cause, is_brief }))
     }
 
-    /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do,
-    /// and [`Refusal::FilesNotAsked`] if the backend would run without them.
+    /// Adds the requirements of the key's files to `need`. Returns [`Refusal::FilesUnavailable`] if no drone
+    /// can get them, and [`Refusal::FilesNotAsked`] if the backend would run without them.
     fn need_files(
         &self,
         key: &KeyConfig,
@@ -106,7 +106,7 @@ pub impl<R: ReadState> View<R> {
             && self.backend(previous)?.map(|backend| backend.token)
                 != record.as_ref().map(|it| it.generation.token)
         {
-            // That start never got its files, which says nothing about the program on its drone.
+            // Do not suspect the previous drone: that start never got its files, so its program never ran.
             need.start.suspects.pop();
         }
         if record.as_ref().is_some_and(|record| record.checkpoints.paused_by(now_ms).is_some()) {
@@ -154,13 +154,14 @@ pub impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
-        // Only a drone can see whether the store has outdated a record from a backup. If it has not, the start fails there.
+        // Let a start on a record from a backup proceed: only a drone can see whether the store has outdated
+        // it.
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
 }
 
-/// Whether a start of `workload` must ask for the key's files.
+/// Returns true if a start of `workload` must ask for the key's files.
 fn requires_files(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -171,7 +172,8 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // A version that adds `files` and never becomes ready must not keep the earlier version from starting.
+    // Exempt files of only failed starts, so that a broken version that adds `files` cannot block the old
+    // one.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -186,7 +188,7 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
         Some(save_problem) if save_problem.kind == SaveProblemKind::Pending => {
             (format!("is still saving them: {}", save_problem.message), true)
         }
-        // Declaring a drone lost that lives could give each of its other keys a second backend.
+        // Do not suggest `drones lost` for a live drone: each of its other keys could get a second backend.
         Some(save_problem) => {
             (format!("can neither start the key nor save them: {}; {restore}", save_problem.message), false)
         }
@@ -196,8 +198,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
     Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
 }
 
-/// Why a start with files must wait because of a change of version. If a trial's refusal is not brief, the
-/// proposer starts the current version instead.
+/// Returns a refusal if a start with files must wait for a change of version. If a trial's refusal is not
+/// brief, the proposer starts the current version instead.
 fn held_back_by_deploy(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -212,7 +214,7 @@ fn held_back_by_deploy(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // Files that were given to a template have its name before any of its versions has had them.
+        // Check the version history too: files that were given to a template bear its name before it has run.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -229,7 +231,8 @@ fn held_back_by_deploy(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // No other version can start instead, so the wait must have a deadline.
+        // Wait only for an ended backend, whose save has a deadline, since no other version can start
+        // instead.
         && last.as_ref().is_some_and(has_ended)
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -1,11 +1,9 @@
-//! Bounds of a start.
-
 use crate::files::TRIAL_SAVE_WAIT_MS;
 
-/// Most drones that a key remembers as those on which its last backends failed.
+/// Maximum number of drones that a key remembers its consecutive failures on.
 pub const FAILED_ON_MAX: usize = 8;
-/// How long after a failed start its undo counts as overdue. Below format level 7 a key without a recorded version
-/// then starts all the same.
+/// How long after a failed start its undo is overdue. Below format level 7, a key without a recorded version
+/// then starts anyway.
 pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
-/// Most drone candidates that an acquisition names.
+/// Maximum number of candidate drones in an acquisition.
 pub const CANDIDATES_MAX: usize = 2;

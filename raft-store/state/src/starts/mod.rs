@@ -1,4 +1,4 @@
-//! Starting a backend for a free key: who may, from which version, and on which drone.
+//! Starts a backend for a free key: checks permission, and chooses the template version and the drone.
 
 mod acquire;
 mod commands;

@@ -1,4 +1,4 @@
-//! Choosing a drone, and learning from how starts end there.
+//! Chooses a drone for a start, and demotes drones on which a working workload has failed.
 
 use super::limits::CANDIDATES_MAX;
 use super::ranks::{Need, Rank};
@@ -9,15 +9,14 @@ use crate::entry::{Context, Outcome};
 use holdfast_tables::StateError;
 use holdfast_types::DroneCondition;
 
-/// The drone that gets a new backend.
 pub(crate) struct Chosen {
     pub(crate) drone_id: i32,
     pub(crate) drone: DroneRecord,
     pub(crate) heartbeat: HeartbeatRecord,
 }
 
-/// Of the eligible candidates with the best rank, the one with the fewest backends; the earlier one of equals. Below format
-/// level 3 there is no `need`, and all have the same rank.
+/// Chooses the eligible candidate with the best rank, then the fewest backends, then the earliest position.
+/// Below format level 3, `need` is `None` and all ranks are equal.
 pub(super) fn choose_drone(
     cx: &Context,
     spawn: &Spawn,
@@ -39,7 +38,7 @@ pub(super) fn choose_drone(
     Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
 }
 
-/// A ready backend proves that its workload works here, so the drones where it just failed were at fault.
+/// Demotes the drones where a now ready workload has just failed, and lifts its own drone's demotion.
 pub(crate) fn start_has_worked(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;

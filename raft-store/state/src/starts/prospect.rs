@@ -1,4 +1,4 @@
-//! Who may start a template for a key.
+//! Decides whether a key may be started from a template.
 
 use super::commands::Starter;
 use super::version::VersionChoiceReads;
@@ -13,22 +13,23 @@ use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// What a [`crate::log::Command::Start`] would come to.
+/// The predicted result of a [`crate::log::Command::Start`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(
     clippy::large_enum_variant,
     reason = "it is returned and matched at once, and both variants are large"
 )]
 pub enum StartDecision {
-    /// The key's holder, or a refusal.
+    /// No backend would start. The outcome is the key's current holder, or a refusal.
     Settled(Outcome),
-    /// The key can be acquired with this template, if there is a drone.
+    /// The key can be acquired with this template, if a drone is available.
     Free(TemplateRecord),
 }
 
 #[ext(StartReads)]
 pub impl<R: ReadState> View<R> {
-    /// The template, unless it is missing or excludes the key's namespace, or the starter's token is void.
+    /// Returns the template, or a refusal if it is missing, excludes the namespace, or the key URL is
+    /// invalid.
     fn template_for(
         &self,
         key: &KeyConfig,
@@ -60,7 +61,7 @@ pub impl<R: ReadState> View<R> {
             .ok_or(Refusal::UrlRevoked))
     }
 
-    /// Predicts a start from a template at `now_ms`. `apply` decides by it, and proposers avoid a log entry.
+    /// Decides a start at `now_ms`. `apply` uses it, and so do proposers, to avoid a needless log entry.
     fn start_decision(
         &self,
         key: &KeyConfig,
@@ -77,7 +78,7 @@ pub impl<R: ReadState> View<R> {
             return self.held_by(key, Some(name), record).map(StartDecision::Settled);
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
-        // The alarms of a deleted template are deleted in batches.
+        // Ignore the `Keep` of a deleted template's alarm, since those alarms are deleted only in batches.
         if rules.is_by_alarm && self.alarm(&key.namespace, &key.name)?.is_none() {
             rules.keep = None;
         }
@@ -101,8 +102,8 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Whether the last backend of a free key has failed to start from the current version of a template, from one that is still on
-/// trial, or from the one that the key keeps. A newer one gets a fresh try.
+/// Returns true if a free key's last backend failed to start with the current version, the version on trial,
+/// or the key's pinned version. A newer version gets a fresh attempt.
 fn has_failed_with(
     view: &View<impl ReadState>,
     key: &KeyConfig,

@@ -1,4 +1,4 @@
-//! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
+//! Ranks the eligible drones for a start. Proposers and `apply` use the same ranking.
 
 use super::limits::FAILED_ON_MAX;
 use crate::backends::{BackendReads, BackendRecord, DroneRecord, StartRecord, Workload};
@@ -11,50 +11,50 @@ use holdfast_types::{KeyConfig, StartCause};
 /// After this many failed starts in a row, a key also tries drones whose reported problem may not affect it.
 const FAILURES_BEFORE_UNWELL: u32 = 3;
 
-/// What a start needs of its drone, besides pool and labels.
+/// A start's requirements on its drone, apart from pool and labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
     pub namespace: String,
-    /// What the backend's record will have.
+    /// The start record that the new backend will get.
     pub start: StartRecord,
-    /// Set by `StartFilesReads::need_files`.
+    /// The requirements of the key's files, set by `StartFilesReads::need_files`.
     pub files: Option<FilesNeed>,
-    /// The backend is to run a version that is on trial, and with which its key has not served.
+    /// The backend will run a version on trial with which its key has not served.
     pub is_trial: bool,
-    /// The key has served with another version, or else its last backend ran another.
+    /// The version differs from the one that the key has served with or, failing that, last ran.
     pub changes_version: bool,
     /// See [`crate::backends::Launch::needs_isolation`].
     pub needs_isolation: bool,
-    /// See `CodeReads::code_store`.
+    /// The URL of the store that holds the template's code, if it has any.
     pub code_store: Option<String>,
 }
 
-/// What a key with files needs of its drone.
+/// The requirements that a key's files place on its drone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilesNeed {
-    /// `None` if any store will do.
+    /// The store that the drone must use. `None` if any store will do.
     pub store: Option<String>,
-    /// The id of the drone that has had the files last.
+    /// The id of the drone that had the files last.
     pub home: Option<i32>,
     pub is_only_at_home: bool,
-    /// The drone must read this format.
+    /// The save format that the drone must support.
     pub format: SaveFormat,
     /// After a take-over, the store may have saves of any format that the log does not know of.
     pub may_have_newer_saves: bool,
-    /// What a download takes.
+    /// The disk space that downloading the files takes.
     pub size: Usage,
 }
 
-/// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
+/// A drone's penalties for one start. The lowest rank is best, and earlier fields weigh more.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    /// Its own checks have failed, or no other machine can reach its backends.
+    /// The drone's self-checks have failed, or no other machine can reach its backends.
     is_unwell: bool,
     /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
     lacks_store: bool,
     /// The drone reads only format 1, and the key's format is unknown. At worst the start fails harmlessly.
     may_not_read_saves: bool,
-    /// 0 unless the key has just failed there. Later failures rank higher, so a failing key rotates drones.
+    /// 0 unless the key has just failed on the drone. Later failures rank higher, so a failing key rotates.
     failed_here: usize,
     /// The drone's disk is low, or may not fit the download. This is an estimate, so a failure weighs more.
     lacks_room: bool,
@@ -66,20 +66,20 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Whether the drone has no known problem, and suits as well as the key's home but for the download.
+    /// Returns true if the drone has no known problem, and ranks as well as `home` apart from the download.
     pub fn is_worth_a_move_from(self, home: Self) -> bool {
         let with_files = Self { is_away_from_files: false, ..self };
         !self.is_suspect() && with_files <= home
     }
 
-    /// Whether a failure on that drone says little about the program.
+    /// Returns true if the drone has a known problem, so that a failure there says little about the program.
     pub(crate) fn is_suspect(self) -> bool {
         self.is_unwell || self.lacks_store || self.lacks_room || self.is_demoted || self.is_short_of_memory
     }
 }
 
 impl Need {
-    /// `last` is the key's previous backend, and `version` that of the template that is started now.
+    /// Derives a start's needs from `last`, the key's previous backend. `version` is the version to start.
     fn new(
         key: &KeyConfig,
         workload: Workload,
@@ -128,7 +128,7 @@ impl Need {
         }
     }
 
-    /// `None` if the drone's memory limit, its lack of isolation, the code or the key's files forbid it.
+    /// Ranks a drone. Returns `None` if memory, isolation, the code or the key's files rule it out.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
         if self.needs_isolation && !drone.isolates_backends() {
             return None;
@@ -149,7 +149,7 @@ impl Need {
             }
         }
         let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
-        // A key that has just failed, and a version on trial, need a drone that is known to work.
+        // Do not probe a demoted drone with a key that has just failed, or with a version on trial.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
         let demotion = scheduling.demotion(&self.namespace, &start.workload);
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {
@@ -180,7 +180,7 @@ fn with_latest(drones: Option<&Vec<i32>>, latest: i32) -> Vec<i32> {
 
 #[ext(NeedReads)]
 pub impl<R: ReadState> View<R> {
-    /// What the next start of a key needs. `version` is that of its template.
+    /// Returns the requirements of a key's next start. `version` is the template version to start.
     fn need(
         &self,
         key: &KeyConfig,

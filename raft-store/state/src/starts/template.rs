@@ -1,5 +1,3 @@
-//! Starting a key from a template.
-
 use super::acquire::acquire_for_backend;
 use super::commands::{Acquire, Start, Starter};
 use super::prospect::{StartDecision, StartReads};
@@ -16,17 +14,18 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 use holdfast_types::planted::{Bug, planted};
 
-/// A trial passes only with its drone's next heartbeat, and the leader's next pass.
+/// Extra idle time for a trial, which passes only after the drone's next heartbeat and the leader's next
+/// pass.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
-/// Fills in the template, and acquires the key as for any other backend.
+/// Builds a spawn from the template, and acquires the key as for any other backend.
 pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome, StateError> {
     let Start { key, template: name, .. } = start;
     if start.by == Starter::Leader
         && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
         && await_next_version(cx, key, name, current.version)?
     {
-        // This is not a refusal, because a refusal changes nothing.
+        // Deferring the key changed the state, so the outcome cannot be a refusal.
         return Ok(Outcome::Updated(true));
     }
     let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
@@ -42,7 +41,7 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         Some((version, template)) => VersionChoice { version, template, kind: ChoiceKind::FirstStart },
         None => cx.view().version_for(key, name, &current, cx.now_ms)?,
     };
-    // An idle limit must not end a backend before its trial does.
+    // Extend the idle limit, so that it cannot end a backend before its trial is over.
     let watch_seconds = trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
     let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
     let rules = cx.view().key_rules(&key.namespace, &key.name)?;
@@ -106,7 +105,8 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     Ok(outcome)
 }
 
-/// Below format level 3 drones have no ranks, and the one on which the key has just failed is left out if there is another.
+/// Returns the candidate drones. Below format level 3, which has no ranks, omits the drone on which the key
+/// has just failed, if there is another.
 fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
     let mut candidates = candidates.clone();
     if cx.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {

@@ -1,4 +1,4 @@
-//! Which version of its template a key starts with. A key's version and its files move together:
+//! Chooses the template version that a key starts with. A key's version and its files move together:
 //!
 //! | the current version is | the key starts with |
 //! | --- | --- |
@@ -31,15 +31,15 @@ pub enum ChoiceKind {
     Current,
     /// The current version, with which the key has not served yet.
     FirstStart,
-    /// The key's own version, because it is ahead or the current one has failed.
+    /// The version that the key last served with, because it is newer or the current version has failed.
     Pinned,
-    /// The key's own version, because its last backend has left no final save.
+    /// The version that the key last served with, because its last backend left no final save.
     Unsaved,
 }
 
 #[ext(VersionChoiceReads)]
 pub impl<R: ReadState> View<R> {
-    /// The version of a free key's next start, unless it tries one. `current` is the record of the template `name`.
+    /// Chooses the version of a free key's next start, outside a trial. `current` is the template's record.
     fn version_for(
         &self,
         key: &KeyConfig,
@@ -50,7 +50,7 @@ pub impl<R: ReadState> View<R> {
         let of_current =
             |kind| Ok(VersionChoice { version: current.version, template: current.template.clone(), kind });
         let versions = self.key_versions_of(key, name)?.unwrap_or_default();
-        // An earlier number is that of a deleted template.
+        // Ignore a version below `first_version`, which belongs to a deleted template.
         let served = versions.served().filter(|it| *it != current.version && *it >= current.first_version);
         let Some(served) = served else { return of_current(ChoiceKind::Current) };
         let own = self.template_version(name, served)?;
@@ -73,17 +73,17 @@ pub impl<R: ReadState> View<R> {
             (ChoiceKind::Pinned | ChoiceKind::Unsaved, Some(own)) => {
                 Ok(VersionChoice { version: served, template: own.template.under(&current.template), kind })
             }
-            // Its own version is no longer kept.
+            // The key's own version has been deleted, so fall back to the current one.
             (ChoiceKind::Pinned | ChoiceKind::Unsaved, None) => of_current(ChoiceKind::FirstStart),
             (kind, _) => of_current(kind),
         }
     }
 }
 
-/// Whether the key's files have no complete save, and none is worth waiting for.
+/// Returns true if the key's files have no complete save, and none is expected.
 fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -> Result<bool, StateError> {
     let Some(record) = view.files(key)? else { return Ok(false) };
-    // After a take-over the store may have saves that a later version has written.
+    // Do not fall back after a take-over: the store may have saves that a later version wrote.
     if view.owned_files_store(&record.store)?.is_none_or(|store| !record.is_current(store.epoch)) {
         return Ok(false);
     }
@@ -94,7 +94,7 @@ fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -
     Ok((record.is_open || record.is_damaged) && !is_awaited)
 }
 
-/// Records that the key was started with its own version, and not with `version`, for lack of a final save.
+/// Records that the key started with its old version instead of `version`, for lack of a final save.
 pub(super) fn note_missing_save(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {
     let note = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != version);

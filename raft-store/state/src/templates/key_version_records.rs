@@ -1,4 +1,4 @@
-//! Which versions of its template have had a key's files. [`crate::starts`] chooses the next one from this.
+//! The history of the template versions that had a key's files, from which [`crate::starts`] picks the next.
 
 use super::limits::{STRIKES_MAX, VERSION_PERIOD_RECENT_MS, VERSION_PERIODS_MAX, VERSION_PERIODS_MIN};
 use bincode::{Decode, Encode};
@@ -7,7 +7,7 @@ use holdfast_types::files::{Generation, Save};
 
 impl OneVersion for KeyVersions {}
 
-/// `key_versions/{namespace}\0{name}`: there for each key whose files a template's backend has had at format level 6.
+/// `key_versions/{namespace}\0{name}`: the version history of a key's files, from format level 6 on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyVersions {
     pub template: String,
@@ -15,83 +15,83 @@ pub struct KeyVersions {
     pub periods: Vec<VersionPeriod>,
     /// Why the key has not moved to another version.
     pub setback: Option<Setback>,
-    /// An operator lets the key go back to this version, although it has served with a later one.
+    /// An operator has allowed the key to go back to this version, although it served with a later one.
     pub may_go_back_to: Option<u64>,
-    /// Of the key's last changes of version, oldest first.
+    /// The last saves before the key's recent changes of version, oldest first.
     pub last_saves: Vec<LastSave>,
 }
 
-/// The save from which a key has gone on to another version. It is among the key's checkpoints, under its id.
+/// A key's last save before it moved to another version. It is pinned as a checkpoint under its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct LastSave {
     pub version: u64,
     pub save: Save,
-    /// In cluster time.
+    /// When the pin expires, in cluster time.
     pub kept_until_ms: u64,
 }
 
 /// Consecutive saves of a key that belong to one version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct VersionPeriod {
-    /// The generation of its first save.
+    /// The generation of the period's first save.
     pub from: Generation,
-    /// The `as_of_ms` of the newest save before it. A restored save has a new id, and keeps only its time.
+    /// The `as_of_ms` of the last save before the period. Restored saves keep only their time, not their id.
     pub after_ms: u64,
     /// `None` if a save was restored whose version is not known.
     pub version: Option<u64>,
-    /// Whether anyone may rely on what that version has written.
+    /// Whether anyone may rely on the version's writes.
     pub has_served: bool,
 }
 
-/// A version that a key should have moved to, and has not.
+/// A key's failure to move to a template version.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Setback {
     pub version: u64,
-    /// The first backend that failed with it. `None` if it was not started, for lack of a final save.
+    /// The first backend that failed with the version. `None` if none was started, for lack of a final save.
     pub backend_id: Option<String>,
-    /// For people.
+    /// A description of the failure, for messages to users.
     pub cause: String,
     /// The weight of the failures so far.
     pub strikes: u32,
-    /// The key's own version has worked after those failures, so they were not the fault of a machine.
+    /// The key's previous version worked after the failures, so they were not a machine's fault.
     pub is_confirmed: bool,
 }
 
 impl KeyVersions {
-    /// The last version that may have served from the files.
+    /// Returns the last version that may have served from the files.
     pub fn served(&self) -> Option<u64> {
         self.periods.iter().rfind(|period| period.has_served || period.version.is_none())?.version
     }
 
-    /// Whether a version has changed the files without serving, and that was not undone.
+    /// Returns true if a version has changed the files without serving, and that was not undone.
     pub fn has_unproven_changes(&self) -> bool {
         self.periods.last().is_some_and(|period| !period.has_served)
     }
 
-    /// Whether the files began empty, and only backends that never served have had them since.
+    /// Returns true if the files began empty, and only backends that never served have had them since.
     pub(crate) fn has_only_failed_starts(&self) -> bool {
         self.periods.first().is_some_and(|first| first.after_ms == 0)
             && self.periods.iter().all(|period| period.version.is_some() && !period.has_served)
     }
 
-    /// Whether another version has served since that save. Otherwise the key still has its version, and newer saves of it.
+    /// Returns true if another version has served since `last`. If not, newer saves of its version exist.
     pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
         let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);
         later.any(|period| period.has_served && period.version != Some(last.version))
     }
 
-    /// Whether the key has failed with this version so often that it does not get it again.
+    /// Returns true if the key has failed with `version` too often to try it again.
     pub fn has_given_up(&self, version: u64) -> bool {
         self.setback.as_ref().is_some_and(|it| it.version == version && it.strikes >= STRIKES_MAX)
     }
 
-    /// Whether the key alternates between these two versions, because one of them has failed.
+    /// Returns true if the key alternates between `one` and `other`, because one of them has failed.
     pub(crate) fn alternates(&self, one: u64, other: u64) -> bool {
         let pair = self.setback.as_ref().map(|setback| setback.version).zip(self.served());
         pair == Some((one, other)) || pair == Some((other, one))
     }
 
-    /// Begins a period, unless the last one is of that version and has not served less.
+    /// Begins `period`, unless the last period already covers it, and drops old periods.
     pub(crate) fn begin(&mut self, period: VersionPeriod) {
         let last = self.periods.last().copied();
         if last.is_some_and(|last| last.version == period.version && last.has_served >= period.has_served) {

@@ -1,4 +1,4 @@
-//! Reads and writes of [`KeyVersions`], and its index: the keys that run each version of a template.
+//! Reads and writes [`KeyVersions`], and the index of the keys that run each version of a template.
 
 use super::key_version_records::{KeyVersions, Setback};
 use super::reads::TemplateReads;
@@ -10,24 +10,24 @@ use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::KeyConfig;
 
-/// A key that keeps another version than its template's current one, also at its next start.
+/// A key that stays on a version other than its template's current one, even at its next start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinnedKey {
     pub key: KeyConfig,
-    /// The version that it has served with.
+    /// The version that the key last served with.
     pub version: u64,
-    /// Whether that is later than the current one.
+    /// Whether `version` is later than the template's current version.
     pub is_ahead: bool,
     pub setback: Option<Setback>,
 }
 
-/// Where the rows of `version_keys` begin that have this version. Keys with a setback follow all others.
+/// Returns the prefix of a version's rows in `version_keys`. Keys with a setback sort after all others.
 fn index_prefix(template: &str, has_setback: bool, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0, u8::from(has_setback)], &version.to_be_bytes()].concat()
 }
 
 impl KeyVersions {
-    /// Its entry in `version_keys`. `row` is that of its key.
+    /// Returns the key's entry in the index `version_keys`. `row` is its row key.
     pub fn index_entry(&self, row: &[u8]) -> Option<Vec<u8>> {
         Some([&index_prefix(&self.template, self.setback.is_some(), self.served()?), row].concat())
     }
@@ -39,17 +39,17 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// The key's record, if it is of this template.
+    /// Returns the key's version history, if it belongs to `template`.
     fn key_versions_of(&self, key: &KeyConfig, template: &str) -> Result<Option<KeyVersions>, StateError> {
         Ok(self.key_versions(key)?.filter(|versions| versions.template == template))
     }
 
-    /// A version's place among those of its template. The copy that an automatic rollback stores has the place of its original.
+    /// Returns a version's sort position. The copy that an automatic rollback stores sorts as its original.
     fn version_order(&self, name: &str, version: u64) -> Result<u64, StateError> {
         Ok(self.template_version(name, version)?.and_then(|stored| stored.stands_for).unwrap_or(version))
     }
 
-    /// Up to `limit` keys that have served last with this version, and have a setback or have none.
+    /// Returns up to `limit` keys that last served with `version`, either with or without a setback.
     fn keys_of_version(
         &self,
         name: &str,
@@ -67,7 +67,7 @@ pub impl<R: ReadState> View<R> {
         self.0.scan(Table::VersionKeys, &start, Some(&end), limit)?.iter().map(key_of).collect()
     }
 
-    /// The key as [`Self::pinned_keys`] lists it, with the name of its template.
+    /// Returns the key's template name and pin, if [`Self::pinned_keys`] would list the key.
     fn pin_of(&self, key: &KeyConfig) -> Result<Option<(String, PinnedKey)>, StateError> {
         let Some(versions) = self.key_versions(key)? else { return Ok(None) };
         let name = &versions.template;
@@ -84,7 +84,7 @@ pub impl<R: ReadState> View<R> {
         Ok(is_pinned.then_some((versions.template, pinned)))
     }
 
-    /// Up to `limit` keys of a template that are pinned. The key that tries a version is not, while the trial lasts.
+    /// Returns up to `limit` pinned keys of a template. A key that runs the version on trial is not pinned.
     fn pinned_keys(
         &self,
         name: &str,
@@ -92,7 +92,7 @@ pub impl<R: ReadState> View<R> {
         limit: usize,
     ) -> Result<Vec<PinnedKey>, StateError> {
         let mut pinned = Vec::new();
-        // Most templates have no such key, and their versions need not be decoded.
+        // Fast path: most templates have no pinned key, so avoid decoding their versions.
         let after_current = index_prefix(name, false, current.version.saturating_add(1));
         let end = [name.as_bytes(), &[1]].concat();
         let current_order = self.version_order(name, current.version)?;
@@ -122,12 +122,12 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Whether a later version has put an end to a key's setback, by being a copy of the key's `own`.
+/// Returns true if a key's setback is obsolete, because the current version is a copy of its `own`.
 fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &TemplateRecord) -> bool {
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }
 
-/// Changes a key's record and its index. Returns whether it differs now.
+/// Applies `change` to a key's version history and updates the index. Returns true if it changed.
 pub(crate) fn change_key_versions(
     cx: &mut Context,
     key: &KeyConfig,

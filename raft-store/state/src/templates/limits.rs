@@ -1,18 +1,15 @@
-//! Bounds of templates.
-
-/// Most templates.
 pub const TEMPLATES_MAX: u64 = 1_000;
-/// How many of a template's last versions are kept. They always include the current one and the released one before it.
+/// How many recent versions a template keeps, always including the current and the previous released one.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
-/// Most older versions that are kept besides, because keys with files have served last with them.
+/// Maximum number of older versions that are kept in addition, because keys with files last served with them.
 pub const KEYS_VERSIONS_MAX: usize = 40;
-/// The periods of versions that are remembered of one key's files: always so many.
+/// The number of version periods that a key's history keeps regardless of their age.
 pub const VERSION_PERIODS_MIN: usize = 16;
-/// Up to so many while they are recent, since each failed start takes two.
+/// Maximum number of recent version periods per key. Each failed start adds two.
 pub const VERSION_PERIODS_MAX: usize = 128;
-/// How long a period is recent, in milliseconds. Saves are kept as long by default.
+/// How long a version period counts as recent. This is also the default retention of saves.
 pub const VERSION_PERIOD_RECENT_MS: u64 = 7 * 24 * holdfast_tables::HOUR_MS;
-/// The weight of a failure on a drone that is not suspect.
+/// The strikes for a failure on a drone that is not suspect.
 pub const STRIKES_PER_FAILURE: u32 = 2;
-/// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
+/// The strikes at which a version has failed. It takes two failures, since one may be the drone's fault.
 pub const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;

@@ -1,4 +1,4 @@
-//! Templates, their versions and trials, as they are stored. The commands that change them are in `deploys`.
+//! The records of templates, their versions and their trials. The commands that change them are in `deploys`.
 
 mod key_version_records;
 mod key_versions;

@@ -1,5 +1,3 @@
-//! Reads of templates.
-
 use super::records::{TemplateCounts, TemplateRecord};
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
@@ -15,12 +13,12 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Templates, name.as_bytes())
     }
 
-    /// The template, if it exists for the keys of a namespace.
+    /// Returns the template `name`, if it exists and keys of `namespace` may use it.
     fn template_in(&self, namespace: &str, name: &str) -> Result<Option<TemplateRecord>, StateError> {
         Ok(self.template(name)?.filter(|record| record.template.serves(namespace)))
     }
 
-    /// Up to `limit` templates whose names follow `after`.
+    /// Returns up to `limit` templates whose names sort after `after`.
     fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {
         let rows = self.0.scan(Table::Templates, &row_keys::after(after.into()), None, limit)?;
         rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()

@@ -7,7 +7,7 @@ use holdfast_tables::appended_field;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES};
 use holdfast_types::Labels;
 
-// The order is the format: append optional fields, and change nothing else.
+// The field order is the stored format. Only append optional fields.
 extensible!(Template {
     cluster, pool, labels, launch, lifetime_limit_seconds, max_idle_seconds, ttl_ms, key_domain, source_json;
     allowed_origins: FORMAT_LEVEL_SITES,
@@ -20,7 +20,7 @@ extensible!(Template {
 encode_with_mask!(Template);
 appended_field!(TemplateCounts, issuer_revocations: u64);
 
-/// A stored `spawn_config`. Most fields are those of [`crate::backends::Spawn`]. `entry/extensible.rs` encodes it.
+/// A stored `spawn_config`. Most fields are as in [`crate::backends::Spawn`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Template {
     pub cluster: String,
@@ -29,72 +29,69 @@ pub struct Template {
     pub launch: Launch,
     pub lifetime_limit_seconds: Option<u32>,
     pub max_idle_seconds: Option<u32>,
-    /// The ttl that its keys ask for.
+    /// The ttl that the template's keys request.
     pub ttl_ms: Option<u64>,
-    /// `HOST[:PORT]` under which its keys have URLs.
+    /// The `HOST[:PORT]` of the template's key URLs.
     pub key_domain: Option<String>,
-    /// The JSON that all this was read from. It is only shown.
+    /// The JSON that the template was parsed from, for display only.
     pub source_json: String,
-    /// The origins that may frame and call its key URLs, exactly as browsers write them.
+    /// The origins that may frame and call the key URLs, exactly as browsers write them.
     pub allowed_origins: Vec<String>,
-    /// The only namespaces whose keys may use it. `None` means all.
+    /// The only namespaces whose keys may use the template. `None` means all.
     pub namespaces: Option<Vec<String>>,
-    /// Whether a `connect` token may name, restore and fork the saves of its keys.
+    /// Whether a `connect` token may name, restore and fork the saves of the template's keys.
     pub allows_checkpoints: bool,
-    /// The variables that its backends get from their key.
+    /// The names of the environment variables that backends get from their key's settings.
     pub key_env: Vec<String>,
-    /// Whether `connect` tokens may give its keys host names.
+    /// Whether a `connect` token may add host names to the template's keys.
     pub allows_hosts: bool,
 }
 
 impl Template {
-    /// This version for a key that is pinned to it, with the restrictions of the `current` one. Starts and proxies read
-    /// `namespaces` and `allowed_origins` from the current version in any case.
+    /// Applies the `current` version's restrictions to this version, for a key that is pinned to it. Starts
+    /// and proxies always read `namespaces` and `allowed_origins` from the current version.
     #[must_use]
     pub fn under(self, current: &Self) -> Self {
         let launch = self.launch.with_egress_of(&current.launch);
         Self { launch, key_domain: current.key_domain.clone(), ..self }
     }
 
-    /// Whether its backends can read something that the API hides from tenants.
+    /// Returns true if the template's backends can read data that the API hides from tenants.
     pub fn has_secrets(&self) -> bool {
         !self.key_env.is_empty() || self.launch.has_secrets()
     }
 
-    /// Whether another program of a namespace could get its secrets, by leaving a file in its mount that it runs.
+    /// Returns true if another program could steal the template's secrets by leaving a script in its mount.
     pub fn has_secrets_and_mount(&self) -> bool {
         self.launch.has_mount() && self.has_secrets()
     }
 
-    /// Whether the keys of a namespace may use it. For all other keys it does not exist.
+    /// Returns true if keys of `namespace` may use the template. To other keys it appears not to exist.
     pub fn serves(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
     }
 }
 
-/// `templates/{name}`. Its layouts are in `log/released.rs`.
+/// `templates/{name}`: a template's current version. `log/released.rs` has its encodings.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateRecord {
     pub template: Template,
-    /// Log index of the entry that stored this version. It only grows.
+    /// The version number, which is the log index of the entry that stored it. It only grows.
     pub version: u64,
-    /// Log index of the first. Older key URLs belong to a deleted template of the same name.
+    /// The template's first version. Older key URLs belong to a deleted template of the same name.
     pub first_version: u64,
-    /// How many kept keys name it.
+    /// The number of kept keys that use the template.
     pub kept_keys: u64,
 }
 
-/// `meta/template_counts`: the rows of the bounded tables of templates, kept keys and revocations. Keys that only their alarm
-/// keeps do not count.
+/// `meta/template_counts`: row counts of templates, revocations, and the keys that operators keep or suspend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateCounts {
     pub templates: u64,
     pub key_rules: u64,
-    /// The rules that keep a key.
     pub kept_keys: u64,
     pub due_starts: u64,
-    /// The revocations without an issuer.
+    /// The number of revocations without an issuer, which administrators make.
     pub key_revocations: u64,
-    /// The revocations with an issuer.
     pub issuer_revocations: u64,
 }

@@ -1,4 +1,4 @@
-//! Reads of a template's versions, and the rules of a trial.
+//! Reads a template's versions, and decides which key may try a version and when a trial has passed.
 
 use super::key_version_records::KeyVersions;
 use super::limits::{KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
@@ -13,7 +13,7 @@ use holdfast_types::KeyConfig;
 
 #[ext(VersionReads)]
 pub impl<R: ReadState> View<R> {
-    /// The versions that are kept of a template, newest first. The current one is among them.
+    /// Returns a template's retained versions, including the current one, newest first.
     fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
         let start = row_keys::template_version(name, 0);
         let end = row_keys::template_version(name, u64::MAX);
@@ -52,11 +52,11 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Trials, name.as_bytes())
     }
 
-    /// The template's newest version with the backend and the cause of its failure, if it has failed its trial.
+    /// Returns the number, failed backend and cause of the newest version, if it failed its trial.
     fn failed_trial(&self, name: &str, current: u64) -> Result<Option<(u64, String, String)>, StateError> {
         let start = row_keys::template_version(name, current.saturating_add(1));
         let end = row_keys::template_version(name, u64::MAX);
-        // Most templates have no version after the current one, and theirs need not be decoded.
+        // Fast path: most templates have no version after the current one, so avoid decoding their versions.
         if self.0.scan(Table::TemplateVersions, &start, Some(&end), 1)?.is_empty() {
             return Ok(None);
         }
@@ -66,12 +66,12 @@ pub impl<R: ReadState> View<R> {
         }))
     }
 
-    /// All trials, with the names of their templates.
+    /// Returns all trials, with the names of their templates.
     fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
         self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
     }
 
-    /// The version on trial, if the next start of this free key may try it. Both it and the current version must serve the key.
+    /// Returns the version on trial if this free key may try it. It and the current one must serve the key.
     fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
         let is_for_key = |trial: &Trial| {
             trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
@@ -80,13 +80,13 @@ pub impl<R: ReadState> View<R> {
         else {
             return Ok(None);
         };
-        // A key that was failing tries it too, since the version may be the cure. But no failure of that key ends the trial, so
-        // it gets the current version every other time. So does a key that no one has chosen: it may fail with any version.
+        // A key that was already failing tries the version too, which may be the fix. Its failures cannot end
+        // the trial, so it alternates with the current version. So does a failing key that no operator chose.
         let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
-        // But one that has served with the version cannot go back.
+        // A key that has served with the version on trial cannot go back, so it does not alternate.
         let versions: Option<KeyVersions> =
             self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))?;
         let has_served = versions.is_some_and(|versions| versions.served() == Some(trial.version));
@@ -99,8 +99,8 @@ pub impl<R: ReadState> View<R> {
             .map(|stored| (trial.version, stored.template)))
     }
 
-    /// Whether the backend of a trial has been ready for long enough. Its drone must have been heard of since: a dead one
-    /// reports no failure.
+    /// Returns true if the trial's backend was ready for `watch_ms`, as of its drone's last heartbeat. A dead
+    /// drone would report no failure.
     fn has_passed(&self, trial: &Trial) -> Result<bool, StateError> {
         let Some(id) = &trial.backend_id else { return Ok(false) };
         let Some(backend) = self.backend(id)?.filter(|backend| !backend.is_waited_for()) else {
@@ -112,7 +112,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Whether the key of this backend was failing before it tried a version.
+/// Returns true if the key of the backend `last` was already failing before it tried `trial_version`.
 pub(crate) fn was_failing(last: &BackendRecord, trial_version: u64) -> bool {
     if last.template_version() == Some(trial_version) {
         last.start.as_ref().is_none_or(|start| !start.is_evidence)

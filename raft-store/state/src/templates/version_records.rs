@@ -1,5 +1,3 @@
-//! The last versions of a template, and the trial of a new one.
-
 use super::records::Template;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
@@ -10,21 +8,21 @@ appended_field!(TemplateVersion, stands_for: Option<u64>, unproven: Option<Unpro
 
 impl OneVersion for Trial {}
 
-/// `template_versions/{name}\0{version}`.
+/// `template_versions/{name}\0{version}`: one retained version of a template.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateVersion {
     pub template: Template,
-    /// `None` if it was stored below format level 3.
+    /// `None` if the version was stored below format level 3.
     pub stored_at_ms: Option<u64>,
     pub state: VersionState,
-    /// Set if an automatic rollback has stored it: the version whose place it takes. Keys that have served with a later one keep that.
+    /// The original version, if an automatic rollback stored this copy. Keys on a later version stay there.
     pub stands_for: Option<u64>,
-    /// Set from format level 6 on if it became current without a trial, until one of its backends has worked.
+    /// Set if the version became current without a trial, until a backend works. From format level 6 on.
     pub unproven: Option<Unproven>,
 }
 
 impl TemplateVersion {
-    /// The backend and the cause, if the version has failed, or if a start has and none has worked.
+    /// Returns the failed backend and the cause, if the version has failed or all of its starts have.
     pub fn failure(&self) -> Option<(Option<&str>, &str)> {
         match (&self.state, &self.unproven) {
             (VersionState::Failed { backend_id, cause }, _) => Some((backend_id.as_deref(), cause)),
@@ -37,7 +35,8 @@ impl TemplateVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Unproven {
     Untried,
-    /// Its first failure. If no backend works before another version is released, it has [failed](VersionState::Failed).
+    /// The first failure. If no backend works before the next release, the version has
+    /// [failed](VersionState::Failed).
     Failing {
         backend_id: String,
         cause: String,
@@ -46,16 +45,16 @@ pub enum Unproven {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum VersionState {
-    /// All starts get this version, or once did.
+    /// The version is, or once was, the current version.
     Released,
     OnTrial,
-    /// Its trial was cancelled, or another version was stored meanwhile.
+    /// The version's trial was cancelled, or another version was stored during it.
     Withdrawn,
     /// The version failed its trial, was rolled back as broken, or was replaced after all of its starts had failed.
     Failed {
-        /// The last backend that showed it.
+        /// The last backend that failed with the version.
         backend_id: Option<String>,
-        /// For people.
+        /// A description of the failure, for messages to users.
         cause: String,
     },
 }
@@ -64,11 +63,11 @@ pub enum VersionState {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Trial {
     pub version: u64,
-    /// The only key that tries it. `None` leaves that to whichever key starts next.
+    /// The only key that may try the version. `None` means whichever key starts next.
     pub key: Option<KeyConfig>,
-    /// The version passes once a backend has been ready for so long.
+    /// How long a backend must be ready for the version to pass.
     pub watch_ms: u64,
-    /// The backend that tries it now.
+    /// The backend that is currently trying the version.
     pub backend_id: Option<String>,
     /// The weight of the failures so far.
     pub strikes: u32,

@@ -1,5 +1,3 @@
-//! Writes of a template's versions and of its trial.
-
 use super::key_versions::KeyVersionReads;
 use super::limits::{KEYS_VERSIONS_MAX, TEMPLATE_VERSIONS_MAX};
 use super::reads::TemplateReads;
@@ -14,7 +12,7 @@ pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
     cx.txn.put(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), cx.encode(counts));
 }
 
-/// Adds the version of this entry to a template's history, before the template's own record changes.
+/// Adds this entry's version to a template's history. Call it before the template's record changes.
 pub(crate) fn add_version(
     cx: &mut Context,
     name: &str,
@@ -36,7 +34,7 @@ pub(crate) fn add_version(
         put_version(cx, name, *number, only);
     }
     if versions.len() >= TEMPLATE_VERSIONS_MAX {
-        // Failed trials must not displace the version that a rollback needs.
+        // Keep the previous released version, so that failed trials cannot evict the target of a rollback.
         let is_earlier = |(number, stored): &&(u64, TemplateVersion)| {
             Some(*number) != current && stored.state == VersionState::Released
         };
@@ -53,7 +51,7 @@ pub(crate) fn add_version(
     Ok(())
 }
 
-/// A version whose starts have all failed is nothing to roll back to, once another takes its place.
+/// Marks a replaced version as failed if all of its starts failed, so that no rollback returns to it.
 fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), StateError> {
     if let Some(mut stored) = cx.view().template_version(name, number)?
         && let Some(Unproven::Failing { backend_id, cause }) = stored.unproven.take()
@@ -65,8 +63,8 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
     Ok(())
 }
 
-/// Deletes these versions, except for up to [`KEYS_VERSIONS_MAX`] with which keys have served last. If those are too many, the
-/// oldest goes whose keys are not pinned to it: they only sleep, and most likely work with the current version.
+/// Deletes the `old` versions, except for up to [`KEYS_VERSIONS_MAX`] that keys last served with. Beyond
+/// that, the oldest without pinned keys go first: their keys are only asleep, and likely work with `current`.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,
@@ -112,7 +110,7 @@ pub(crate) fn put_trial(cx: &mut Context, name: &str, trial: &Trial) {
     cx.txn.put(Table::Trials, name.into(), cx.encode(trial));
 }
 
-/// Ends a template's trial, if there is one. A version that is released becomes the current one.
+/// Ends a template's trial, if any, with `state`. A released version becomes the current version.
 pub(crate) fn close_trial(cx: &mut Context, name: &str, state: VersionState) -> Result<(), StateError> {
     let Some(trial) = cx.view().trial(name)? else { return Ok(()) };
     let found = cx.view().template_version(name, trial.version)?.zip(cx.view().template(name)?);
