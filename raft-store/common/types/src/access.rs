@@ -1,4 +1,4 @@
-//! What the holder of an access token may do.
+//! The roles and restrictions of access tokens.
 
 use crate::field_error::FieldError;
 use crate::limits::KEY_NAMESPACE_BYTES_MAX;
@@ -11,24 +11,24 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessRole {
-    /// Everything.
+    /// May do everything.
     Admin,
-    /// Connects to keys, and ends and reads the backends behind them.
+    /// May connect to keys, and read and terminate their backends.
     Connect,
-    /// Opens the socket of one drone.
+    /// May open the WebSocket of one drone.
     Drone,
-    /// Opens the sockets of proxies and DNS servers.
+    /// May open the WebSockets of proxies and DNS servers.
     Proxy,
-    /// Reads everything but secrets and output.
+    /// May read everything except secrets and backends' output.
     Read,
-    /// Takes, watches and stops locks.
+    /// May acquire, watch and stop locks.
     Lock,
 }
 
 impl AccessRole {
     pub const ALL: [Self; 6] = [Self::Admin, Self::Connect, Self::Drone, Self::Proxy, Self::Read, Self::Lock];
 
-    /// As in JSON.
+    /// Returns the role's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Admin => "admin",
@@ -64,7 +64,7 @@ pub struct AccessGrant {
 }
 
 impl AccessGrant {
-    /// Everything.
+    /// An unrestricted administrator's grant.
     pub const ADMIN: Self = Self { role: AccessRole::Admin, drone: None, namespace: None };
 
     pub fn check(&self) -> Result<(), FieldError> {

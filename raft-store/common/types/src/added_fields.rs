@@ -1,8 +1,8 @@
-//! Encodes fields that were added to a type without a version byte, which is part of several stored types.
+//! Encodes fields that were added to a type that is embedded in stored records and has no version byte.
 //!
-//! The added fields go in front of a released field whose first byte is 0 or 1, such as an `Option`. While
-//! they have their defaults they are left out, so the released bytes stay. Otherwise they follow the byte 2,
-//! which a released program refuses as an unknown variant.
+//! The added fields go before an existing field whose first byte is 0 or 1, such as an `Option`. They are
+//! omitted while they have their defaults, so the bytes do not change. Otherwise they follow the byte 2,
+//! which older programs reject as an unknown variant.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 
 const MARK: u8 = 2;
 
-/// The caller encodes the released field next.
+/// Encodes `added` unless it is the default. The caller encodes the existing field next.
 pub(crate) fn encode_added<A, E>(added: &A, encoder: &mut E) -> Result<(), EncodeError>
 where
     A: Encode + Default + PartialEq,
@@ -20,7 +20,7 @@ where
     if *added == A::default() { Ok(()) } else { (MARK, added).encode(encoder) }
 }
 
-/// Returns the added fields, and whether the first byte of the released field, which it also reads, is 1.
+/// Decodes the added fields and the first byte of the existing field, which it returns as a `bool`.
 pub(crate) fn decode_added<A, D>(decoder: &mut D) -> Result<(A, bool), DecodeError>
 where
     A: Decode<D::Context> + Default + PartialEq,
@@ -32,7 +32,8 @@ where
     }
     if found == MARK {
         let added = A::decode(decoder)?;
-        // Defaults would pass the check of the format level here, while a released program refuses the mark.
+        // Reject encoded defaults: they would pass the level check here, while older programs reject the
+        // mark.
         if added != A::default() {
             return Ok((added, bool::decode(decoder)?));
         }
@@ -44,7 +45,7 @@ where
     })
 }
 
-/// As [`decode_added`], in front of an `Option`, which it reads too.
+/// Like [`decode_added`], but also decodes the `Option` that follows the added fields.
 pub(crate) fn decode_added_and_option<A, T, D>(decoder: &mut D) -> Result<(A, Option<T>), DecodeError>
 where
     A: Decode<D::Context> + Default + PartialEq,

@@ -1,4 +1,4 @@
-//! Addresses and URLs as people write them: one rule for flags, settings files and requests.
+//! Validates and normalises addresses and URLs, in the same way for flags, settings files and requests.
 
 use crate::field_error::FieldError;
 use std::net::Ipv6Addr;
@@ -18,7 +18,7 @@ pub fn check_host_port(field: &'static str, text: &str) -> Result<(), FieldError
 /// any path, without a trailing slash. `HOST:PORT` alone stands for `http://HOST:PORT`.
 pub fn advertised_url(field: &'static str, text: &str) -> Result<String, FieldError> {
     if text.contains('@') {
-        // Without the value: it holds a secret, and errors are logged.
+        // Do not quote the value: it holds a secret, and errors are logged.
         return Err(FieldError::new(
             field,
             "must not include a user part (TOKEN@HOST): it is advertised to others",
@@ -27,7 +27,7 @@ pub fn advertised_url(field: &'static str, text: &str) -> Result<String, FieldEr
     url(field, text, &["http", "https"])
 }
 
-/// Brings a URL into its one form. `ws` stands for `http`, and `wss` for `https`.
+/// Validates and normalises a URL. `ws` becomes `http`, and `wss` becomes `https`.
 pub(crate) fn url(field: &'static str, text: &str, schemes: &[&str]) -> Result<String, FieldError> {
     let text = text.trim();
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
@@ -35,7 +35,7 @@ pub(crate) fn url(field: &'static str, text: &str, schemes: &[&str]) -> Result<S
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let is_sound = text.len() <= ADDRESS_BYTES_MAX
         && schemes.contains(&scheme)
-        // Without a scheme, a port tells an address from a slip of the pen.
+        // Require a scheme or a port, since a bare word is more likely a typo than an address.
         && split(authority).is_some_and(|(_, port)| port.is_some() || text.contains("://"))
         && !path.contains(|c: char| matches!(c, '?' | '#') || c.is_whitespace() || c.is_control());
     if !is_sound {
@@ -48,10 +48,10 @@ pub(crate) fn url(field: &'static str, text: &str, schemes: &[&str]) -> Result<S
     Ok(format!("{}://{rest}", if is_secure { "https" } else { "http" }))
 }
 
-/// Splits `HOST` or `HOST:PORT`; none if it is neither.
+/// Splits `HOST` or `HOST:PORT`. Returns `None` if `text` is neither.
 pub(crate) fn split(text: &str) -> Option<(&str, Option<u16>)> {
     let (host, port) = match text.rsplit_once(':') {
-        // The colon of an IPv6 address without a port.
+        // The last colon is inside an IPv6 address, so there is no port.
         Some((_, rest)) if rest.ends_with(']') => (text, None),
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => {
             (host, Some(port.parse().ok().filter(|port| *port > 0)?))
@@ -60,14 +60,14 @@ pub(crate) fn split(text: &str) -> Option<(&str, Option<u16>)> {
         None => (text, None),
     };
     let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        // A link-local address needs the number of its interface: `fe80::1%2`.
+        // Allow the interface number that a link-local address needs, as in `fe80::1%2`.
         Some(v6) => v6.split('%').next().is_some_and(|address| address.parse::<Ipv6Addr>().is_ok()),
         None => !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '.' | '_')),
     };
     is_host.then_some((host, port))
 }
 
-/// What to write instead of `text`.
+/// Describes the expected form for an error about `text`, with a hint if it is a bare IPv6 address.
 pub(crate) fn right_form(text: &str, scheme: &str) -> String {
     let is_v6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
     let meant = match text.rsplit_once(':') {

@@ -1,4 +1,4 @@
-//! The life of a backend.
+//! The states that a backend goes through, and the reasons for its termination.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -6,32 +6,32 @@ use std::net::SocketAddr;
 use utoipa::ToSchema;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The statuses come in this order. A backend can skip some, but never returns to an earlier one.
+/// A backend's status. A backend goes through these in order and can skip some, but never goes back.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum BackendStatus {
-    /// Assigned to a drone, which has not reported it yet. The only status that a controller sets.
+    /// The backend is assigned to a drone, which has not reported it yet. Only a controller sets this.
     Scheduled,
-    /// The drone fetches what the backend needs.
+    /// The drone is fetching the backend's image, code or files.
     Loading,
     /// The drone is starting the process or container.
     Starting,
-    /// Started, but it does not answer HTTP yet.
+    /// The backend has started, but does not respond to HTTP yet.
     Waiting,
-    /// Answers HTTP.
+    /// The backend responds to HTTP.
     Ready,
-    /// Asked to end (SIGTERM); the key is still held.
+    /// The backend was asked to exit (SIGTERM). Its key is still held.
     Terminating,
-    /// Being killed (SIGKILL); the key is still held.
+    /// The backend is being killed (SIGKILL). Its key is still held.
     HardTerminating,
-    /// None of its processes is left.
+    /// All of the backend's processes have ended.
     Terminated,
 }
 
 impl BackendStatus {
-    /// All of them, in their order.
+    /// All statuses, in lifecycle order.
     pub const ALL: [Self; 8] = [
         Self::Scheduled,
         Self::Loading,
@@ -43,7 +43,7 @@ impl BackendStatus {
         Self::Terminated,
     ];
 
-    /// The name in JSON.
+    /// Returns the status's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Scheduled => "scheduled",
@@ -71,28 +71,27 @@ impl std::fmt::Display for BackendStatus {
 pub enum TerminationKind {
     /// SIGTERM, then SIGKILL after the grace period or at the hard deadline.
     Soft,
-    /// SIGKILL.
+    /// Immediate SIGKILL.
     Hard,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TerminationReason {
-    /// Its lifetime was over, it was idle for too long, or its drone was drained.
+    /// The backend reached its lifetime or idle limit, or its drone was drained.
     Swept,
-    /// A client or an operator asked for it.
+    /// A client or an operator requested the termination.
     External,
-    /// Its key could not be renewed in time.
+    /// The backend's key could not be renewed in time.
     KeyExpired,
-    /// Its drone was silent until the key expired.
+    /// The backend's drone was silent until the key expired.
     Lost,
-    /// It did not answer HTTP in time.
+    /// The backend did not become ready in time.
     StartupTimeout,
-    /// The drone could not start or observe it.
+    /// The drone could not start or observe the backend.
     InternalError,
 }
 
-/// Longest [`message`], in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 512;
 
 /// Trims a text from a drone or its engine for storage: one line of at most [`MESSAGE_BYTES_MAX`] bytes.
@@ -108,9 +107,9 @@ pub fn message(text: &str) -> String {
     message
 }
 
-/// Prefix of the [`message`] of a start whose files could not be downloaded or set up. The cause follows.
+/// The prefix of the [`message`] of a start whose files could not be prepared. The cause follows.
 pub const FILES_NOT_PREPARED: &str = "cannot prepare the key's files";
-/// The same for the code of its template.
+/// The prefix of the [`message`] of a start whose template's code could not be fetched.
 pub const CODE_NOT_PREPARED: &str = "cannot fetch the code of the template";
 
 /// Redacts a [`message`] for callers without an access token. Drops paths, details of the store, and
@@ -130,12 +129,12 @@ pub fn public_message(message: &str) -> String {
     words.join(" ")
 }
 
-/// Truncates a message as it is read, because thousands of a drone's reports may wait to be recorded.
+/// Truncates a message during deserialization, because thousands of a drone's reports may be queued.
 fn read_message<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(from)?.as_deref().map(message))
 }
 
-/// A status with its details.
+/// A backend's status, with the details that belong to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(tag = "status", rename_all = "kebab-case")]
 pub enum BackendState {
@@ -154,26 +153,27 @@ pub enum BackendState {
         reason: TerminationReason,
     },
     HardTerminating {
-        /// The status before the end began.
+        /// The status before the termination began.
         last_status: BackendStatus,
         reason: TerminationReason,
     },
     Terminated {
-        /// The status before the end began.
+        /// The status before the termination began.
         last_status: BackendStatus,
-        /// `None` if it ended by itself.
+        /// `None` if the backend exited by itself.
         #[serde(default)]
         termination: Option<TerminationKind>,
-        /// `None` if it ended by itself.
+        /// `None` if the backend exited by itself.
         #[serde(default)]
         reason: Option<TerminationReason>,
-        /// 128 + the number of the signal if one ended it. `None` if it was not started, or its end was not seen.
+        /// 128 + the signal's number after a signal. `None` if the backend never ran or its exit was not
+        /// seen.
         #[serde(default)]
         exit_code: Option<i32>,
-        /// The signal that ended it.
+        /// The signal that ended the backend.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         signal: Option<i32>,
-        /// Why it was not started, or did not get ready; for people. See [`message`].
+        /// Why the backend did not start or become ready, as a [`message`] for users.
         #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "read_message")]
         message: Option<String>,
     },
@@ -193,7 +193,7 @@ impl BackendState {
         }
     }
 
-    /// The end of a backend whose drone was silent until its key expired.
+    /// Returns the final state of a backend whose drone was silent until its key expired.
     pub fn lost(last_status: BackendStatus) -> Self {
         Self::Terminated {
             last_status,
@@ -205,7 +205,7 @@ impl BackendState {
         }
     }
 
-    /// As it is listed, where only its status matters.
+    /// Returns the state without its message, for a drone's backend list, where only the status matters.
     pub fn without_message(&self) -> Self {
         let mut state = self.clone();
         if let Self::Terminated { message, .. } = &mut state {
@@ -214,7 +214,7 @@ impl BackendState {
         state
     }
 
-    /// `None` unless the backend is waiting or ready.
+    /// Returns the backend's address while it is waiting or ready.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Self::Waiting { address } | Self::Ready { address } => Some(*address),
@@ -223,32 +223,32 @@ impl BackendState {
     }
 }
 
-/// One backend in the list that a drone sends when it registers. It runs, or has ended without an acknowledged report, or is not
-/// adopted yet, or its directory is unreadable.
+/// A backend in the list that a drone sends when it registers. The list has backends that are running, have
+/// an unacknowledged exit, are not adopted yet, or have an unreadable directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ListedBackend {
     pub backend: String,
-    /// `None` if the drone does not know it.
+    /// The backend's fencing token, if the drone knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// `None` if the drone does not know it. A listed `terminated` is also reported: only the report frees the key.
+    /// The state, if known. A listed `terminated` must also be reported, since only a report frees the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<BackendState>,
 }
 
-/// The digest of a set of backends: the sum of the XXH3-64 hashes of their ids, modulo 2^64. A drone and the state each keep one
-/// up to date, so that they can compare their backends without a list. Exclusion does not depend on it.
+/// The digest of a set of backends: the sum of the XXH3-64 hashes of their ids, modulo 2^64. It lets a drone
+/// and the state compare their backends without a list. Mutual exclusion does not depend on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct BackendsDigest(u64);
 
 impl BackendsDigest {
-    /// With a backend that is not in the set.
+    /// Adds a backend, which must not be in the set yet.
     #[must_use]
     pub fn with(self, id: &str) -> Self {
         Self(self.0.wrapping_add(xxh3_64(id.as_bytes())))
     }
 
-    /// Without a backend that is in the set.
+    /// Removes a backend, which must be in the set.
     #[must_use]
     pub fn without(self, id: &str) -> Self {
         Self(self.0.wrapping_sub(xxh3_64(id.as_bytes())))

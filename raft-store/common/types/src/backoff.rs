@@ -15,7 +15,7 @@ impl Backoff {
         Self { first: Duration::from_millis(first_ms), max: Duration::from_millis(max_ms), doublings: 0 }
     }
 
-    /// The pause after this many doublings. The state machine uses it, so its results must not change.
+    /// Returns the pause after `doublings` doublings. The state machine uses it, so results must not change.
     pub fn pause(&self, doublings: u32) -> Duration {
         self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.max)
     }
@@ -27,18 +27,16 @@ impl Backoff {
         pause
     }
 
-    /// Starts again with the shortest pause.
     pub fn reset(&mut self) {
         self.doublings = 0;
     }
 
-    /// Continues with the longest pause.
     pub fn skip_to_max(&mut self) {
         self.doublings = u32::MAX;
     }
 }
 
-/// Between half and all of `pause`, for a `random` number in `0.0..=1.0`.
+/// Returns between half and all of `pause`, for a `random` number in `0.0..=1.0`.
 pub fn jittered(pause: Duration, random: f64) -> Duration {
     pause.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// The time since the machine booted. It is async-signal-safe, so it may be called between fork and exec.
+/// Returns the time since boot. It is async-signal-safe, so it may be called between fork and exec.
 pub fn since_boot() -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is a valid timespec for the kernel to fill in.
@@ -12,7 +12,6 @@ pub fn since_boot() -> Duration {
     Duration::from_secs(now.tv_sec.cast_unsigned()) + Duration::from_nanos(now.tv_nsec.cast_unsigned())
 }
 
-/// [`since_boot`] in milliseconds.
 pub fn boot_ms() -> u64 {
     u64::try_from(since_boot().as_millis()).unwrap_or(u64::MAX)
 }

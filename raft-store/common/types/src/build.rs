@@ -1,21 +1,19 @@
-//! Which build a program is.
-
 use std::fmt;
 use std::sync::OnceLock;
 
 static BUILD: OnceLock<Build> = OnceLock::new();
 
-/// Version and commit of a program. Only its `main.rs` is compiled with the commit, so that a commit recompiles nothing else;
-/// everything else asks for [`Build::current`].
+/// A program's version and commit, available from [`Build::current`]. Only `main.rs` is compiled with the
+/// commit, so that a new commit recompiles nothing else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Build {
     pub version: &'static str,
-    /// `unknown` unless built by `make` in a clone of the repository, or by `cargo install --git`.
+    /// The Git commit. `unknown` unless built by `make` in a clone, or by `cargo install --git`.
     pub commit: &'static str,
 }
 
 impl Build {
-    /// Says which build this process is, before anything asks. `commit` may be empty.
+    /// Sets this process's build. Call it before [`Build::current`]. `commit` may be empty.
     pub fn set_current(version: &'static str, commit: Option<&'static str>) {
         let commit = commit
             .filter(|commit| !commit.is_empty())
@@ -25,7 +23,6 @@ impl Build {
         let _ = BUILD.set(Self { version, commit });
     }
 
-    /// This process's.
     pub fn current() -> Self {
         *BUILD.get_or_init(|| Self { version: env!("CARGO_PKG_VERSION"), commit: "unknown" })
     }
@@ -37,8 +34,8 @@ impl fmt::Display for Build {
     }
 }
 
-/// `cargo install --git` builds in `$CARGO_HOME/git/checkouts/REPOSITORY/SHORT_COMMIT`. Reading the commit from that path
-/// needs no build script, which would have to run again after every commit.
+/// Extracts the commit from the path of `cargo install --git`, `$CARGO_HOME/git/checkouts/REPOSITORY/COMMIT`.
+/// This avoids a build script, which would rerun after every commit.
 fn commit_of_checkout(source_dir: &str) -> Option<&str> {
     let commit = source_dir.rsplit_once("/git/checkouts/")?.1.split('/').nth(1)?;
     (commit.len() >= 7 && commit.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(commit)

@@ -1,6 +1,4 @@
-//! The `with_…` methods of requests.
-
-/// Defines a method for each line. It sets the field that its parameter is named after to the expression.
+/// Defines a `with_…` builder method per line, which sets the field named by its parameter to the expression.
 #[macro_export]
 macro_rules! builders {
     ($($method:ident($field:ident: $parameter:ty) = $value:expr;)*) => {$(

@@ -1,5 +1,3 @@
-//! What a drone has found out about its own machine.
-
 use crate::added_fields::{decode_added_and_option, encode_added};
 use crate::files::{SaveFormat, Usage};
 use bincode::de::Decoder;
@@ -11,53 +9,52 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use utoipa::ToSchema;
 
-/// The results of a drone's own checks. It changes seldom, because each change is a log entry.
+/// The results of a drone's self-checks. They change rarely, because each change is a log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct DroneCondition {
-    /// Why it cannot start backends, such as a full disk. It then gets one only if no other drone can take it.
+    /// Why the drone cannot start backends, such as a full disk. It is then chosen only as a last resort.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The memory for its backends, in bytes: its `--max-memory`, or else that of its machine.
+    /// The memory available for backends, in bytes: the drone's `--max-memory`, or else the machine's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Whether the memory limits of its backends must not add up to more than `memory_bytes`.
+    /// Whether the memory limits of the drone's backends must not add up to more than `memory_bytes`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub limits_memory: bool,
-    /// Whether it measures memory pressure. Other drones are then preferred.
+    /// Whether the drone is under memory pressure. Other drones are then preferred.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_short_of_memory: bool,
-    /// The address at which it offers its backends.
+    /// The IP address at which the drone's backends are reached.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub ip: Option<IpAddr>,
-    /// Set if it has a `--files-store`. Only then does it get keys with files.
+    /// The state of the drone's `--files-store`, if it has one. Only then does it get keys with files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<FilesCondition>>,
-    /// Whether it runs with `--isolate-backends`.
+    /// Whether the drone runs with `--isolate-backends`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
-    /// Its machine's public addresses, which isolated backends must not reach.
+    /// The public addresses of the drone's machine, which isolated backends must not reach.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub public_addresses: BTreeSet<IpAddr>,
-    /// Whether it can give a backend the code of its template.
+    /// Whether the drone can provide a template's code to a backend.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mounts_code: bool,
 }
 
 impl DroneCondition {
-    /// The URL of its store for files.
     pub fn files_store(&self) -> Option<&str> {
         self.files.as_ref().map(|files| files.store.as_str())
     }
 
-    /// The URL of the store from which it can fetch the code of templates.
+    /// Returns the URL of the store from which the drone can fetch templates' code.
     pub fn code_store(&self) -> Option<&str> {
         if self.mounts_code { self.files_store() } else { None }
     }
 
-    /// The newest format of saves that it reads.
+    /// Returns the newest save format that the drone can read.
     pub fn files_format(&self) -> SaveFormat {
         self.files.as_ref().map_or(SaveFormat::V1, |files| files.format)
     }
@@ -104,43 +101,44 @@ impl<C> Decode<C> for DroneCondition {
 
 bincode::impl_borrow_decode!(DroneCondition);
 
-/// What a drone knows of its store for files.
+/// The state of a drone's store for files, as the drone reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FilesCondition {
     /// The URL of the store.
     pub store: String,
-    /// Why it cannot use the store. It still starts the keys whose files it has.
+    /// Why the drone cannot use the store. It still starts the keys whose files it has locally.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// How many unsaved copies it has set aside for the operator.
+    /// How many unsaved working copies the drone has set aside for the operator.
     #[serde(default)]
     pub set_aside: u32,
-    /// The newest format of saves that it reads.
+    /// The newest save format that the drone can read.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
-    /// Whether it is short of inotify watches, and so scans some large directories while their backends are
-    /// stopped.
+    /// Whether the drone is short of inotify watches, and so scans some large directories while their
+    /// backends are stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_watches: bool,
-    /// Why it cannot delete old saves from the store.
+    /// Why the drone cannot delete old saves from the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection_problem: Option<String>,
-    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves.
+    /// Roughly how many more bytes of keys' files fit on the drone's disk. Set only if some saves may not
+    /// fit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
-    /// The same for the number of files.
+    /// Roughly how many more files fit on the drone's disk. Set only if some saves may not fit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_files: Option<u64>,
 }
 
 impl FilesCondition {
-    /// Whether its disk takes so much, and is not short anyway.
+    /// Returns true if `usage` fits on the drone's disk, and the disk is not already full.
     pub fn has_room_for(&self, usage: Usage) -> bool {
         self.room_bytes.is_none_or(|room| room >= usage.bytes.max(1))
             && self.room_files.is_none_or(|room| room >= usage.files.max(1))
     }
 
-    /// Without the fields that an old log entry, written below format level 4, does not record.
+    /// Returns the condition without the fields that format levels below 4 cannot store.
     #[must_use]
     pub fn as_released(&self) -> Self {
         Self {

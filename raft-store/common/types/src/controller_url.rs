@@ -1,4 +1,4 @@
-//! The URL by which a program reaches a controller, and the access token in it.
+//! A controller's URL, and the access token that it may contain.
 
 use crate::address::url;
 use crate::field_error::FieldError;
@@ -7,12 +7,12 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Longest access token, in bytes. It is part of the head of each request.
+/// Maximum length of an access token, which is sent in the headers of every request.
 const TOKEN_BYTES_MAX: usize = 4096;
-/// Largest file with a token, in bytes: more than the longest token has.
+/// Maximum size of a token file, which leaves room for the longest token.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// A secret that a program shows to controllers. Never printed; only [`AccessToken::secret`] reveals it.
+/// A secret that authenticates to controllers. It is never printed; only [`AccessToken::secret`] reveals it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken(String);
 
@@ -20,7 +20,7 @@ impl AccessToken {
     /// Checks a token, and trims the white space around it.
     pub fn parse(field: &'static str, text: &str) -> Result<Self, FieldError> {
         let text = text.trim();
-        // Errors are logged, so none of them shows the token.
+        // No error may quote the token, because errors are logged.
         if text.is_empty() || text.len() > TOKEN_BYTES_MAX {
             let problem = format!("must be a token of 1 to {TOKEN_BYTES_MAX} bytes, got {}", text.len());
             return Err(FieldError::new(field, problem));
@@ -41,7 +41,7 @@ impl AccessToken {
         Ok(Self(text.to_owned()))
     }
 
-    /// Reads the token in a file that the caller has tried to open at `path`.
+    /// Reads a token from a file. `opened` is the result of opening `path`.
     #[doc(hidden)]
     pub fn read(path: &Path, opened: io::Result<impl Read>) -> Result<Self, FieldError> {
         match opened.and_then(|file| read_text(file, TOKEN_FILE_BYTES_MAX)) {
@@ -50,7 +50,7 @@ impl AccessToken {
         }
     }
 
-    /// The token itself.
+    /// Returns the token's secret text.
     pub fn secret(&self) -> &str {
         &self.0
     }
@@ -62,7 +62,7 @@ impl fmt::Debug for AccessToken {
     }
 }
 
-/// The URL of a controller. Printed, it is a URL without the token.
+/// The URL of a controller, with an optional access token. Printing it omits the token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ControllerUrl {
     url: String,
@@ -76,8 +76,7 @@ impl ControllerUrl {
         Self::with_schemes(field, text, &["http", "https"])
     }
 
-    /// As [`ControllerUrl::parse`], for programs that speak WebSocket to a controller: `ws` stands for `http`, `wss` for
-    /// `https`.
+    /// Like [`ControllerUrl::parse`], but also accepts `ws` for `http` and `wss` for `https`.
     pub fn parse_socket(field: &'static str, text: &str) -> Result<Self, FieldError> {
         Self::with_schemes(field, text, &["http", "https", "ws", "wss"])
     }
@@ -88,7 +87,7 @@ impl ControllerUrl {
         };
         let (scheme, token) = before.split_once("://").unwrap_or(("http", before));
         if token.contains([':', '/', '@']) {
-            // What looks like a password would be sent as a part of the token.
+            // Reject `USER:PASSWORD`, since the password would be sent as part of the token.
             return Err(FieldError::new(
                 field,
                 "must have only a token before the '@': https://TOKEN@HOST:PORT",
@@ -98,17 +97,17 @@ impl ControllerUrl {
         Ok(Self { url, token: Some(AccessToken::parse(field, token)?) })
     }
 
-    /// The URL without the token.
+    /// Returns the URL without the token.
     pub fn as_str(&self) -> &str {
         &self.url
     }
 
-    /// The token that goes with it.
+    /// Returns the access token for this controller, if there is one.
     pub fn token(&self) -> Option<&AccessToken> {
         self.token.as_ref()
     }
 
-    /// With this token, if it has none of its own.
+    /// Sets the access token to `token`, unless the URL already has one.
     #[must_use]
     pub fn or_token(self, token: Option<&AccessToken>) -> Self {
         Self { token: self.token.or_else(|| token.cloned()), ..self }

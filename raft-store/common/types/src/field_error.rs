@@ -1,10 +1,10 @@
-/// A field of a request breaks a rule. The HTTP API answers it with 400 `InvalidRequest`.
+/// An invalid field in a request. The HTTP API responds with 400 `InvalidRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} {problem}")]
 pub struct FieldError {
-    /// As in the request, for example `key.name`.
+    /// The field's path in the request, for example `key.name`.
     pub field: &'static str,
-    /// Continues a sentence that begins with the field.
+    /// The problem, worded to follow the field's name, for example `must not be empty`.
     pub problem: String,
 }
 

@@ -1,47 +1,46 @@
-//! The messages between a drone and a guard that the drone's agent also uses. They live here so that the agent, which does no
-//! IO, need not depend on `holdfast-guard`. That crate describes the protocol and how to change it.
+//! The messages between a drone and a guard that the drone's agent also uses, here so that the IO-free agent
+//! need not depend on `holdfast-guard`. That crate describes the protocol and how to change it.
 
 use serde::{Deserialize, Deserializer, Serialize};
 use std::path::PathBuf;
 
-/// Version of the outcome. It rises only if earlier drones must not use such a file: they end what may be left of the backend,
-/// and report it as lost.
+/// The version of a guard's outcome file. Raise it only if older drones must not use the file: they then kill
+/// any remains of the backend, and report it as lost.
 pub const OUTCOME_VERSION: u32 = 1;
 
-/// The first line of the outcome. The reports follow.
+/// The first line of a guard's outcome file. The guard's reports follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeHead {
-    /// [`OUTCOME_VERSION`] of the guard.
+    /// The [`OUTCOME_VERSION`] of the guard that wrote the file.
     pub version: u32,
 }
 
-/// Every later line to a guard: the desired state. The latest wins, but cannot cancel an end that has begun.
+/// The desired state, sent to a guard after its first line. The latest wins, but cannot cancel a termination.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    /// When to ask the backend to end, in milliseconds of `CLOCK_BOOTTIME`.
+    /// When to send SIGTERM to the backend, in milliseconds of `CLOCK_BOOTTIME`.
     pub soft_boot_ms: i64,
-    /// When to kill everything, in milliseconds of `CLOCK_BOOTTIME`.
+    /// When to kill all of the backend's processes, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
-    /// End it now.
+    /// If set, terminate the backend immediately.
     #[serde(default, deserialize_with = "any_end")]
     pub end: Option<EndNow>,
-    /// The lease's expiry, in milliseconds: no deadline is further ahead than that. Only the first update sets it, because
-    /// a lease keeps its expiry.
+    /// The lease's ttl, which caps how far ahead a deadline can be. Only the first update sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiry_ms: Option<u64>,
-    /// Time allowed for a kill, in milliseconds. The kernel kills a guard that has not begun when half of it is over. Only the
-    /// first update sets it.
+    /// The time allowed for a kill, set only by the first update. The kernel kills a guard that has not begun
+    /// after half of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kill_ms: Option<u64>,
-    /// The backend has answered HTTP; the guard tells later drones so.
+    /// The backend has become ready. The guard passes this on to later drones.
     #[serde(default)]
     pub ready: bool,
-    /// Answer with [`Report::Holds`].
+    /// Asks the guard to respond with [`Report::Holds`].
     #[serde(default)]
     pub acknowledge: bool,
 }
 
-/// An end of a kind that only newer versions know is a hard one: ignored, it would never be carried out.
+/// Deserializes an unknown kind of termination as a hard one, so that it is never ignored.
 fn any_end<'de, D: Deserializer<'de>>(from: D) -> Result<Option<EndNow>, D::Error> {
     let end = Option::<serde_json::Value>::deserialize(from)?;
     Ok(end.map(|end| serde_json::from_value(end).unwrap_or(EndNow::Hard)))
@@ -61,73 +60,69 @@ impl Update {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndNow {
-    /// SIGTERM to all of its processes. What is left when grace is over, or at the hard deadline, is killed.
+    /// Send SIGTERM to all processes, and SIGKILL after the grace period or at the hard deadline.
     Soft {
-        /// When grace is over, in milliseconds of `CLOCK_BOOTTIME`.
+        /// The end of the grace period, in milliseconds of `CLOCK_BOOTTIME`.
         kill_boot_ms: i64,
     },
-    /// SIGKILL to everything.
+    /// Send SIGKILL to all processes.
     Hard,
 }
 
-/// A line from a guard.
+/// A message from a guard to its drone, sent as one line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Report {
-    /// The PID namespace stands; its init is this process. Comes before the backend is started.
+    /// The backend's PID namespace has been created. Sent before the backend is started.
     Contained {
-        /// As the drone sees it.
+        /// The PID of the namespace's init process, as the drone sees it.
         init_pid: i32,
     },
-    /// There is a control group instead of a PID namespace. Comes before the command is started.
+    /// The backend gets a cgroup instead of a PID namespace. Sent before the backend is started.
     Grouped {
-        /// Where it is.
+        /// The cgroup's directory.
         dir: PathBuf,
     },
-    /// There is neither: the descendants will be hunted down one by one.
+    /// The backend has neither a PID namespace nor a cgroup, so its descendants are killed one by one.
     Uncontained {
-        /// Why.
         problem: String,
     },
-    /// The backend's main process runs.
+    /// The backend's main process is running.
     Started {
-        /// As the drone sees it.
+        /// The PID as the drone sees it.
         pid: i32,
     },
-    /// The backend was not started.
     NotStarted {
-        /// Because its deadline has passed.
+        /// The backend was not started because its deadline had passed.
         late: bool,
-        /// Why.
         problem: String,
     },
-    /// The answer to an update. It is not repeated to later drones.
+    /// The acknowledgement of an update. It is not replayed to later drones.
     Holds {
         /// The hard deadline in force, in milliseconds of `CLOCK_BOOTTIME`.
         hard_boot_ms: i64,
     },
-    /// A drone has said that the backend answers.
+    /// A drone has told the guard that the backend is ready.
     Ready,
-    /// The guard began a graceful end by itself, at the soft deadline.
+    /// The guard began a graceful termination by itself, at the soft deadline.
     SoftDeadline,
-    /// The guard sent SIGTERM because a drone asked for it. Only later drones get this: without it they would take an exit with 0
-    /// for one that nobody asked for.
+    /// The guard sent SIGTERM at a drone's request. Sent only to later drones, which would otherwise mistake
+    /// an exit with 0 for a voluntary one.
     EndAsked,
-    /// Everything is being killed.
+    /// The guard is killing all of the backend's processes.
     Killing,
-    /// The main process failed after the kernel's OOM killer ended it or another one. Precedes `Exited`.
+    /// The main process failed after the OOM killer killed one of the backend's processes. Precedes `Exited`.
     OutOfMemory {
-        /// The backend's limit.
+        /// The backend's memory limit.
         limit_bytes: u64,
     },
     /// The main process has ended.
     Exited {
-        /// Its exit code; none if a signal ended it.
+        /// The exit code, or `None` if a signal ended the process.
         code: Option<i32>,
-        /// The signal that ended it.
         signal: Option<i32>,
     },
-    /// Nothing is left.
+    /// None of the backend's processes is left.
     Gone,
 }
 

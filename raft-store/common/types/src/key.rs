@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A key as specified in requests. `(namespace, name)` is unique in the whole store.
+/// A key as specified in requests. `(namespace, name)` identifies it across the whole cluster.
 #[derive(
     Debug,
     Clone,
@@ -23,10 +23,10 @@ use utoipa::ToSchema;
     ToSchema,
 )]
 pub struct KeyConfig {
-    /// Passed to the backend.
+    /// The key's name, which is passed to the backend.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Not passed to the backend.
+    /// The scope of the key's name, usually one tenant. It is not passed to the backend.
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,

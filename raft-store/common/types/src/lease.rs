@@ -1,4 +1,4 @@
-//! The lease timeline and the rule that makes it safe. The head of `holdfast-keys` explains both.
+//! The lease timeline and the rule that makes it safe. The crate docs of `holdfast-keys` explain both.
 
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};
@@ -9,23 +9,21 @@ use utoipa::ToSchema;
 
 pub use crate::quantity::parse_duration_ms;
 
-/// By how much the rate of a clock may be off (ρ).
+/// The tolerated error in a clock's rate (ρ).
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
-/// How long a kill can take. For an expiry below 40 s, a twentieth of the expiry is allowed instead.
+/// The time allowed for a kill. For a ttl below 40 s, a twentieth of the ttl is allowed instead.
 pub const KILL_MS_MAX: u64 = 2_000;
-/// What the timeline of a ttl leaves for a kill at least, from [`BACKEND_TTL_MS_MIN`] on.
+/// The minimum time that a ttl's timeline leaves for a kill, for ttls from [`BACKEND_TTL_MS_MIN`] on.
 const KILL_MS_MIN: u64 = 1_000;
 /// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any failover (invariant 11).
 pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
-/// A day.
+/// The longest possible ttl, one day.
 pub const EXPIRY_MS_MAX: u64 = 86_400_000;
 pub const RENEW_MS_MIN: u64 = 100;
-/// Longest time between two heartbeats, in milliseconds.
 pub const HEARTBEAT_MS_MAX: u64 = 1_500;
-/// Shortest time between two heartbeats, in milliseconds.
 const HEARTBEAT_MS_MIN: u64 = 15;
 
-/// Time between two heartbeats of a drone, in a cluster that was formed with this `renew`.
+/// Returns a drone's heartbeat interval in a cluster whose default renewal interval is `renew_ms`.
 pub fn heartbeat_ms(renew_ms: u64) -> u64 {
     (renew_ms / 6).clamp(HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
 }
@@ -51,12 +49,14 @@ impl Default for LeaseConfig {
 }
 
 impl LeaseConfig {
-    /// Defaults of the text form. They never change, as command lines are compared with the cluster's lease.
+    /// The values of durations omitted from the text form. They must not change, since flags are compared
+    /// with the cluster's stored lease.
     pub const OMITTED: Self =
         Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 
-    /// The timeline of a key that chooses its ttl: renew, soft and hard at 1/6, 4/6 and 5/6 of it. Below 13 s the hard deadline
-    /// comes earlier, to leave time for the kill. Stored keys name only their ttl, so this rule is part of the format.
+    /// Returns the timeline for a key's own ttl: renew, soft and hard at 1/6, 4/6 and 5/6 of it. Below 13 s
+    /// the hard deadline is earlier, to leave time for the kill. Keys store only the ttl, so this rule is
+    /// fixed.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let (ttl_ms, rho) = (ttl_ms.min(EXPIRY_MS_MAX), CLOCK_RATE_TOLERANCE_PERCENT);
         let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);
@@ -69,12 +69,12 @@ impl LeaseConfig {
         }
     }
 
-    /// The timeline of a key with this ttl of its own, in a cluster that was formed with `self`.
+    /// Returns the timeline for `own_ttl_ms` if it is set, and otherwise `self`, the cluster's default.
     pub fn or_ttl(self, own_ttl_ms: Option<u64>) -> Self {
         own_ttl_ms.map_or(self, Self::of_ttl)
     }
 
-    /// Checks the ceiling of a cluster that is formed with this timeline.
+    /// Checks that `max_ttl_ms` is a valid ceiling for a cluster with this default timeline.
     pub fn check_max_ttl(&self, field: &'static str, max_ttl_ms: u64) -> Result<(), FieldError> {
         if (self.expiry_ms..=EXPIRY_MS_MAX).contains(&max_ttl_ms) {
             return Ok(());
@@ -84,13 +84,13 @@ impl LeaseConfig {
         Err(FieldError::new(field, problem))
     }
 
-    /// How long a kill may take.
+    /// Returns the time allowed for a kill.
     pub fn kill_ms(&self) -> u64 {
         KILL_MS_MAX.min(self.expiry_ms / 20)
     }
 
-    /// Checks order, bounds and `(hard/(1−ρ) + time to kill) · (1+ρ) ≤ expiry` (invariant 1): the slowest drone reaches the hard
-    /// deadline and kills, while the fastest leader counts.
+    /// Checks order, bounds and `(hard/(1−ρ) + time to kill) · (1+ρ) ≤ expiry` (invariant 1): the drone with
+    /// the slowest clock must finish its kill before the leader with the fastest clock expires the key.
     pub fn check(&self) -> Result<(), FieldError> {
         let err = |problem: String| Err(FieldError::new("lease", problem));
         if self.renew_ms < RENEW_MS_MIN {
@@ -119,7 +119,7 @@ impl LeaseConfig {
         Ok(())
     }
 
-    /// The same timeline, shrunk to another expiry. It is never longer than this one.
+    /// Scales the timeline down to end at `expiry_ms`. Never lengthens it.
     pub fn with_expiry(&self, expiry_ms: u64) -> Result<Self, FieldError> {
         let expiry_ms = expiry_ms.min(self.expiry_ms);
         let scaled = |ms: u64| ms * expiry_ms / self.expiry_ms;
@@ -133,7 +133,7 @@ impl LeaseConfig {
         Ok(lease)
     }
 
-    /// Deadlines of a lease that starts at `local_time_ms` on the drone's clock.
+    /// Returns the deadlines of a lease that starts at `local_time_ms` on the drone's clock.
     pub fn deadlines(&self, local_time_ms: i64) -> Deadlines {
         let at = |ms: u64| local_time_ms.saturating_add_unsigned(ms);
         Deadlines {
@@ -144,7 +144,7 @@ impl LeaseConfig {
     }
 }
 
-/// The text form: `renew=10s,soft=40s,hard=50s,expiry=60s`.
+/// Formats the lease as `renew=10s,soft=40s,hard=50s,expiry=60s`.
 impl fmt::Display for LeaseConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let d = |ms: u64| if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") };
@@ -162,7 +162,7 @@ impl fmt::Display for LeaseConfig {
 impl FromStr for LeaseConfig {
     type Err = FieldError;
 
-    /// Also checks the lease. Durations that are left out are those of [`Self::OMITTED`].
+    /// Parses and checks a lease. Omitted durations come from [`Self::OMITTED`].
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let mut lease = Self::OMITTED;
         for part in text.split(',').filter(|p| !p.trim().is_empty()) {
@@ -191,11 +191,10 @@ impl FromStr for LeaseConfig {
 /// Deadlines of one lease, in milliseconds of the *drone's* clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Deadlines {
-    /// When the drone should renew.
     pub renew_at: i64,
-    /// When the drone ends the backend gracefully.
+    /// When the drone sends SIGTERM to the backend.
     pub soft_terminate_at: i64,
-    /// When the drone kills the backend.
+    /// When the drone sends SIGKILL to the backend.
     pub hard_terminate_at: i64,
 }
 

@@ -1,6 +1,6 @@
 //! The domain types that the Raft log stores (keys, leases, backend states), and the checks on their fields.
 //!
-//! This crate is unpublished, and its items may change, except those that `holdfast-client` re-exports.
+//! This crate is not published. Only the items that `holdfast-client` re-exports are stable.
 //!
 //! The order of variants and fields is part of the log's format, which a test in `holdfast-state` pins. The
 //! types also appear in the JSON of the HTTP API and the drone socket, whose shapes are those of Plane 0.5.6.

@@ -1,32 +1,26 @@
-//! Limits of what the Raft log stores.
+//! Limits on the values that the Raft log stores.
 
-/// Longest id of a backend and longest name of a drone, proxy or DNS server, in bytes.
+/// Maximum length of a backend's id, and of the name of a drone, proxy or DNS server.
 pub const NAME_BYTES_MAX: usize = 45;
-/// Longest name of a pool, in bytes.
 pub const POOL_BYTES_MAX: usize = 256;
-/// Longest subdomain, in bytes: DNS allows no longer label.
+/// Maximum length of a subdomain, which is the DNS limit for a label.
 pub const SUBDOMAIN_BYTES_MAX: usize = 63;
-/// Longest key name, in bytes.
 pub const KEY_NAME_BYTES_MAX: usize = 1024;
-/// Longest key namespace, in bytes.
 pub const KEY_NAMESPACE_BYTES_MAX: usize = 256;
-/// Longest key tag, in bytes.
 pub const KEY_TAG_BYTES_MAX: usize = 256;
-/// Longest name of an access token, in bytes.
 pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 128;
-/// Longest cluster name (`HOST:PORT`), in bytes.
+/// Maximum length of a cluster name (`HOST:PORT`).
 pub const CLUSTER_BYTES_MAX: usize = 255;
-/// Most labels of a drone.
+/// Maximum number of labels per drone.
 pub const LABELS_MAX: usize = 64;
-/// Longest name or value of a label, in bytes.
+/// Maximum length of a label's name or value.
 pub const LABEL_BYTES_MAX: usize = 256;
-/// Longest time between SIGTERM and SIGKILL that a backend can ask for, in seconds.
+/// The longest time between SIGTERM and SIGKILL that a backend can request.
 pub const GRACE_SECONDS_MAX: u32 = 60 * 60;
-/// Longest time to get ready that a backend can ask for, in seconds.
 pub const READY_TIMEOUT_SECONDS_MAX: u32 = 24 * 60 * 60;
-/// Longest path that shows whether a backend is ready, in bytes.
+/// Maximum length of the path of a readiness or liveness check.
 pub const READY_PATH_BYTES_MAX: usize = 1024;
-/// Longest time between two liveness probes, in seconds.
+/// The longest interval between two liveness probes.
 pub const LIVE_EVERY_SECONDS_MAX: u32 = 60 * 60;
-/// Most consecutive liveness probes that a backend can be allowed to fail.
+/// The highest number of consecutive failed liveness probes that can be configured.
 pub const LIVE_FAILURES_MAX: u32 = 1000;

@@ -1,12 +1,12 @@
-//! Which states and saves belong to one history. No IO.
+//! Decides which states and saves belong to the same history of restores. No IO.
 //!
-//! A restore starts a branch. Its indexes, tokens and epochs exceed its parent's, even if the parent goes on
-//! and writes later. So they order two things only within one *history*: a cluster, and each of its ancestors
-//! up to the state that was restored.
+//! A restore starts a branch. Its indexes, tokens and epochs exceed its parent's, even if the parent keeps
+//! running and writes later. They therefore give an order only within one *history*: a cluster, and each of
+//! its ancestors up to the state that was restored.
 //!
-//! A state names only its parent. A relation that neither the known states nor a backup's claims show counts
-//! as a divergence, which costs a question. `tests/model/src/copies/lineage.rs` shows that each rule is
-//! needed, except for [`link_by_claims`], since it has no clock.
+//! A state names only its parent. Two states count as diverged, and the operator is asked, unless the known
+//! states or a backup's claims link them. `tests/model/src/copies/lineage.rs` shows that each rule is needed,
+//! except for [`link_by_claims`], since the model has no clock.
 
 use crate::files::SaveId;
 use serde::{Deserialize, Serialize};
@@ -22,31 +22,30 @@ pub struct StatePosition {
     pub index: u64,
 }
 
-/// The newest state that was found of one cluster. A list of them has each cluster once.
+/// The newest state found for one cluster. A list of these has one entry per cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownState {
     pub at: StatePosition,
     pub restored_from: Option<StatePosition>,
 }
 
-/// Whether `at` is in the history of `tip`, which is one of `states`.
+/// Returns true if `at` is in the history of `tip`, which is one of `states`.
 fn includes(states: &[KnownState], tip: &StatePosition, at: &StatePosition) -> bool {
     let history = successors(Some(tip), |child| {
         states.iter().find(|state| state.at.cluster_id == child.cluster_id)?.restored_from.as_ref()
     });
-    // The bound is for files whose parents form a circle.
+    // Bound the walk, in case the state files' parents form a cycle.
     history.take(states.len() + 1).any(|end| end.cluster_id == at.cluster_id && at.index <= end.index)
 }
 
-/// The positions in `states` of those that no other continues. Several mean that the states have diverged.
+/// Returns the indexes of the `states` that no other state continues. More than one means a divergence.
 pub fn branches(states: &[KnownState]) -> Vec<usize> {
     let is_continued =
         |at: &StatePosition| states.iter().any(|tip| tip.at != *at && includes(states, &tip.at, at));
     (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
 }
 
-/// The branch of a machine whose last state was `own`: that of its cluster, or else the only one that
-/// continues it.
+/// Returns the branch for a machine whose last state was `own`: its cluster's, or its only continuation.
 pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     let mut found = branches(states);
     if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
@@ -56,14 +55,13 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     if found.len() == 1 { found.pop() } else { None }
 }
 
-/// A cluster's id, and the epoch in which it has claimed a store. A store and its backup keep the claims of
-/// their owner's ancestors, the earliest first.
+/// A cluster's id, and the epoch in which it claimed a store. Stores and backups list them oldest first.
 pub type StoreClaim = (String, u64);
 
-/// Where no state of a parent is known, puts the nearest ancestor in `claims` in its place. `as_of_ms` has
-/// the wall-clock time of each state.
+/// Links each state whose parent is unknown to its nearest ancestor in `claims`. `as_of_ms` has the
+/// wall-clock time of each state.
 ///
-/// Claims do not say where a branch began. But its indexes begin at the wall clock in microseconds, so an
+/// Claims do not record where a branch began, but its indexes start at the wall clock in microseconds. An
 /// ancestor's state from after that time has diverged, and is not linked.
 pub fn link_by_claims(states: &[KnownState], as_of_ms: &[u64], claims: &[StoreClaim]) -> Vec<KnownState> {
     let state_of = |id: &str| states.iter().zip(as_of_ms).find(|(state, _)| state.at.cluster_id == id);
@@ -84,20 +82,20 @@ fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
     claims.iter().any(|(id, _)| id == cluster_id)
 }
 
-/// What is known before a backup of the files fills the built-in store of a restored cluster.
+/// The evidence for deciding which of a backup's saves may fill a restored cluster's built-in store.
 #[derive(Debug, Clone, Copy)]
 pub struct FilesSources<'a> {
-    /// The claims in the controllers' copies; none if no copy is left.
+    /// The claims in the controllers' replicas. Empty if no replica survives.
     pub copies: &'a [StoreClaim],
     pub backup: &'a [StoreClaim],
     pub restored_from: Option<&'a StatePosition>,
-    /// The controllers' states in the backup. They matter only if no copy is left.
+    /// The controllers' states in the backup. They matter only if no replica survives.
     pub states: &'a [KnownState],
 }
 
 impl<'a> FilesSources<'a> {
-    /// The backup's claims that are in the history of the copies or of the restored state. If that is not
-    /// all of them, another branch has written to the backup.
+    /// Returns the backup's claims that are in the history of the replicas or of the restored state. Any
+    /// further claims come from another branch that has written to the backup.
     pub fn shared_claims(&self) -> &'a [StoreClaim] {
         let backup = self.backup;
         let last = backup.iter().rposition(|(id, _)| self.belongs(id));
@@ -107,7 +105,7 @@ impl<'a> FilesSources<'a> {
     fn belongs(&self, cluster_id: &str) -> bool {
         let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
         if is_restored || !self.copies.is_empty() {
-            // A state from before a fork does not show that the copies have stopped there too.
+            // Surviving replicas decide: they may have continued past a state from before a fork.
             return is_restored || has_claim(self.copies, cluster_id);
         }
         let Some(from) = self.restored_from else { return true };
@@ -116,17 +114,18 @@ impl<'a> FilesSources<'a> {
         is_root || state.is_some_and(|state| includes(self.states, &state.at, from))
     }
 
-    /// Whether the backup's `save` of a key is in the history of the claims that are `taken` from it. `head`
-    /// is the key's save in the backup's last run.
+    /// Returns true if the backup's `save` is in the history of the claims `taken` from the backup. `head` is
+    /// the key's save in the backup's last run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // The owner has gone on without the saves above its head, which another branch has left there.
+        // Reject saves above the owner's head: another branch left them, and the owner continued without
+        // them.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }
 
-    /// Whether the copies may have saves outside the history of the claims that are `taken`. A take-over
-    /// compares those by their ids all the same, so the operator must be shown them.
+    /// Returns true if the replicas may have saves outside the history of the `taken` claims. A take-over
+    /// still compares saves by id, so the operator must be shown them.
     pub fn may_mix(&self, taken: &[StoreClaim]) -> bool {
         let (Some((owner, _)), Some((source, _))) = (self.copies.last(), taken.last()) else { return false };
         let has_other_state = self.restored_from.is_some_and(|from| from.cluster_id != *owner);

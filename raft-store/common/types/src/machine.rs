@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
-/// Precedes a machine's name in that of its drone.
+/// The prefix that turns a machine's name into its drone's name.
 const DRONE_PREFIX: &str = "dr-";
 
 /// A program that a machine runs.
@@ -19,7 +19,7 @@ const DRONE_PREFIX: &str = "dr-";
 )]
 #[serde(rename_all = "lowercase")]
 pub enum MachineRole {
-    /// A member of the cluster. Its machine has an admin token and the keys of the CAs.
+    /// A member of the Raft cluster. Its machine has an admin token and the private keys of the CAs.
     Controller,
     /// Runs backends. Its machine has the credentials of the store for files.
     Drone,
@@ -30,7 +30,7 @@ pub enum MachineRole {
 impl MachineRole {
     pub const ALL: [Self; 3] = [Self::Controller, Self::Drone, Self::Proxy];
 
-    /// As in JSON.
+    /// Returns the role's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Controller => "controller",
@@ -51,7 +51,7 @@ impl FromStr for MachineRole {
     }
 }
 
-/// The roles as `--roles` takes them.
+/// Formats `roles` as the value of `--roles`.
 pub fn roles_text(roles: &BTreeSet<MachineRole>) -> String {
     roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(",")
 }
@@ -59,7 +59,7 @@ pub fn roles_text(roles: &BTreeSet<MachineRole>) -> String {
 /// An access token that a machine gets when it joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum ProgramToken {
-    /// For root's command line.
+    /// The token for root's command line on the machine.
     Admin,
     Backups,
     Drone,
@@ -69,7 +69,7 @@ pub enum ProgramToken {
 impl ProgramToken {
     pub const ALL: [Self; 4] = [Self::Admin, Self::Backups, Self::Drone, Self::Proxy];
 
-    /// The last part of its name.
+    /// Returns the last part of the token's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Admin => "admin",
@@ -79,7 +79,7 @@ impl ProgramToken {
         }
     }
 
-    /// Only machines with this role get it.
+    /// Returns the role that a machine needs to get this token.
     pub fn role(self) -> MachineRole {
         match self {
             Self::Admin | Self::Backups => MachineRole::Controller,
@@ -98,7 +98,7 @@ impl ProgramToken {
     }
 }
 
-/// The names of a machine's access tokens begin with this.
+/// Returns the prefix of the names of a machine's access tokens.
 pub fn token_prefix(machine: &str) -> String {
     format!("machine/{machine}/")
 }
@@ -107,7 +107,7 @@ pub fn drone_name(machine: &str) -> String {
     format!("{DRONE_PREFIX}{machine}")
 }
 
-/// Checks the name of a machine, which must leave room for the prefix of its drone's.
+/// Checks a machine's name, which must leave room for the prefix of its drone's name.
 pub fn check_machine_name(field: &'static str, value: &str) -> Result<(), FieldError> {
     let bytes_max = NAME_BYTES_MAX - DRONE_PREFIX.len();
     if value.len() > bytes_max {

@@ -1,4 +1,4 @@
-//! Checks on names. Each returns a [`FieldError`] that names the field it was given for.
+//! Validates names. Each check returns a [`FieldError`] that names `field`.
 
 use crate::address::{right_form, split};
 use crate::field_error::FieldError;
@@ -12,7 +12,6 @@ pub fn check_name(field: &'static str, value: &str) -> Result<(), FieldError> {
     check_name_or_empty(field, value)
 }
 
-/// As [`check_name`], but the empty string is allowed.
 pub fn check_name_or_empty(field: &'static str, value: &str) -> Result<(), FieldError> {
     if value.len() > NAME_BYTES_MAX {
         return Err(FieldError::new(
@@ -26,7 +25,7 @@ pub fn check_name_or_empty(field: &'static str, value: &str) -> Result<(), Field
     Ok(())
 }
 
-/// Checks the name of a pool of drones: any text, as in Plane. The empty one is the default pool.
+/// Checks a pool's name, which can be any text, as in Plane. The empty name is the default pool.
 pub fn check_pool(field: &'static str, value: &str) -> Result<(), FieldError> {
     check_text(field, value, POOL_BYTES_MAX)
 }
@@ -69,7 +68,7 @@ fn check_prefixed(field: &'static str, value: &str, prefix: &str) -> Result<(), 
     Ok(())
 }
 
-/// Whether two cluster names stand for the same host in URLs. A name without a port is reached by HTTPS.
+/// Returns true if two cluster names are the same host in URLs. A name without a port means port 443.
 pub fn is_same_cluster(one: &str, other: &str) -> bool {
     let [one, other] = [one, other].map(|name| name.strip_suffix(":443").unwrap_or(name));
     one.eq_ignore_ascii_case(other)
@@ -86,7 +85,7 @@ pub fn check_cluster(field: &'static str, value: &str) -> Result<(), FieldError>
             format!("is {} bytes, at most {CLUSTER_BYTES_MAX} are allowed", value.len()),
         ));
     }
-    // It stands in URLs, in which the number of an interface (`%2`) has no place.
+    // Reject an interface number (`%2`), because cluster names appear in URLs.
     if split(value).is_none() || !value.is_ascii() || value.contains('%') {
         return Err(FieldError::new(
             field,

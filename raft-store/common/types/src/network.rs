@@ -1,4 +1,4 @@
-//! What an isolated backend may connect to.
+//! Egress rules: the destinations that an isolated backend may connect to.
 
 use crate::schemas::{matching, words};
 use bincode::{Decode, Encode};
@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use utoipa::openapi::{ArrayBuilder, OneOfBuilder, RefOr, Schema};
 
-/// Most addresses that a program reports of its machine.
+/// Maximum number of its machine's addresses that a program reports.
 pub const MACHINE_ADDRESSES_MAX: usize = 64;
 const RULES_MAX: usize = 64;
 const RULE_BYTES_MAX: usize = 300;
@@ -22,7 +22,7 @@ const EXAMPLES: &str = r#""10.0.0.5:5432", "10.1.0.0/16:8000-8100" or "[fd00::5]
 pub enum Egress {
     /// No outgoing connections, not even to DNS or the proxies.
     None,
-    /// These destinations, besides DNS, the internet and the proxies.
+    /// Allows these destinations, in addition to DNS, the internet and the proxies.
     Also(Vec<EgressRule>),
 }
 
@@ -35,8 +35,8 @@ pub struct EgressRule {
     pub ports: RangeInclusive<u16>,
 }
 
-/// The IPv4 ranges that are not the internet, with their prefix lengths. Isolated backends cannot reach them, and no tenant can make
-/// a controller contact them. The single address is Azure's host agent.
+/// The non-public IPv4 ranges, with their prefix lengths. Isolated backends cannot reach them, and no tenant
+/// can make a controller contact them. The `/32` is Azure's host agent.
 pub const NOT_PUBLIC_V4: [(Ipv4Addr, u8); 11] = [
     (Ipv4Addr::new(0, 0, 0, 0), 8),
     (Ipv4Addr::new(10, 0, 0, 0), 8),
@@ -50,12 +50,12 @@ pub const NOT_PUBLIC_V4: [(Ipv4Addr, u8); 11] = [
     (Ipv4Addr::new(198, 18, 0, 0), 15),
     (Ipv4Addr::new(224, 0, 0, 0), 3),
 ];
-/// The IPv6 range of the internet.
+/// The public IPv6 range.
 pub const PUBLIC_V6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0), 3);
 /// A NAT64 gateway forwards an address of this /96 to the IPv4 address in its last bits, even a private one.
 pub const NAT64: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
 
-/// Whether an address is one of the internet.
+/// Returns true if `address` is on the public internet.
 pub fn is_public(address: IpAddr) -> bool {
     let address = address.to_canonical();
     match address {

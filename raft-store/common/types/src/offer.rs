@@ -1,4 +1,4 @@
-//! What a drone offers to backends, and what they can ask for.
+//! The labels and capacity that a drone offers, by which requests select drones.
 
 use crate::field_error::FieldError;
 use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Names with values, of the operator's choice.
+/// Name-value pairs that the operator chooses.
 pub type Labels = BTreeMap<String, String>;
 
 /// The label in which a drone names its `--runtime`.
 pub const RUNTIME_LABEL: &str = "holdfast.runtime";
 
-/// What a drone's backends are.
+/// The runtime of a drone's backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackendKind {
     Process,
@@ -23,7 +23,7 @@ pub enum BackendKind {
 }
 
 impl BackendKind {
-    /// As `--runtime` takes it.
+    /// Returns the kind as a value of `--runtime`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Process => "process",
@@ -32,10 +32,10 @@ impl BackendKind {
     }
 }
 
-/// What a drone reports about itself when it registers.
+/// The labels and capacity that a drone reports when it registers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct Offer {
-    /// A backend can ask for drones with certain labels.
+    /// The drone's labels. A request can require drones with certain labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
@@ -45,24 +45,22 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// Whether it has each of these labels, with the same value.
+    /// Returns true if the drone has every label in `wanted`, with the same value.
     pub fn has(&self, wanted: &Labels) -> bool {
         wanted.iter().all(|(name, value)| self.labels.get(name) == Some(value))
     }
 
-    /// Whether the drone may get a backend of this kind. A drone that names no runtime gets any kind.
+    /// Returns true if the drone can run the `wanted` kind. A drone that names no runtime accepts any kind.
     #[doc(hidden)]
     pub fn may_run(&self, wanted: Option<BackendKind>) -> bool {
         wanted.zip(self.labels.get(RUNTIME_LABEL)).is_none_or(|(wanted, own)| wanted.as_str() == own)
     }
 
-    /// Whether there is room for one more.
     pub fn has_room(&self, backend_count: u64) -> bool {
         self.max_backends.is_none_or(|max| backend_count < u64::from(max))
     }
 }
 
-/// Checks the number of labels, and each of them.
 pub fn check_labels(field: &'static str, labels: &Labels) -> Result<(), FieldError> {
     if labels.len() > LABELS_MAX {
         return Err(FieldError::new(

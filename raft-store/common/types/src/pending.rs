@@ -1,5 +1,3 @@
-//! The table that matches replies to numbered requests.
-
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
@@ -12,7 +10,7 @@ pub struct PendingRequests<T> {
 }
 
 impl<T> PendingRequests<T> {
-    /// Returns the id to send with the request.
+    /// Stores `request`, and returns the id to send with it.
     pub fn insert(&mut self, request: T) -> u64 {
         let id = self.allocate_id();
         self.by_id.insert(id, request);
@@ -25,7 +23,6 @@ impl<T> PendingRequests<T> {
         self.last_id
     }
 
-    /// How many ids have been allocated so far.
     pub fn id_count(&self) -> u64 {
         self.last_id
     }
@@ -35,12 +32,11 @@ impl<T> PendingRequests<T> {
         self.by_id.get_mut(&id)
     }
 
-    /// Returns `None` if the request was already completed or cancelled.
+    /// Removes a request. Returns `None` if it was already completed or cancelled.
     pub fn remove(&mut self, id: u64) -> Option<T> {
         self.by_id.remove(&id)
     }
 
-    /// Removes the matching requests, and returns them with their ids.
     pub fn remove_if(&mut self, matches: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
         self.by_id.extract_if(.., |_, request| matches(request)).collect()
     }

@@ -1,15 +1,15 @@
-//! Durations, sizes and whole numbers as people write them. Every flag, variable and setting is parsed here.
+//! Parses human-written durations, sizes and whole numbers, for every flag, variable and setting.
 
 use crate::field_error::FieldError;
 use bytesize::{ByteSize, ParseOptions};
 use humantime::DurationError;
 
-/// Most digits in a duration. They cannot add up to `u64::MAX` seconds, at which `humantime` may panic.
+/// Maximum digits in a duration, so that it stays below `u64::MAX` seconds, where `humantime` may panic.
 const DURATION_DIGITS_MAX: usize = 13;
 const NO_UNIT: &str = "a number has no unit";
 const UNKNOWN_UNIT: &str = "the units are ms, s, m, h, d and w";
 const TOO_MANY_DIGITS: &str = "a number has too many digits";
-/// Below this an `f64` tells every whole number from its neighbours and from their fractions.
+/// The magnitude below which an `f64` distinguishes every whole number from nearby fractions.
 const EXACT_MAX: f64 = 1e15;
 
 /// Parses a duration such as `250ms`, `1.5s`, `5 s` or `1h 30m`. Returns milliseconds.
@@ -24,7 +24,7 @@ pub fn parse_duration_ms(field: &'static str, text: &str) -> Result<u64, FieldEr
 }
 
 fn duration_ms(text: &str) -> Result<u64, &'static str> {
-    // `humantime` would read `1M` as 30.44 days, and `1 30m` as 130 minutes.
+    // Reject input that `humantime` would misread: `1M` as 30.44 days, and `1 30m` as 130 minutes.
     let is_month_or_year = |unit: &str| unit.starts_with(['M', 'y']) || unit.starts_with("mo");
     if text.split(|c: char| !c.is_alphabetic()).any(is_month_or_year) {
         return Err(UNKNOWN_UNIT);
@@ -50,12 +50,12 @@ fn duration_ms(text: &str) -> Result<u64, &'static str> {
 /// Parses a size such as `1048576`, `64MB`, `64Mi` or `1.5 GiB` into bytes, rounded down.
 pub fn parse_size_bytes(text: &str) -> Result<u64, &'static str> {
     let text = text.trim();
-    // Docker reads `1G` as a power of 1024, Kubernetes as a power of 1000.
+    // Reject short units: Docker reads `1G` as a power of 1024, and Kubernetes as a power of 1000.
     match ParseOptions::default().reject_short_units().parse(text) {
         Err(_) => {
             Err("it must be one number, and its unit clearly a power of 1000 or of 1024, such as MB or MiB")
         }
-        // `bytesize` saturates, and would read `1.5` as one byte.
+        // `bytesize` saturates on overflow, and would read `1.5` as one byte. Reject both.
         Ok(ByteSize::MAX) => Err(TOO_MANY_DIGITS),
         Ok(_) if text.contains('.') && !text.trim_end_matches(['b', 'B']).ends_with(char::is_alphabetic) => {
             Err("bytes must be a whole number")

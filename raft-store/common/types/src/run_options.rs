@@ -17,33 +17,28 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The field of a spawn message's executable in which a drone gets these options.
+/// The field of a spawn message's executable that carries these options to the drone.
 const KEY: &str = "run_options";
-/// [`RunOptions::grace_seconds`] if there are none.
 const GRACE_SECONDS_DEFAULT: u32 = 30;
-/// [`RunOptions::drain_seconds`] of a template's backend if there are none.
+/// The default of [`RunOptions::drain_seconds`] for a template's backend.
 const DRAIN_SECONDS_DEFAULT: u32 = 10;
-/// [`RunOptions::ready_timeout_seconds`] if there are none.
 const READY_TIMEOUT_SECONDS_DEFAULT: u32 = 300;
-/// The default of [`LiveCheck::every_seconds`].
 const LIVE_EVERY_SECONDS_DEFAULT: u32 = 10;
-/// The default of [`LiveCheck::failures`].
 const LIVE_FAILURES_DEFAULT: u32 = 3;
 
-/// What a `spawn_config` asks of the drone besides the executable, and what the controller adds when it sends
-/// the spawn.
+/// A `spawn_config`'s options for the drone, plus the values that the controller adds to the spawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOptions {
-    /// Time between SIGTERM and SIGKILL of an end that was asked for.
+    /// The time between SIGTERM and SIGKILL in a requested termination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_seconds: Option<u32>,
-    /// Longest wait for open requests before that SIGTERM.
+    /// The longest wait for open requests to finish before SIGTERM is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_seconds: Option<u32>,
-    /// A backend that is not ready within this time after its start is ended.
+    /// A backend that is not ready within this time after its start is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_timeout_seconds: Option<u32>,
-    /// When it is ready; if absent, when `HEAD /` gets any HTTP answer.
+    /// The readiness check. By default, any HTTP response to `HEAD /` counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
     /// The id that the caller gave the connect, for logs.
@@ -52,52 +47,49 @@ pub struct RunOptions {
     /// A ready backend that fails this check is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
-    /// The key's own timeline. Without one, the key has that of the controller's handshake.
+    /// The key's own lease durations. If absent, the defaults from the controller's handshake apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
     /// Set if the key has files. Only drones with a store get such a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesConfig>,
-    /// What the backend may ask for on its socket.
+    /// The requests that the backend may make on its socket.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
-    /// Why a backend was started from its template. Absent for any other, which a connect has started.
+    /// Why the backend was started from its template. Absent for a backend without a template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_by: Option<StartCause>,
     /// The backend's `HOLDFAST_PROXY_SECRET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
-    /// Controllers have no use for the backend's connections, so the drone need not poll them.
+    /// The backend has no idle limit, so the drone need not poll its connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_idle_limit: bool,
-    /// The key's own variables. A drone gets them in the executable's `env`, so it passes them on
-    /// without storing them.
+    /// The key's variables. They are sent in the executable's `env`, so the drone does not store them.
     #[serde(skip)]
     pub key_env: BTreeMap<String, String>,
-    /// Only drones that isolate their backends get a start that has it.
+    /// The backend's allowed destinations. If set, only drones that isolate their backends get the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
-    /// Every HTTP probe looks like a visitor's request, and the default readiness check fails on 400, 421
-    /// and any status from 500.
+    /// Makes HTTP probes look like visitors' requests. The default check then fails on 400, 421 and 500+.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
-    /// Where visitors reach the backend, as `SCHEME://HOST`, for its probes.
+    /// The origins (`SCHEME://HOST`) at which visitors reach the backend, for use in its probes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub visitor_origins: Vec<String>,
-    /// With it, the drone archives the backend's output.
+    /// If set, the drone archives the backend's output under this origin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
-    /// The code of its template. Only drones whose condition has `mounts_code` get such a start.
+    /// The template's code. If set, only drones whose condition has `mounts_code` get the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<Box<Code>>,
 }
 
-/// What decides, besides its key, who may read a backend's output once the controllers have forgotten it.
+/// A backend's origin, which with its key decides who may read its output after its record is deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Provenance {
-    /// The id of the cluster that has started it.
+    /// The id of the cluster that started the backend.
     pub cluster_id: String,
-    /// The template that it was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
 }
@@ -117,16 +109,16 @@ pub enum Permission {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyCheck {
-    /// When `GET` of this path returns a status from 200 to 399.
+    /// Ready once a `GET` of this path returns a status from 200 to 399.
     #[schema(value_type = schemas::ReadyPath)]
     Http(String),
-    /// When it accepts connections.
+    /// Ready once the backend accepts TCP connections.
     Tcp,
-    /// As soon as it is started.
+    /// Ready as soon as the backend has started.
     None,
 }
 
-/// A liveness check: the drone probes a ready backend, and terminates it once it has failed enough probes in a row.
+/// A liveness check. The drone probes a ready backend, and terminates it after consecutive failures.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[non_exhaustive]
 pub struct LiveCheck {
@@ -144,7 +136,7 @@ pub struct LiveCheck {
 }
 
 impl LiveCheck {
-    /// A check of this path, with the default interval and number of failures.
+    /// Creates a check of the path `http`, with the default interval and number of failures.
     pub fn new(http: impl Into<String>) -> Self {
         Self { http: http.into(), ..Self::default() }
     }
@@ -167,12 +159,12 @@ impl LiveCheck {
         check_path("spawn_config.live.http", &self.http)
     }
 
-    /// The time between two probes, and the timeout of each.
+    /// Returns the time between two probes, which is also the timeout of each.
     pub fn interval(&self) -> Duration {
         Duration::from_secs(self.every_seconds.unwrap_or(LIVE_EVERY_SECONDS_DEFAULT).into())
     }
 
-    /// The number of consecutive failed probes that terminates the backend.
+    /// Returns the number of consecutive failed probes that terminates the backend.
     pub fn failures_max(&self) -> u32 {
         self.failures.unwrap_or(LIVE_FAILURES_DEFAULT)
     }
@@ -191,7 +183,6 @@ fn check_path(field: &'static str, path: &str) -> Result<(), FieldError> {
 }
 
 impl RunOptions {
-    /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
         for (field, seconds, max) in [
             ("spawn_config.grace_seconds", self.grace_seconds, GRACE_SECONDS_MAX),
@@ -209,7 +200,7 @@ impl RunOptions {
         self.live.as_ref().map_or(Ok(()), LiveCheck::check)
     }
 
-    /// The options that came with an executable. An error if a drone cannot carry them out.
+    /// Extracts the options from an executable. Fails if the drone does not support them.
     pub fn of(executable: &Value) -> Result<Self, FieldError> {
         let Some(options) = executable.get(KEY) else { return Ok(Self::default()) };
         let options = Self::deserialize(options).map_err(|e| {
@@ -219,17 +210,17 @@ impl RunOptions {
         Ok(options)
     }
 
-    /// The request id that came with an executable, without a look at the other options.
+    /// Extracts the request id from an executable, without parsing the other options.
     pub fn request_id_of(executable: &Value) -> Option<&str> {
         executable.get(KEY)?.get("request_id")?.as_str()
     }
 
-    /// The `lease` that came with an executable, even if the other options cannot be read.
+    /// Extracts the `lease` from an executable, even if the other options cannot be parsed.
     pub fn lease_of(executable: &Value) -> Option<LeaseConfig> {
         LeaseConfig::deserialize(executable.get(KEY)?.get("lease")?).ok()
     }
 
-    /// The executable with these options, for a drone.
+    /// Embeds these options in `executable`, for sending to a drone.
     pub fn with(&self, mut executable: Value) -> Value {
         if let Some(fields) = executable.as_object_mut() {
             fields.remove(KEY);
@@ -247,19 +238,18 @@ impl RunOptions {
         executable
     }
 
-    /// Time between SIGTERM and SIGKILL, in milliseconds.
+    /// Returns the time between SIGTERM and SIGKILL.
     pub fn grace_ms(&self) -> i64 {
         i64::from(self.grace_seconds.unwrap_or(GRACE_SECONDS_DEFAULT)) * 1000
     }
 
-    /// Longest wait for open requests before SIGTERM, in milliseconds. By default only a template's backend
-    /// gets one, since proxies hold the new requests of no other.
+    /// Returns the longest wait for open requests before SIGTERM. The default is 0 without a template, since
+    /// proxies hold back new requests only for a template's backends.
     pub fn drain_ms(&self) -> i64 {
         let default = if self.started_by.is_some() { DRAIN_SECONDS_DEFAULT } else { 0 };
         i64::from(self.drain_seconds.unwrap_or(default)) * 1000
     }
 
-    /// How long the backend may take to get ready.
     pub fn ready_timeout(&self) -> Duration {
         Duration::from_secs(self.ready_timeout_seconds.unwrap_or(READY_TIMEOUT_SECONDS_DEFAULT).into())
     }

@@ -1,5 +1,5 @@
-//! JSON schemas of strings and numbers that have bounds, for the OpenAPI document. They are made of the constants that the checks
-//! use, which the attributes of `utoipa` can't name. A field refers to one by `#[schema(value_type = …)]`.
+//! OpenAPI schemas of bounded strings and numbers. They use the same constants as the validation, which
+//! `utoipa`'s attributes cannot name. A field refers to a schema with `#[schema(value_type = …)]`.
 
 use crate::limits::{
     CLUSTER_BYTES_MAX, KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LABEL_BYTES_MAX,
@@ -7,7 +7,7 @@ use crate::limits::{
 };
 use utoipa::openapi::{ObjectBuilder, Type};
 
-/// Declares types without values, each of which gives a name to a schema. The comment becomes its description.
+/// Declares an empty type for each named schema. The doc comment becomes the schema's description.
 #[macro_export]
 macro_rules! named_schemas {
     ($(#[doc = $about:literal] $name:ident = $schema:expr;)*) => {$(
@@ -25,17 +25,17 @@ macro_rules! named_schemas {
     )*};
 }
 
-/// What [`crate::names::check_text`] allows.
+/// The pattern of the text that [`crate::names::check_text`] allows.
 pub const NO_CONTROL_CHARACTERS: &str = r"^[^\x00-\x1f\x7f-\x9f]*$";
 
-/// The checks also refuse numbers above 65535.
+/// The pattern of a port. It is looser than the validation, which also refuses numbers above 65535.
 const PORT: &str = "0*[1-9][0-9]{0,4}";
 
 pub fn of_type(kind: Type) -> ObjectBuilder {
     ObjectBuilder::new().schema_type(kind)
 }
 
-/// A schema counts characters and the checks count bytes, so beyond ASCII it allows more than they do.
+/// Builds a string schema. It limits characters, not bytes, so it is looser than validation beyond ASCII.
 pub fn matching(pattern: &str, bytes_max: usize) -> ObjectBuilder {
     of_type(Type::String).pattern(Some(pattern)).max_length(Some(bytes_max))
 }
@@ -76,8 +76,8 @@ named_schemas! {
     ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
     /// A path that returns a status below 500 while the backend is alive.
     LivePath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
-    /// Seconds.
+    /// The time between two liveness probes, in seconds.
     LiveSeconds = integer(1, LIVE_EVERY_SECONDS_MAX.into());
-    /// Consecutive probes.
+    /// A number of consecutive failed liveness probes.
     LiveFailures = integer(1, LIVE_FAILURES_MAX.into());
 }

@@ -1,5 +1,3 @@
-//! Text that must stay out of logs.
-
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::fmt;

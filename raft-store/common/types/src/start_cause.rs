@@ -1,5 +1,3 @@
-//! Why a backend was started.
-
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -8,16 +6,16 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StartCause {
-    /// A connect request.
+    /// A connect request started the backend.
     #[default]
     Connect,
-    /// A request to its key URL.
+    /// A request to the key's URL started the backend.
     KeyUrl,
-    /// Its key is kept.
+    /// The leader started the backend, because its key is kept.
     Keep,
     /// The key's alarm was due. This overrides the other causes, since the backend must do the alarm's work.
     Alarm,
-    /// An old record has no cause, or only a newer controller knows it.
+    /// The record is too old to have a cause, or only a newer controller knows the cause.
     #[serde(other)]
     Unknown,
 }

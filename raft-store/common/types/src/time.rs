@@ -1,8 +1,7 @@
 //! Cluster time and wall time, in milliseconds since 1970. Separate types keep them from being mixed up.
 //!
-//! Cluster time stands still while there is no leader, so it falls behind the time of day by the length of
-//! every outage. Only an offset that was measured converts one into the other. In JSON and in bincode both
-//! are plain numbers.
+//! Cluster time stands still while there is no leader, so every outage puts it further behind wall time.
+//! Converting between them needs a measured offset. Both are plain numbers in JSON and bincode.
 //!
 //! ```compile_fail,E0308
 //! use holdfast_types::time::{ClusterTime, WallTime};
@@ -14,38 +13,37 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::time::UNIX_EPOCH;
 
-/// A time of the replicated log, such as `status_at` of a backend.
+/// A time on the replicated log's clock, such as a backend's `status_at`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 #[serde(transparent)]
 pub struct ClusterTime(u64);
 
-/// A time of day by some machine's clock, such as that of an alarm or a save.
+/// A time on some machine's wall clock, such as the time of an alarm or a save.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 #[serde(transparent)]
 pub struct WallTime(u64);
 
 impl ClusterTime {
-    /// Takes a field that is documented as cluster time.
+    /// Wraps a number of milliseconds that is in cluster time.
     pub fn from_ms(cluster_ms: u64) -> Self {
         Self(cluster_ms)
     }
 
-    /// The number for a field that is documented as cluster time.
     pub fn cluster_ms(self) -> u64 {
         self.0
     }
 
-    /// Outages do not count. Returns 0 if `earlier` is later.
+    /// Returns the milliseconds since `earlier`, not counting outages, or 0 if `earlier` is later.
     pub fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// How many milliseconds the wall clock is ahead, if both were read at the same moment.
+    /// Returns how many milliseconds `wall` is ahead of this time. Both must be read at the same moment.
     pub fn offset_ms(self, wall: WallTime) -> i64 {
         wall.0.wrapping_sub(self.0).cast_signed()
     }
 
-    /// The time of day, by the [offset](Self::offset_ms) that applied at this time.
+    /// Converts to wall time, using the [offset](Self::offset_ms) that applied at this time.
     pub fn to_wall(self, offset_ms: i64) -> WallTime {
         WallTime(self.0.saturating_add_signed(offset_ms))
     }
@@ -57,17 +55,16 @@ impl WallTime {
         Self(UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64))
     }
 
-    /// Takes a field that is documented as a time of day.
+    /// Wraps a number of milliseconds that is in wall time.
     pub fn from_ms(wall_ms: u64) -> Self {
         Self(wall_ms)
     }
 
-    /// The number for a field that is documented as a time of day.
     pub fn wall_ms(self) -> u64 {
         self.0
     }
 
-    /// Returns 0 if `earlier` is later.
+    /// Returns the milliseconds since `earlier`, or 0 if `earlier` is later.
     pub fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

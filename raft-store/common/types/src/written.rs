@@ -1,4 +1,4 @@
-//! Reads text files that people write: UTF-8, or UTF-16 with a byte-order mark, as `>` writes it in Windows PowerShell.
+//! Reads hand-written text files: UTF-8, or UTF-16 with a byte-order mark, as PowerShell's `>` writes.
 
 use encoding_rs::{Encoding, UTF_8};
 use std::io::{self, ErrorKind, Read};
@@ -12,7 +12,7 @@ pub fn read_text(file: impl Read, bytes_max: u64) -> io::Result<String> {
         let line = line_of(char::REPLACEMENT_CHARACTER);
         return Err(invalid(format!("line {line} is not {}: save the file as UTF-8", encoding.name())));
     }
-    // ASCII text in UTF-16 without a mark is valid UTF-8, in which every other character is NUL.
+    // Detect UTF-16 without a byte-order mark, whose ASCII text is valid UTF-8 with NULs in between.
     if text.contains('\0') {
         return Err(invalid(format!("line {} has a NUL character: save the file as UTF-8", line_of('\0'))));
     }

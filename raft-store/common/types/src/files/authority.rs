@@ -1,25 +1,24 @@
-//! Which changes a drone may ask for. Its token must not reach keys that were never placed on it, nor do what
-//! needs an administrator.
+//! Authorizes a drone's changes to files. Its token must neither reach keys that were never placed on it, nor
+//! make changes that need an administrator.
 //!
-//! [`FilesRecord::change`] itself fences the changes of a start and of a home. The controller checks the
-//! others before it proposes them.
+//! [`FilesRecord::change`] itself fences a start's and a home's changes. The controller checks the others.
 
 use super::{FilesChange, FilesRecord, SaveKind};
 
-/// The drone that asks for a change.
+/// The drone that requests a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sender<'a> {
     pub data_id: &'a str,
-    /// One of its backends holds the key.
+    /// One of the drone's backends holds the key.
     pub holds_key: bool,
-    /// An administrator's take-over waits for its unsaved files, or it has an administrator's rights.
+    /// A take-over is waiting for the drone's unsaved files, or the drone has an administrator's rights.
     pub may_bring_files: bool,
-    /// An administrator has given it the job of making this very change.
+    /// An administrator has given the drone a job to make exactly this change.
     pub has_job: bool,
 }
 
 impl FilesChange {
-    /// Whether any drone may propose it, whatever the record says.
+    /// Returns true if any drone may propose this change, regardless of the record.
     pub fn is_always_permitted(&self) -> bool {
         match self {
             Self::Open { .. }
@@ -32,7 +31,7 @@ impl FilesChange {
         }
     }
 
-    /// `epoch` is that of the store.
+    /// Returns true if `sender` may make this change to `record`. `epoch` is the store's epoch.
     pub fn is_permitted(&self, record: &FilesRecord, epoch: u64, sender: Sender<'_>) -> bool {
         let was_home = record.home.as_ref().is_some_and(|home| home.data_id == sender.data_id);
         let is_from_earlier_epoch = epoch > 1 && !record.is_current(epoch);
@@ -40,7 +39,7 @@ impl FilesChange {
             Self::Reopen { .. } => was_home || (is_from_earlier_epoch && sender.may_bring_files),
             Self::Damaged { .. } => sender.holds_key,
             Self::Replace { .. } => sender.has_job,
-            // The home of a record from a backup passes on whatever save it finds in the store.
+            // The home of a record from a backup may commit any kind of save that it finds in the store.
             _ => self.is_always_permitted() || is_from_earlier_epoch,
         }
     }

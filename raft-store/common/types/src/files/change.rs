@@ -1,4 +1,4 @@
-//! How a [`FilesRecord`] changes. Any change may arrive late or twice.
+//! The state transitions of a [`FilesRecord`]. Any change may arrive late or twice.
 
 use super::{
     Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveFormat, SaveId, SaveKind,
@@ -12,105 +12,102 @@ use serde::{Deserialize, Serialize};
 /// How long an object outlives the last kept save that needs it, so that a download or export can finish.
 pub const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 
-/// The drone of a [`Loss`] after a take-over, when the record does not say where the key ran last.
+/// The drone's name in a [`Loss`] after a take-over, when the record does not say where the key last ran.
 const UNKNOWN_DRONE: &str = "an unknown drone";
 
-/// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
+/// A change to a [`FilesRecord`]. Every `head` and `parent` is a result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// The drone's working copy is ready for the backend with this token. If the working copy `continues`, it
-    /// is that of [`super::WorkingCopyVerdict::Home`]; otherwise it equals the head. Before a working copy
-    /// that does not continue takes the place of an open one, the drone must have shown that it can write to
-    /// the store. Without `continues`, a record that is not current needs a `head` that was asked for after
-    /// the store was settled: until then a home may still add a save that closes its own note.
+    /// Opens the record for the backend with `token`. With `continues`, the working copy is
+    /// [`super::WorkingCopyVerdict::Home`]. Otherwise it equals the head, and two rules apply. To replace an
+    /// open home, the drone must have shown that it can write to the store. For a record that is not current,
+    /// `head` must be read after the store has settled, since a home may add a closing save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
-    /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record. The home of an open record that is
-    /// not current passes on, in the same way, a save from the store that [`Save::outdates`] that record.
+    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. The home of
+    /// an open record that is not current also commits a stored save that [`Save::outdates`] the record.
     Commit { parent: Option<SaveId>, save: Save },
-    /// Makes the drone the open home, under a new token and without a backend: it has unsaved files from an earlier epoch, or a good
-    /// copy of the damaged head of a current record.
+    /// Makes the drone the open home, under a new token and without a backend. The drone has unsaved files
+    /// from an earlier epoch, or an intact copy of a current record's damaged head.
     Reopen { head: Option<Save> },
     /// The home cannot save its changes.
     #[serde(rename = "Trouble")]
     SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
-    /// An object of this save is missing or corrupt.
+    /// An object of the save `head` is missing or corrupt.
     Damaged { head: SaveId },
-    /// A [`Collection`] is done. `again_in_ms` is when a save that the anchor keeps expires.
+    /// A [`Collection`] has finished. `again_in_ms` is the time until a save that the anchor keeps expires.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
-    /// An operator's save, under the token of a lock, outdates every working copy.
+    /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// The home of a current record has found its open working copy after a reboot. The working copy has all
-    /// that `head` has, but may lack later writes whose responses still wait for a save. It precedes any
-    /// other change that relies on that working copy.
+    /// The home of a current record found its open working copy after a reboot. The copy has all of `head`,
+    /// but may lack later, unacknowledged writes. Must precede any other change that relies on the copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
-    /// Closes the record without a save, since the home's working copy still equals the head. The working
-    /// copy's note must be durably closed, or a take-over would take it for unsaved files. No save may have
-    /// been attempted since the head, since it would be the store's largest.
+    /// Closes the record without a save, since the working copy still equals the head. Its note must be
+    /// durably closed, or a take-over would treat it as unsaved. No save may have been attempted since the
+    /// head, because that save would be the store's newest.
     Unchanged { generation: Generation, head: SaveId },
 }
 
-/// What became of a [`FilesChange`].
+/// The result of a [`FilesChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum Verdict {
-    /// The change is applied, now or earlier.
+    /// The change has been applied, by this attempt or an earlier one.
     Done,
-    /// The record or the epoch is not what the change was made for. Decide again.
+    /// The change was made for a stale record or epoch. The caller must read them and decide again.
     Changed,
-    /// Another drone may still bring newer files. Decide again after a pause.
+    /// Another drone may still bring newer files. The caller must retry after a pause.
     Wait,
-    /// The token does not hold the key, or a later one has the record.
+    /// The token does not hold the key, or a later token has opened the record.
     Fenced,
-    /// The home has files that must not be given up, or the drone cannot read their format.
+    /// The home has files that must not be given up, or the drone cannot read the saves' format.
     Unavailable,
 }
 
-/// The holder of the key, if it is the one who asks.
+/// The key's holder, if it is the requester of the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holding {
     pub token: u64,
-    /// `None` for a lock.
+    /// The backend's `on_loss` setting. `None` for a lock.
     pub on_loss: Option<OnLoss>,
-    /// How long it waits before it takes the place of a home that lives and cannot save.
+    /// How long the holder waits before it replaces a live home that cannot save.
     pub claim_ms: u64,
 }
 
-/// How far the drones of a store are with bringing their unsaved files into its present epoch.
+/// The drones' progress in bringing their unsaved files into a store's current epoch after a take-over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handover {
-    /// Some still have time.
+    /// Some drones have not handed over, and the deadline has not passed.
     Pending,
-    /// The time is over, and some have not done it. Any key may have unsaved changes there.
+    /// The deadline has passed, and some drones have not handed over. They may have any key's unsaved writes.
     Overdue,
-    /// Every drone that the cluster knows has handed over. So a key whose last save is intermediate had its
-    /// home on an unknown drone.
+    /// Every known drone has handed over, so a key whose last save is intermediate ran on an unknown drone.
     Complete,
-    /// The same, except for drones that an operator has given up.
+    /// Every known drone has handed over, except for drones that an operator has given up.
     GivenUp,
-    /// The time is over, and the format level is too low to tell the other cases apart.
+    /// The deadline has passed, and the format level is too low to tell the other cases apart.
     Unchecked,
 }
 
-/// What the rest of the state says when a change is applied.
+/// The facts from the rest of the state that are needed to apply a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeContext {
     pub now_ms: u64,
-    /// Of the log entry.
+    /// The index of the log entry.
     pub index: u64,
-    /// Of the store.
+    /// The store's epoch.
     pub epoch: u64,
     pub handover: Handover,
-    /// The drone that asks, since now; `None` for an operator.
+    /// The requesting drone, as the home that it would become. `None` for an operator.
     pub caller: Option<Home>,
-    /// The newest format that the drone reads. For an operator, the newest that the format level allows.
+    /// The newest save format that the drone reads or, for an operator, that the format level allows.
     pub caller_format: SaveFormat,
-    /// Anyone holds the key.
+    /// Whether the key has any holder.
     pub is_held: bool,
     pub holding: Option<Holding>,
     pub home: HomeState,
 }
 
 impl FilesChange {
-    /// The save that it makes the head.
+    /// Returns the save that this change makes the head, if any.
     pub fn new_head(&self) -> Option<Save> {
         match *self {
             Self::Commit { save, .. } | Self::Replace { save, .. } => Some(save),
@@ -125,7 +122,7 @@ impl FilesChange {
 }
 
 impl FilesRecord {
-    /// Warns the start that has just opened the record, or the next, that saves after `head` may be lost.
+    /// Records that saves after `head` may be lost, as a warning to the current or next start.
     pub fn note_lost_saves(&mut self, head: Option<Save>, now_ms: u64) {
         if !self.needs_marker {
             self.loss = Some(Loss { at_ms: now_ms, drone: UNKNOWN_DRONE.to_owned(), resumed_from: head });
@@ -133,8 +130,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at a store that has its head, and whose epoch is later. A record that was not
-    /// current stays so. An open one keeps its home, which saves to the new store.
+    /// Points the record at `store`, which has its head and a later epoch. A record that was not current
+    /// stays so. An open record keeps its home, which then saves to the new store.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -147,18 +144,18 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Responses may still wait for writes that were lost.
+            // Carry `abandoned` into the new epoch, since responses may still be waiting for lost writes.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
-            // The failures of the old store are no reason for another drone to claim the key.
+            // Reset the problem, so that no drone claims the key because of the old store's failures.
             let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
             self.save_problem =
                 Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
         }
     }
 
-    /// Applies a change. The record may change with a verdict other than [`Verdict::Done`] too.
+    /// Applies `change`. The record may change even if the verdict is not [`Verdict::Done`].
     pub fn change(&mut self, change: &FilesChange, now: &ChangeContext) -> Verdict {
         let is_home = now.caller.as_ref().is_some_and(|caller| self.is_open_at(&caller.data_id));
         match *change {
@@ -210,8 +207,8 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // A late report of a failed save must not make a download pass for the working copy that is
-                // missing.
+                // Keep `Missing`, or a late failure report would let a download pass for the missing working
+                // copy.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -282,7 +279,8 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // A working copy lost since the first attempt is a loss that only a later token can record.
+            // A retry is fenced if the working copy was lost meanwhile: only a later token can record that
+            // loss.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -292,8 +290,7 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // The request may be older than the report. A working copy that has reappeared is saved first,
-            // which ends the problem.
+            // The request may predate the `Missing` report. A reappeared working copy must be saved first.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -305,8 +302,8 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // The last backend may have run there and never been saved. A key that waits on a loss must
-                // learn of that.
+                // The key may have run unsaved on a given-up drone, which `on_loss: wait` must report as a
+                // loss.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -316,7 +313,7 @@ impl FilesRecord {
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
             if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
-                // It has reopened the record since this start was placed, and is about to close it.
+                // The home has reopened the record since this start was placed, and is about to close it.
                 return Verdict::Wait;
             }
             if !self.may_be_claimed(on_loss) {
@@ -338,7 +335,7 @@ impl FilesRecord {
             self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
-        // A home that starts the key and still cannot save it stays failing.
+        // Keep the save problem if the same working copy continues, since its home may still be failing.
         self.save_problem.take_if(|_| !continues);
         self.open_at(token, head, now);
         Verdict::Done
@@ -368,20 +365,22 @@ impl FilesRecord {
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
-        // A restore needs the objects of an old save, which an earlier anchor keeps only until that save expires.
+        // Restart the collection: a restore reuses an old save's objects, which the old anchor may let
+        // expire.
         self.collection = None;
         self.set_head(save, now);
         Verdict::Done
     }
 
-    /// Whether a writer that builds on this save loses nothing that the record knows of.
+    /// Returns true if a writer that builds on `head` loses no save that the record knows of.
     fn follows(&self, head: Option<SaveId>, now: &ChangeContext) -> bool {
         if self.is_current(now.epoch) { head == self.head_id() } else { head >= self.head_id() }
     }
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // What became of earlier backends is not known, whichever epoch they are taken to be of.
+            // Treat all earlier backends' writes as possibly lost, since their fate in the old epoch is
+            // unknown.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.save_problem) = (None, None);
         }

@@ -6,31 +6,28 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Most checkpoints of one key. They are written with its record at every save.
+/// Maximum number of checkpoints per key. They are rewritten with the key's record at every save.
 pub const CHECKPOINTS_MAX: usize = 32;
-/// Longest name of a checkpoint, in bytes.
 pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;
 
-/// A key's checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 #[serde(default)]
 pub struct Checkpoints {
-    /// Garbage collection keeps these saves. Only the head can be named, so a collection that is already
-    /// running keeps it too.
+    /// The saves that garbage collection keeps, by name. Only the head can be named, so a collection that is
+    /// already running keeps it too.
     pub saves: BTreeMap<String, Save>,
-    /// The template of the last backend that had the files. It owns them, and decides whether a `connect` token may use
-    /// checkpoints.
+    /// The template that owns the files, which had them last. It decides if `connect` may use checkpoints.
     pub template: Option<String>,
     pub pause: Option<Pause>,
 }
 
-/// Starts with files wait, because the key's backend is being terminated for a restore. In the record of a
-/// template's code, it stands for the last upload or for a deletion.
+/// Holds back a key's starts while its backend is terminated for a restore. In the record of a template's
+/// code, it represents the last upload or a deletion instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
-    /// Once the key is free and its files are saved, this token may replace them as that of a lock may.
+    /// The token that may replace the files, like a lock's, once the key is free and they are saved.
     pub token: u64,
-    /// When it ends unless it is renewed, in cluster time.
+    /// When the pause ends unless it is renewed, in cluster time.
     pub until_ms: u64,
 }
 
@@ -39,24 +36,23 @@ impl Checkpoints {
         *self == Self::default()
     }
 
-    /// The saves that have a name.
     pub fn ids(&self) -> Vec<SaveId> {
         self.saves.values().map(|save| save.id).collect()
     }
 
-    /// The token of the pause that is in force at this cluster time.
+    /// Returns the token of the pause that is in force at cluster time `now_ms`, if any.
     pub fn paused_by(&self, now_ms: u64) -> Option<u64> {
         self.pause.filter(|pause| now_ms < pause.until_ms).map(|pause| pause.token)
     }
 }
 
-/// Whether a checkpoint is listed under its save's id instead of a name.
+/// Returns true if a checkpoint is listed under its save's id instead of a name.
 pub fn is_unnamed(name: &str, save: &Save) -> bool {
     name == save.id.to_string()
 }
 
-/// Whether a checkpoint of a key in this namespace expires by itself. Backups leave those out, so to lack one is no loss. The code of a
-/// template's versions has no names either, but stays.
+/// Returns true if a checkpoint expires by itself, so that backups omit it. The saves of a template's code
+/// are unnamed too, but do not expire.
 pub fn is_temporary(namespace: &str, name: &str, save: &Save) -> bool {
     namespace != CODE_NAMESPACE && is_unnamed(name, save)
 }

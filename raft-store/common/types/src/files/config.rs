@@ -1,5 +1,3 @@
-//! The settings of a key's files.
-
 use super::SaveFormat;
 use crate::added_fields::{decode_added, encode_added};
 use crate::builders;
@@ -12,29 +10,27 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The largest [`FilesConfig::every_seconds`].
 pub const EVERY_SECONDS_MAX: u32 = 86_400;
 const EVERY_SECONDS_DEFAULT: u32 = 10;
 /// The largest [`FilesConfig::max_bytes`] and [`FilesConfig::max_files`], which any JSON parser keeps exact.
 pub const LIMIT_MAX: u64 = (1 << 53) - 1;
-/// Most patterns in [`FilesConfig::exclude`].
+/// Maximum number of patterns in [`FilesConfig::exclude`].
 const PATTERNS_MAX: usize = 128;
-/// Longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256;
-/// Most bytes of all patterns together. Each backend's record and spawn message has them.
+/// Maximum total size of the patterns, which every backend's record and spawn message contain.
 const EXCLUDE_BYTES_MAX: usize = 4096;
-/// The pattern that the default of [`FilesConfig::home`] puts first. There it does not count towards the limits.
+/// The pattern that [`FilesConfig::home`]'s default puts first in `exclude`, where limits ignore it.
 pub const CACHE_PATTERN: &str = "/.cache";
 /// The name of [`FilesConfig::exclude`] in errors.
 pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";
 
-/// What happens when the machine with a key's unsaved files is lost.
+/// The policy for a key whose unsaved files are on a lost machine.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum OnLoss {
-    /// The key goes on from its last save.
+    /// The key resumes from its last save.
     #[default]
     Resume,
     /// The key waits until the machine returns or is declared lost, or until a save is restored.
@@ -63,39 +59,40 @@ pub enum SaveMode {
 #[serde(default)]
 #[non_exhaustive]
 pub struct FilesConfig {
-    /// What happens when the machine with unsaved files is lost; by default `resume`.
+    /// The policy if the machine with unsaved files is lost; by default `resume`.
     pub on_loss: OnLoss,
     /// Whether responses wait for a save; by default `always`.
     #[serde(default = "absent_save")]
     pub save: SaveMode,
-    /// What has changed is saved this often while the backend runs; by default 10.
+    /// The interval at which changes are saved while the backend runs, in seconds; by default 10.
     #[schema(minimum = 1, maximum = 86_400)]
     pub every_seconds: u32,
-    /// Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. At
+    /// Patterns as in `.gitignore`. Matching files are not saved, and may be absent at the next start. At
     /// most 128 patterns of 256 bytes each, and 4096 bytes together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// A backend is killed if the directory grows beyond so many bytes of its drone's disk, excluded files
-    /// included.
+    /// The backend is killed if the directory takes more than this many bytes of its drone's disk, including
+    /// excluded files.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_bytes: Option<u64>,
-    /// The same for the number of files, directories and links.
+    /// The backend is killed if the directory has more than this many files, directories and links.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_files: Option<u64>,
-    /// Makes the directory the backend's `HOME`, unless `env` sets that. If a request has no value, such a
-    /// process gets `true` and the pattern `/.cache` in `exclude`, and a container gets `false`.
+    /// Makes the directory the backend's `HOME`, unless `env` sets `HOME`. If a request omits this, a process
+    /// without its own `HOME` gets `true` and the pattern `/.cache` in `exclude`, and a container gets
+    /// `false`.
     #[serde(default = "absent_home", skip_serializing_if = "Option::is_none")]
     pub home: Option<bool>,
 }
 
-/// What an absent `save` means on sockets and in stored data. The API reads a request with its own defaults.
+/// Returns the default `save` on sockets and in stored data. API requests have their own defaults.
 fn absent_save() -> SaveMode {
     SaveMode::Response
 }
 
-/// What an absent `home` means on sockets and in stored data.
+/// Returns the default `home` on sockets and in stored data.
 fn absent_home() -> Option<bool> {
     Some(false)
 }
@@ -125,7 +122,7 @@ impl FilesConfig {
         with_home(home: bool) = Some(home);
     }
 
-    /// The first of its settings that came together with [`SaveFormat::V2`], as errors name it.
+    /// Returns the name of the first setting in use that needs [`SaveFormat::V2`], for error messages.
     pub fn setting_of_format_2(&self) -> Option<&'static str> {
         let settings = [
             (!self.exclude.is_empty(), EXCLUDE_FIELD),
@@ -137,7 +134,7 @@ impl FilesConfig {
         settings.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }
 
-    /// The format that a drone must read to honour these settings.
+    /// Returns the save format that a drone must support for these settings.
     pub fn needed_format(&self) -> SaveFormat {
         if self.setting_of_format_2().is_some() { SaveFormat::V2 } else { SaveFormat::V1 }
     }

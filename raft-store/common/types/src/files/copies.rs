@@ -1,7 +1,7 @@
 //! The quorum rules of the built-in store, in which each controller's replica has every save. No IO.
 //!
-//! A *replica* is a directory with a random id, which is lost along with its content. So what a controller
-//! has confirmed for one directory never counts for an empty one that replaces it.
+//! A *replica* is a directory with a random id, which is lost along with its content. A controller's
+//! confirmations for one directory therefore never count for an empty directory that replaces it.
 
 use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 /// The URL of the built-in store.
 pub const CLUSTER_STORE: &str = "cluster://";
 
-/// Whether this is [`CLUSTER_STORE`], with any number of slashes.
+/// Returns true if `url` is [`CLUSTER_STORE`], with any number of slashes.
 pub fn is_cluster_store(url: &str) -> bool {
     url.trim().trim_end_matches('/').eq_ignore_ascii_case("cluster:")
 }
 
 pub type DirectoryId = u64;
 
-/// A member with its directory. As a *confirmation*, it says that the directory could restore a save alone.
+/// A member and its directory. As a *confirmation*, it states that the directory could restore a save alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ReplicaId {
     pub member: u64,
@@ -28,11 +28,11 @@ pub struct ReplicaId {
 /// The voters as of a log entry, and the members' directories.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Voters {
-    /// Two in a joint membership. Empty until they are known.
+    /// The voter set, or two sets in a joint membership. Empty until they are known.
     pub sets: Vec<Vec<u64>>,
-    /// Of learners too.
+    /// The directory of each member, including learners.
     pub directories: BTreeMap<u64, DirectoryId>,
-    /// The log index of the last change to either.
+    /// The log index of the last change to `sets` or `directories`.
     pub index: u64,
 }
 
@@ -45,12 +45,12 @@ impl Voters {
         self.sets.iter().any(|set| set.contains(&member))
     }
 
-    /// Whether the log has this directory on record for its member.
+    /// Returns true if the log records this directory for its member.
     pub fn knows(&self, replica: ReplicaId) -> bool {
         self.directories.get(&replica.member) == Some(&replica.directory)
     }
 
-    /// Whether these replicas are a majority of each voter set, which a save needs to be committed.
+    /// Returns true if `replicas` are a majority of each voter set, which a save needs to be committed.
     pub fn are_enough(&self, replicas: &[ReplicaId]) -> bool {
         let counts = |member| replicas.iter().any(|replica| replica.member == member && self.knows(*replica));
         if planted(Bug::CommitOnOneCopy) {
@@ -59,15 +59,14 @@ impl Voters {
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
-    /// Whether the voters may become `next`. Each replica has all saves up to its log index in `complete`.
+    /// Returns true if the voters may change to `next`. `complete` has each replica's complete log index.
     ///
-    /// The caller fixes `wanted` when the change is first asked for. A later save is on a majority of the
-    /// present voters, which overlaps every majority of `next`, and the change after this one waits for it,
-    /// even if that was asked for earlier.
+    /// The caller fixes the index `wanted` when the change is first requested. A later save is on a majority
+    /// of the current voters, which overlaps every majority of `next`. The following change waits for that
+    /// save, even if it was requested earlier.
     ///
-    /// A majority of the present voters must also have reached [`Self::index`]. A replica notes the voters
-    /// before it publishes an index, so [`have_all_saves`] cannot then be satisfied by voters that are two
-    /// changes old.
+    /// A majority of the current voters must also have reached [`Self::index`]. A replica records the voters
+    /// before it publishes an index, so voters that are two changes old cannot satisfy [`have_all_saves`].
     pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(ReplicaId, u64)]) -> bool {
         let have_reached = |set: &[u64], wanted: u64| {
             is_majority(set, |member| {
@@ -80,7 +79,7 @@ impl Voters {
         (are_noted && have_reached(next, wanted.max(self.index))) || planted(Bug::RemovalDoesNotWait)
     }
 
-    /// What a directory notes of them while the cluster owns the store in this epoch.
+    /// Returns the voters in the form that a directory records while the cluster owns the store in `epoch`.
     pub fn recorded(&self, epoch: u64, was_complete: bool) -> RecordedVoters {
         let directories = |set: &Vec<u64>| set.iter().map(|id| self.directories.get(id).copied()).collect();
         RecordedVoters {
@@ -92,7 +91,7 @@ impl Voters {
     }
 }
 
-/// The voters as a directory has noted them, for the cluster that takes it over after a restore.
+/// The voters as recorded in a replica's directory, for the cluster that takes it over after a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct RecordedVoters {
     pub epoch: u64,
@@ -103,8 +102,8 @@ pub struct RecordedVoters {
     pub was_complete: bool,
 }
 
-/// Whether these directories together have every save that their cluster committed: they include a majority
-/// of the latest voters that any of them knows of.
+/// Returns true if the `found` directories together have every committed save, because they include a
+/// majority of the latest voters that any of them has recorded.
 pub fn have_all_saves(found: &[(DirectoryId, Option<RecordedVoters>)]) -> bool {
     let recorded = found.iter().filter_map(|(_, voters)| voters.as_ref());
     let Some(latest) = recorded.max_by_key(|voters| (voters.epoch, voters.index)) else { return false };

@@ -1,12 +1,10 @@
-//! Why an operation on saved files failed.
-
-/// The variant tells a program what to do next. The text is a complete message for people.
+/// A failed operation on saved files. The variant tells the caller how to react; the text is for users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilesError {
-    /// The store is unreachable or full, or it refused. A write may have happened nevertheless.
+    /// The store is unreachable or full, or refused the request. A write may have happened nevertheless.
     #[error("{0}")]
     Store(String),
-    /// One attempt has failed, and a quick retry may succeed. After the last one it becomes [`Self::Store`].
+    /// One attempt failed, and a quick retry may succeed. After the last retry it becomes [`Self::Store`].
     #[error("{0}")]
     Transient(String),
     /// An object is missing or corrupt.
@@ -21,7 +19,6 @@ pub enum FilesError {
     /// The store belongs to another cluster.
     #[error("{0}")]
     NotOwner(String),
-    /// The store has no save with that id.
     #[error("{0}")]
     NoSuchSave(String),
     /// A URL or an archive cannot be used, or a newer version wrote the save.

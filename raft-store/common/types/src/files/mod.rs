@@ -1,8 +1,7 @@
-//! Which copy of a key's files is current: the rules, without IO.
+//! The rules that decide which copy of a key's files is current. No IO.
 //!
-//! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`]
-//! beside each working copy, and the store has saves that are named by [`SaveId`]. `apply`, the drones and
-//! the model all decide with the functions of this module.
+//! The log has a key's [`FilesRecord`], a drone has a [`Note`] beside each working copy, and the store has
+//! the saves, named by [`SaveId`]. `apply`, the drones and the model all decide with this module's functions.
 
 mod authority;
 mod change;
@@ -35,5 +34,5 @@ pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use usage::Usage;
 pub use writes::Writes;
 
-/// A drone watches a working copy with at least this many entries, and scans a smaller one at each save.
+/// A drone watches working copies with at least this many entries, and scans smaller ones at each save.
 pub const WATCHED_ENTRIES_MIN: u64 = 200;

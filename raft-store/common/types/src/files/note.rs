@@ -1,4 +1,4 @@
-//! What a drone knows of its working copy of a key's files, and what the working copy is good for.
+//! A drone's metadata about its working copy of a key's files, and the rules for whether that copy is usable.
 
 use super::{FilesRecord, Generation, Save, SaveId, SaveProblemKind};
 use serde::{Deserialize, Serialize};
@@ -6,43 +6,41 @@ use serde::{Deserialize, Serialize};
 /// The metadata file of a working copy, which is stored beside it, and is renamed and deleted with it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Note {
-    /// The data directory and the boot in which it was written.
+    /// The data id and boot id of the drone that wrote the note.
     pub data_id: String,
     pub boot_id: String,
-    /// The save that the working copy equals, or has gone on from; `None` if it began empty.
+    /// The save that the working copy equals or is based on. `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The working copy may be ahead of its base, by writes of this generation or earlier ones. It is set
-    /// after the log has opened the record, and is durable before a program starts. So a working copy never
-    /// claims a generation that it did not get.
+    /// The latest generation that may have written beyond `base`. It is set after the log opens the record
+    /// and is durable before a program starts, so a working copy never claims a generation it did not get.
     pub opened: Option<Generation>,
-    /// The file system was synced after the last write to the working copy, so a power loss leaves all of it.
-    /// It is durably cleared before a program gets the working copy: one write after the sync can make a file
-    /// system lose data that the sync had covered.
+    /// The file system was synced after the last write, so the working copy survives a power loss. Durably
+    /// cleared before a program starts, since one later write can make a file system lose synced data.
     pub is_synced: bool,
 }
 
-/// The drone that judges a note.
+/// The identity of the drone that evaluates a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Here<'a> {
     pub data_id: &'a str,
     pub boot_id: &'a str,
 }
 
-/// What a working copy is good for.
+/// The classification of a working copy against its key's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WorkingCopyVerdict {
-    /// The current files, possibly ahead of the head. They must be saved unless a start continues on them.
+    /// The working copy is current, and may be ahead of the head. It must be saved or used by a start.
     Home,
     /// The working copy equals the head.
     Equal,
-    /// Safe to delete: all its content was saved, or deleted by an operator.
+    /// The working copy is safe to delete: its content was saved, or an operator deleted the files.
     Outdated,
     /// The working copy is unusable, but may have unsaved writes. It is set aside for the operator.
     Unsaved,
 }
 
 impl Note {
-    /// `head` is the result of [`FilesRecord::head_by`], and `epoch` that of the store.
+    /// Classifies the working copy. `head` comes from [`FilesRecord::head_by`], and `epoch` is the store's.
     pub fn copy_verdict(
         &self,
         record: &FilesRecord,
@@ -51,7 +49,7 @@ impl Note {
         here: Here<'_>,
     ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
-        // No one takes the place of an open home without a save that outdates it, so this holds for a record from a backup too.
+        // This also holds for a record from a backup: replacing an open home always leaves a newer save.
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
@@ -63,13 +61,13 @@ impl Note {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The record may have been closed without a save since the backup, and the key have run
+                // Do not assume `Home`: since the backup, the record may have been closed and the key run
                 // elsewhere.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone ended between the log's entry and its own note. A working copy in place of a
-                // missing one is no such case.
+                // The drone stopped between opening the record and updating its note, unless the copy went
+                // missing.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -93,24 +91,23 @@ impl Note {
         }
     }
 
-    /// Whether the working copy was in use at a power loss, and would be usable otherwise. If its content
-    /// equals the head, it is whole after all, and its note may be closed with the head as its base. An open
-    /// record must first get [`super::FilesChange::Rebooted`].
+    /// Returns true if the working copy was in use at a power loss, but is otherwise usable. If its content
+    /// equals the head, its note may be closed with the head as its base. An open record must first get
+    /// [`super::FilesChange::Rebooted`].
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
             && self.opened.is_some_and(|opened| !head.is_some_and(|head| head.outdates(opened)))
     }
 
-    /// The save that the working copy certainly equals.
+    /// Returns the save that the working copy is known to equal, if any.
     pub fn equal_save(&self, here: Here<'_>) -> Option<SaveId> {
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Whether a take-over has gone on from an earlier save than the base, of which the working copy may be
-    /// all that is left. The record has only its last loss, and one from before the take-over errs towards
-    /// keeping.
+    /// Returns true if a take-over resumed from a save older than `base`, so that this may be its only copy.
+    /// The record has only its last loss. A loss from before the take-over errs towards keeping the copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

@@ -1,4 +1,4 @@
-//! The names of saves, which are also their order.
+//! Saves and their ids, which also order them.
 
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};
@@ -7,31 +7,31 @@ use std::fmt;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
-/// Who wrote a key's files. Every later writer has a larger one, in whichever cluster.
+/// Identifies a writer of a key's files. Every later writer has a larger generation, in any cluster.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub struct Generation {
-    /// Counts the clusters that have owned the store, from 1.
+    /// The store's epoch, which counts the clusters that have owned it, from 1.
     pub epoch: u64,
-    /// A fencing token of that cluster.
+    /// The writer's fencing token in the cluster that owned the store.
     pub token: u64,
 }
 
-/// As text, `EPOCH-TOKEN-SEQUENCE`.
+/// The id of a save, written as `EPOCH-TOKEN-SEQUENCE`.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 #[serde(try_from = "String", into = "String")]
 pub struct SaveId {
     pub generation: Generation,
-    /// When it was made, in milliseconds since 1970 by its writer's clock, unless that would not be after the previous attempt. So a
-    /// restarted drone reuses no name, although it may be unable to write a counter to its disk.
+    /// The writer's clock in Unix milliseconds, raised if needed to follow the previous attempt. A restarted
+    /// drone therefore reuses no id, even if it cannot write a counter to its disk.
     pub sequence: u64,
 }
 
 impl SaveId {
-    /// The id of a new save. `previous` is the larger of its parent and the writer's last attempt.
+    /// Returns the id of a new save. `previous` is the larger of its parent and the writer's last attempt.
     pub fn next(generation: Generation, previous: Option<Self>, wall_ms: u64) -> Self {
         let least =
             previous.filter(|id| id.generation == generation).map_or(0, |id| id.sequence.saturating_add(1));
@@ -91,7 +91,7 @@ impl From<SaveId> for String {
     ToSchema,
 )]
 pub enum SaveFormat {
-    /// Every release with files reads it. Each save has the whole listing.
+    /// Each save has a full file listing. Every release that supports files reads this format.
     #[default]
     V1,
     /// The listing is a tree of pages that saves share, and data may be compressed.
@@ -99,7 +99,7 @@ pub enum SaveFormat {
 }
 
 impl SaveFormat {
-    /// JSON leaves this format out, as the releases do that know no other.
+    /// Returns true for format 1, which JSON omits to match releases that know no other format.
     pub(crate) fn is_v1(&self) -> bool {
         *self == Self::V1
     }
@@ -110,54 +110,54 @@ impl SaveFormat {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum SaveKind {
-    /// A backend has ended.
+    /// The final save after a backend ended.
     End,
-    /// The key has gone on from the previous save, since its home was lost.
+    /// The key resumed from the previous save, because its home drone was lost.
     Resume,
-    /// An operator has restored an earlier save.
+    /// An operator restored an earlier save.
     Restore,
-    /// An operator has imported an archive, or the files are a copy of another save.
+    /// An operator imported an archive, or the files are a copy of another save.
     Import,
-    /// An operator has deleted the files. It is empty.
+    /// An operator deleted the files. The save is empty.
     Delete,
-    /// A backend was running, and was stopped for the capture.
+    /// A save of a running backend, which was paused for the capture.
     Running,
 }
 
 /// One saved state of a key's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct Save {
-    /// `EPOCH-TOKEN-SEQUENCE`. A later save has larger numbers.
+    /// The save's id, `EPOCH-TOKEN-SEQUENCE`. A later save has larger numbers.
     #[schema(value_type = String)]
     pub id: SaveId,
-    /// Why it was made.
+    /// Why the save was made.
     pub kind: SaveKind,
-    /// When its content was captured, in milliseconds since 1970 by the clock of the machine that did so.
+    /// When the content was captured, in milliseconds since 1970 by the capturing machine's clock.
     pub as_of_ms: u64,
-    /// The size of its files together, without holes.
+    /// The total size of the files in bytes, not counting holes.
     pub bytes: u64,
-    /// The number of its files, directories and links.
+    /// The number of files, directories and links.
     pub files: u64,
 }
 
 impl Save {
-    /// Whether it has all that was written in that generation.
+    /// Returns true if this is the final save of `generation`, with all of its writes.
     pub fn closes(&self, generation: Generation) -> bool {
         self.id.generation == generation && self.kind == SaveKind::End
     }
 
-    /// Whether its content is that of an archive, whose owners mean nothing to a backend. Forks and rescued
-    /// working copies have the same kind, but are dated by the save that they copy, and not by their own id.
+    /// Returns true if the content came from an archive, whose file owners mean nothing to a backend. Forks
+    /// and rescued working copies are imports too, but are dated by their source instead of their own id.
     pub fn is_from_archive(&self) -> bool {
         self.kind == SaveKind::Import && self.as_of_ms == self.id.sequence
     }
 
-    /// Whether the backend of its generation may have written more afterwards.
+    /// Returns true if the backend of the save's generation may have written more afterwards.
     pub fn is_intermediate(&self) -> bool {
         matches!(self.kind, SaveKind::Running | SaveKind::Resume)
     }
 
-    /// Whether it closes that generation, or belongs to a later one.
+    /// Returns true if the save closes `generation`, or belongs to a later generation.
     pub fn outdates(&self, generation: Generation) -> bool {
         self.id.generation > generation || self.closes(generation)
     }

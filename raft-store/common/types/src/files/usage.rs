@@ -1,11 +1,9 @@
-//! Amounts of a disk.
-
 use super::Save;
 
-/// On average a file wastes half of its last block, and a small one nearly all.
+/// The assumed block size. On average a file wastes half of its last block, and a small file nearly all.
 const BLOCK_BYTES: u64 = 4_096;
 
-/// Bytes and inodes, either of which can run out.
+/// An amount of disk space, in bytes and inodes, either of which can run out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     pub bytes: u64,
@@ -13,7 +11,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// About what a download of the save takes.
+    /// Estimates the disk space that a download of `save` takes.
     pub fn of_save(save: &Save) -> Self {
         let blocks = save.files.saturating_mul(BLOCK_BYTES);
         Self { bytes: save.bytes.saturating_add(blocks / 2).max(blocks), files: save.files }
@@ -34,13 +32,12 @@ impl Usage {
         self.zip(other, u64::saturating_add)
     }
 
-    /// Neither amount falls below zero.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         self.zip(other, u64::saturating_sub)
     }
 
-    /// Whether either amount is larger.
+    /// Returns true if either `bytes` or `files` is larger than in `other`.
     pub fn exceeds(self, other: Self) -> bool {
         self.bytes > other.bytes || self.files > other.files
     }

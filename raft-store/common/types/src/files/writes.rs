@@ -1,26 +1,25 @@
-//! Whether a backend's writes may be acknowledged.
+//! Decides whether a backend's writes are saved, and so may be acknowledged.
 
 use super::{FilesRecord, Generation};
 
-/// What the log knows of everything that one backend has written so far.
+/// The state of all writes that one backend has made so far, according to the log.
 ///
-/// `Saved` is final, so a replica that lags may say it. Any other result may be out of date, and is never a reason to acknowledge.
+/// `Saved` is final, so it can be trusted from a lagging replica. Any other result may be stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Writes {
-    /// The backend has ended, and a committed save has them all.
+    /// The backend has ended, and a committed save has all of its writes.
     Saved,
-    /// The home's working copy has them. They are saved once the home has committed a capture that began
-    /// after it was asked for one under this token, which is the backend's own or that of a successor on the
-    /// same working copy.
+    /// The home's working copy has the writes. They are saved once the home commits a capture that began
+    /// after a request under `token`, which is the backend's or a successor's on the same working copy.
     AtHome { token: u64 },
-    /// The record does not know the backend yet.
+    /// The record does not show the backend yet.
     Unknown,
-    /// Some may be lost.
+    /// Some of the writes may be lost.
     Lost,
 }
 
 impl FilesRecord {
-    /// `token` is that of a backend whose program has started, and `epoch` is the one in which the cluster owns the store, or 0.
+    /// Returns the state of the started backend `token`'s writes. `epoch` is the owned store's epoch, or 0.
     pub fn writes_of(&self, token: u64, epoch: u64) -> Writes {
         let written = Generation { epoch, token };
         if self.generation.token < token {
