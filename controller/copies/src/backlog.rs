@@ -1,4 +1,4 @@
-//! The keys that a replica has still to catch up with, and the log index up to which it is complete. No IO.
+//! The keys that a replica must still catch up on, and the log index up to which it is complete. No IO.
 //!
 //! A key that is saved again moves to the end of the log of required saves, so a partial scan can miss it.
 //! The index therefore advances only when a scan has reached the end.
@@ -13,34 +13,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const RETRY_PAUSES: Backoff = Backoff::from_ms(250, 5_000);
-/// A lost save may come back with a controller, or be put back by an operator.
+/// The retry interval for a lost save, which may return with a controller or be put back by an operator.
 const LOST_RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// However many keys keep failing, as on a full disk, they are tried at most this often together.
+/// The minimum average interval between retries of all keys together, for when many fail, as on a full disk.
 const RETRY_SPACING: Duration = Duration::from_millis(2);
 const LOST_NAMED_MAX: usize = 5;
-/// A replica is stuck once a key has failed so many times in a row, which takes about four seconds.
+/// The consecutive failures of a key after which the replica counts as stuck. They take about four seconds.
 const STUCK_FAILURES: u32 = 5;
 
 struct Lacking {
-    /// The replica has all that the log required of the key up to this index.
+    /// The replica has all of the key's required saves up to this log index.
     floor: u64,
-    /// The latest index at which it was seen to change.
+    /// The latest log index at which the key's required save was seen to change.
     index: u64,
     bytes: u64,
     failures: u32,
     is_lost: bool,
-    /// Absent while it is being worked on.
+    /// When to try the key next. `None` while it is being fetched.
     due: Option<Instant>,
 }
 
 pub(crate) struct Backlog {
     /// The index of the last entry that a scan has read.
     pub scanned: u64,
-    /// The applied index at the beginning of the last scan that has reached the end.
+    /// The applied index at the start of the last scan that reached the end.
     reached: u64,
     keys: BTreeMap<KeyConfig, Lacking>,
     queue: BTreeSet<(Instant, KeyConfig)>,
-    /// The last key that has failed too often, and why.
+    /// The last key that reached [`STUCK_FAILURES`], with its error.
     stuck: Option<(KeyConfig, ReplicaError)>,
 }
 
@@ -55,13 +55,13 @@ impl Backlog {
         }
     }
 
-    /// Takes a key whose required save has changed at this index.
+    /// Queues a key whose required save changed at log index `index`.
     pub fn add(&mut self, key: KeyConfig, index: u64, bytes: u64, now: Instant) {
         let floor = self.reached.min(index.saturating_sub(1));
         let new = Lacking { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // The new save may replace the lost one, which nothing waits for any more.
+            // Reset the floor: the new save may replace the lost one, which then holds nothing back.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);
@@ -89,7 +89,7 @@ impl Backlog {
         Some(key)
     }
 
-    /// Takes the outcome of completing what was required of the key at this index.
+    /// Records the result of fetching the key's required save as of `index`, and schedules any retry.
     pub fn finish(&mut self, key: KeyConfig, index: u64, outcome: &Result<(), ReplicaError>, now: Instant) {
         let spread = RETRY_SPACING * self.keys.len() as u32;
         let Some(lacking) = self.keys.get_mut(&key) else { return };
@@ -126,12 +126,12 @@ impl Backlog {
         self.queue.insert((now + pause, key));
     }
 
-    /// Why the replica will not catch up unless something changes.
+    /// Returns why the replica is stuck, if it is.
     pub fn problem(&self) -> Option<String> {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Also returns the index from which a restarted replica must go on, which lost saves hold back too.
+    /// Returns the progress, and the index to resume from after a restart, which lost saves also hold back.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

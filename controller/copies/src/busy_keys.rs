@@ -1,7 +1,7 @@
-//! Which keys are saved too often to keep their superseded saves for an hour. No IO and no clock.
+//! Tracks busy keys, which are saved too often to keep their superseded saves for an hour. No IO or clock.
 //!
-//! Such a key is collected from a save that this replica has had for a minute. That is too short for a slow
-//! reader, so the saves that clients have opened keep their hour, even if those clients pause.
+//! A busy key is collected up to a save that this replica has had for a minute. That is too short for a slow
+//! reader, so saves that clients have opened are still kept for an hour, even if those clients pause.
 
 use holdfast_types::KeyConfig;
 use holdfast_types::files::SaveId;
@@ -9,25 +9,24 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A key is busy once it has gained this many saves. They outweigh the cost of a collection, which reads
-/// every kept save.
+/// The number of new saves that makes a key busy, and justifies a collection, which reads every kept save.
 pub(crate) const BUSY_SAVES: u64 = 500;
-/// How long a reader has to open a save that was the head, or to open it again after this controller's start.
+/// How long a reader has to open a former head save, or to reopen it after this controller starts.
 pub(crate) const BUSY_DELAY: Duration = Duration::from_secs(60);
 const OPENED_FOR: Duration = Duration::from_secs(3_600);
-/// For each key. A save needs about 32 objects, so readers keep a few thousand files at most.
+/// Maximum number of opened saves per key. At about 32 objects each, they pin a few thousand files.
 const OPENED_MAX: usize = 128;
 
 #[derive(Default)]
 pub(crate) struct BusyKeys {
-    /// Each with the time since which this replica has had it.
+    /// Each busy key's anchor save, and since when this replica has had it.
     anchors: BTreeMap<KeyConfig, (SaveId, Instant)>,
-    /// The saves whose manifests clients have read, the least recent first. Any key may become busy.
+    /// The saves whose manifests clients have read, oldest first. Kept for all keys, as any may get busy.
     opened: BTreeMap<KeyConfig, VecDeque<(SaveId, Instant)>>,
 }
 
 impl BusyKeys {
-    /// Returns false for a key that is already waiting, which keeps its earlier anchor.
+    /// Schedules a key's collection. Returns false, and keeps the earlier anchor, if one is scheduled.
     pub fn schedule(&mut self, key: &KeyConfig, anchor: SaveId, now: Instant) -> bool {
         let is_new = !self.anchors.contains_key(key);
         if is_new {
@@ -36,7 +35,7 @@ impl BusyKeys {
         is_new
     }
 
-    /// The keys to collect, with their anchors. Each stays due until [`Self::finish`].
+    /// Returns the keys to collect, with their anchors. Each stays due until [`Self::finish`].
     pub fn due(&self, now: Instant) -> Vec<(KeyConfig, SaveId)> {
         let due = self.anchors.iter().filter(|(_, (_, since))| now - *since >= BUSY_DELAY);
         due.map(|(key, (anchor, _))| (key.clone(), *anchor)).collect()

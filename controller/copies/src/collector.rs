@@ -1,4 +1,4 @@
-//! Deletes from this replica what no kept save needs, and uploads that will never be committed.
+//! Garbage-collects this replica: deletes objects that no kept save needs, and abandoned uploads.
 //!
 //! Every key is collected an hour after a save, and [a busy one](crate::busy_keys) also after a minute.
 
@@ -24,28 +24,28 @@ use tokio::time::Instant;
 
 /// How long an object outlives its last use, so that a download or an export that has begun can finish.
 const DELAY: Duration = Duration::from_secs(3_600);
-/// The same while the disk is short. The reclaimer does not wait at all.
+/// The shorter [`DELAY`] while the disk is low on space. The reclaimer does not wait at all.
 const SHORT_DELAY: Duration = Duration::from_secs(60);
-/// How long a collection may hold up the saves of its key while it waits for one in progress.
+/// How long a collection may block its key's new saves while it waits for a save in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
-/// Also the pause between attempts at a busy key, each of which may hold up its saves.
+/// The interval between checks of busy keys, and so between retries, which may block a key's saves.
 const BUSY_TICK: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
-/// Keeps each operation short, so that a large collection is not taken for a disk that hangs.
+/// The batch size for deletions, so that a large collection is not mistaken for a hung disk.
 const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
-    /// By the anchor's log index, with the time at which this replica got it. A moved key has no anchor.
+    /// Keys to collect by log index, each with its anchor and arrival time. A moved key has no anchor.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The index of each key in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
-    /// The indexes of those that are deletions, which do not wait.
+    /// The indexes of the anchors that are deletions, which are collected without delay.
     deletions: BTreeSet<u64>,
-    /// Idle keys, by the time at which an earlier save of theirs expires.
+    /// Idle keys, by the time at which their next kept save expires.
     expiries: BTreeSet<(Instant, KeyConfig)>,
-    /// Keys that have had an upload, the earliest first.
+    /// Keys to check for abandoned uploads, earliest upload first.
     uploads: VecDeque<(Instant, KeyConfig)>,
     uploaded: HashSet<KeyConfig>,
 }
@@ -92,7 +92,7 @@ impl Collector {
         }
     }
 
-    /// Every reader of a save begins at the start of its manifest.
+    /// Records that a client opened a save, if it is reading the start of the manifest, as every reader does.
     pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
         if offset == 0
             && let Some(ObjectName { save, part: 0 }) = ObjectName::parse(name)
@@ -103,7 +103,7 @@ impl Collector {
         }
     }
 
-    /// An upload can finish after its key's files were deleted, when no later save triggers a collection.
+    /// Requeues a deleted key after a late upload, since no later save would trigger its collection.
     pub fn note_late_upload(&self, key: &KeyConfig) {
         if let Ok(required) = self.required(key)
             && required.save.is_some_and(|save| save.kind == SaveKind::Delete)
@@ -120,9 +120,9 @@ impl Collector {
         }
     }
 
-    /// Runs for as long as the directory stays open.
+    /// Collects garbage for as long as the directory stays open.
     pub async fn run(&self) {
-        // A busy key must not wait behind thousands of others.
+        // Use separate loops, so that a busy key does not wait behind thousands of others.
         tokio::join!(self.run_hourly(), self.run_for_busy_keys());
     }
 
@@ -138,7 +138,8 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // The key may have had its last save meanwhile. The follower notes one that is missing here.
+                // Reschedule, in case the key's last save came meanwhile. The follower handles a head that is
+                // missing.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
                 {
@@ -151,7 +152,7 @@ impl Collector {
     async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
         let completer = &*self.completer;
         let raft = &completer.raft;
-        // Until an old level is raised, the other members may not announce their readers.
+        // Do not collect at an old format level, where other members may not announce their readers.
         let may_collect = raft.epoch()?.is_some() && raft.view().format_level()? >= FORMAT_LEVEL_MIN;
         if !may_collect || completer.find_whole(key, anchor).await?.is_none() {
             return Ok(());
@@ -173,7 +174,7 @@ impl Collector {
         }
         loop {
             tokio::time::sleep(TICK).await;
-            // Until a take-over, the directory may have all that is left of another cluster.
+            // Collect nothing before a take-over: the directory may be all that is left of another cluster.
             if let Ok(Some(epoch)) = self.completer.raft.epoch() {
                 self.collect_due(epoch).await;
             }
@@ -184,7 +185,7 @@ impl Collector {
         }
     }
 
-    /// Finds the keys that were waiting when the directory was last open.
+    /// Requeues the keys that were awaiting collection when the directory was last open.
     async fn resume(&self) -> Result<()> {
         let raft = &self.completer.raft;
         let marker = self.completer.own.state.lock().marker.clone();
@@ -235,7 +236,7 @@ impl Collector {
         }
     }
 
-    /// Skips anchors queued after `began`, so that a failed deletion is not retried at once.
+    /// Pops the next due anchor. Skips deletions queued after `began`, so a failure is not retried at once.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -265,19 +266,19 @@ impl Collector {
 
     async fn collect(&self, key: &KeyConfig, anchor: Option<Save>) -> Result<()> {
         let completer = &*self.completer;
-        // A deletion does not wait for readers.
+        // A deletion of the key's files does not wait for readers.
         let readable = anchor.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id);
         let collecting = completer.begin_collection(key, readable, BARRIER_TIMEOUT).await?;
         let anchor = anchor.map(|save| save.id);
         let mut again_in_ms = None;
         if let Some(anchor) = anchor {
             again_in_ms = self.delete_garbage(key, anchor, &collecting.being_read, self.delay()).await?;
-            // A key is busy only if it gains its saves between two of these collections.
+            // Reset the count, so that a key is busy only if it gains its saves between two collections.
             if let Some(usage) = completer.own.state.lock().contents.usage_mut(&folder_of(key).path()) {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // A move back to this store relies on the objects that it found, and wrote the newer ones.
+            // Wait after an upload: the key may be moving back to this store, and relying on the old objects.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -296,7 +297,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Keeps the history for `delay` beyond its expiry. Returns the milliseconds until more can be deleted.
+    /// Deletes a key's garbage, `delay` after it expires. Returns the milliseconds until more can be deleted.
     async fn delete_garbage(
         &self,
         key: &KeyConfig,
@@ -312,9 +313,9 @@ impl Collector {
         Ok(garbage.more_in_ms)
     }
 
-    /// Returns whether nothing of this epoch is left beyond the key's required save.
+    /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // A request that was cancelled has not reported its write.
+        // Check for a late upload here too, since a cancelled request does not report its write.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
@@ -330,7 +331,7 @@ impl Collector {
         delete_objects(&self.completer.own, key, abandoned).await.map(|()| is_all)
     }
 
-    /// The objects of later saves than this one, each with its age.
+    /// Lists the key's objects of saves later than `after`, each with its age.
     async fn objects_after(
         &self,
         key: &KeyConfig,
@@ -353,14 +354,14 @@ impl Collector {
     }
 }
 
-/// Fails unless a collection of the key has begun.
+/// Deletes a key's objects. Fails unless a collection of the key has begun.
 pub(crate) async fn delete_objects(
     own: &Arc<ReplicaDirectory>,
     key: &KeyConfig,
     mut objects: Vec<ObjectName>,
 ) -> Result<()> {
     let folder = folder_of(key);
-    // Manifests go first, so that no save looks whole and is not.
+    // Delete manifests first, so that no incomplete save appears complete.
     objects.sort_by_key(|object| object.part != 0);
     for batch in objects.chunks(DELETIONS_AT_ONCE) {
         let names: Vec<String> = batch.iter().map(ObjectName::to_string).collect();
@@ -369,14 +370,14 @@ pub(crate) async fn delete_objects(
     Ok(())
 }
 
-/// Which objects after a key's last committed save may be deleted. No save with a token up to `fenced_up_to`
-/// can commit any more. An upload without a manifest has failed once it is idle for `delay`.
+/// Returns the uncommitted objects that may be deleted. No save with a token up to `fenced_up_to` can be
+/// committed any more. An upload without a manifest is abandoned once it has been idle for `delay`.
 fn abandoned(objects: &[(ObjectName, Duration)], fenced_up_to: u64, delay: Duration) -> Vec<ObjectName> {
     let is_alive = |object: &ObjectName| object.save.generation.token > fenced_up_to;
     let recent: BTreeSet<SaveId> =
         objects.iter().filter(|(_, age)| *age < delay).map(|(object, _)| object.save).collect();
     let stays = |object: &ObjectName| recent.contains(&object.save) || (object.part == 0 && is_alive(object));
-    // A manifest may refer to any earlier object.
+    // Keep everything before the last kept manifest, which may refer to any earlier object.
     let last_manifest = objects.iter().map(|(object, _)| object).filter(|it| it.part == 0 && stays(it)).max();
     let objects = objects.iter().map(|(object, _)| *object);
     objects

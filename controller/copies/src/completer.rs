@@ -1,4 +1,4 @@
-//! Makes saves complete in this replica, for a commit or to catch up, and keeps that apart from collections.
+//! Completes saves in this replica, for a commit or to catch up, and synchronises that with collections.
 
 use crate::error::{ReplicaError, Result};
 use crate::fetcher::{Fetcher, Fetching};
@@ -21,16 +21,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long a request to confirm waits for a key. The work goes on, and the proposer asks again.
+/// How long a confirmation waits for its key. After that the work continues, and the proposer retries.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long a key's state is kept after its last use.
+/// How long a key's state is cached after its last use.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
 pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<Fetching>,
-    /// This replica, for each [`Purpose`].
+    /// This replica as a store for uploads. The next two fields serve the other [`Purpose`]s.
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -39,7 +39,7 @@ pub(crate) struct Completer {
     keys: Mutex<HashMap<KeyConfig, (Arc<KeyWork>, Instant)>>,
 }
 
-/// While it exists, the key's objects can be deleted, except those that a save has come to rely on.
+/// A collection in progress. It allows deleting the key's objects, except those that a new save needs.
 pub(crate) struct Collecting {
     /// The saves before the anchor that the collection must spare for their readers.
     pub being_read: Vec<SaveId>,
@@ -48,13 +48,13 @@ pub(crate) struct Collecting {
 }
 
 impl Collecting {
-    /// Whether a new reader has made its further deletions fail.
+    /// Returns true if a new reader has stopped the collection, so that further deletions fail.
     pub fn was_stopped(&self) -> bool {
         self.deleting.was_stopped()
     }
 }
 
-/// A completion that may proceed.
+/// A permit to complete one save.
 struct Completing {
     work: Arc<KeyWork>,
     save: SaveId,
@@ -86,7 +86,7 @@ impl Completer {
         }
     }
 
-    /// The key's saves in this replica, for listing and collecting them.
+    /// Returns the key's saves in this replica, for listing and collecting them.
     pub fn key_store(&self, key: &KeyConfig) -> KeyStore {
         self.summaries.key(&key.namespace, &key.name)
     }
@@ -112,7 +112,7 @@ impl Completer {
         keys.shrink_to_fit();
     }
 
-    /// Forgets which saves are complete, of one key or of all.
+    /// Invalidates the cache of complete saves, for `key` or with `None` for all keys.
     pub fn forget(&self, key: Option<&KeyConfig>) {
         match key {
             Some(key) => self.work(key).state.lock().forget(),
@@ -120,7 +120,7 @@ impl Completer {
         }
     }
 
-    /// Keeps the saves that this read may belong to from collections, for the time `hold`.
+    /// Protects the saves that this read may belong to from collection, for the duration `hold`.
     pub fn note_read(&self, folder: &Folder, name: &str, offset: u64, hold: Duration) {
         let Some((key, object)) = key_of(folder).zip(ObjectName::parse(name)) else { return };
         let must_stop = self.work(&key).state.lock().note_read(object, offset, Instant::now(), hold);
@@ -129,7 +129,7 @@ impl Completer {
         }
     }
 
-    /// Returns `None` unless this replica has every object of the save, by their sizes. It fetches nothing.
+    /// Returns the save's summary if this replica has all of its objects, judged by size. Fetches nothing.
     pub async fn find_whole(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
         let itself = Source { store: &self.summaries, is_verified: false, objects_at_once: 1 };
         match self.key_store(key).complete(save, None, itself).await {
@@ -138,7 +138,8 @@ impl Completer {
         }
     }
 
-    /// Gives this replica every object of the save. The names of those that it finds may not be durable yet.
+    /// Fetches every object of the save that this replica lacks. Existing objects' names may not be durable
+    /// yet.
     async fn gather(
         &self,
         key: &KeyConfig,
@@ -147,7 +148,7 @@ impl Completer {
         others: Fetcher,
     ) -> Result<Completed> {
         let Completing { ref work, save, completion, .. } = *completing;
-        // Almost every upload is a small manifest whose other objects are here already.
+        // Fast path: almost every upload is a small manifest whose other objects are already here.
         if let Some(manifest) = given.clone().filter(|manifest| manifest.len() <= SMALL_BYTES_MAX) {
             let (completed, needed) = self.key_store(key).needs_of(save, &manifest).await?;
             let now = Instant::now();
@@ -160,7 +161,7 @@ impl Completer {
         }
         let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
         let target = if given.is_some() { &self.store } else { &self.catching_up };
-        // Its large future would otherwise be copied with that of every small save.
+        // Box this large future, which would otherwise be copied with that of every small save.
         Ok(Box::pin(target.key(&key.namespace, &key.name).complete(save, given, source)).await?)
     }
 
@@ -197,7 +198,7 @@ impl Completer {
         Ok(completed)
     }
 
-    /// Returns the directory once that could restore the save alone.
+    /// Completes a save, and returns this directory's id once it could restore the save alone.
     pub async fn confirm(
         self: &Arc<Self>,
         key: KeyConfig,
@@ -228,8 +229,8 @@ impl Completer {
         timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
 
-    /// Completes a committed save, then the kept and protected ones before it that other replicas have.
-    /// Returns a deletion among them that this replica missed because the key was reused first.
+    /// Completes a committed save, then the earlier kept and protected saves that other replicas have.
+    /// Returns any deletion among them that this replica missed because the key was reused first.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
         let opened = self.own.opened.subscribe();
@@ -277,8 +278,9 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// A protected save may exist on one replica only. But a restored state can name saves that are gone, so
-    /// once a replica has searched everywhere for those, an absent member must not hold it back.
+    /// Returns which replicas must lack a protected save for it to be missing: all, since only one may have
+    /// it. A majority suffices for an earlier epoch's save after a full search, as a restore can name lost
+    /// saves.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
@@ -288,8 +290,8 @@ impl Completer {
         }
     }
 
-    /// Blocks the key's new saves for at most `wait`, until those in progress have ended. A collection
-    /// without an `anchor` ignores readers.
+    /// Begins a collection, blocking the key's new saves for up to `wait` until those in progress end. A
+    /// collection without an `anchor` ignores readers.
     pub async fn begin_collection(
         &self,
         key: &KeyConfig,

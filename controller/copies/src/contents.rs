@@ -1,43 +1,43 @@
-//! How much each key takes in this replica, and where an object with a given content is. No IO.
+//! Tracks each key's disk usage in this replica, and indexes objects by content for deduplication. No IO.
 //!
-//! It is rebuilt from the disk whenever the directory is opened, while writes go on.
+//! Both are rebuilt from the disk whenever the directory is opened, concurrently with writes.
 
 use holdfast_files::ObjectName;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Bounds the index to about 25 MB. It keeps the largest objects, which are up to 800 GB of packs.
+/// Limits the content index to about 25 MB. It keeps the largest objects, up to 800 GB of packs.
 const INDEXED_MAX: usize = 200_000;
 
-/// Objects with the same fingerprint are very likely equal.
+/// An object's size and checksum. Objects with the same fingerprint are very likely equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fingerprint {
     pub size: u64,
-    /// A part of the object's checksum, or 0 if it has none.
+    /// 64 bits of the object's checksum, or 0 if it has none.
     pub checksum: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FolderUsage {
     pub bytes: u64,
-    /// What it has gained since its superseded saves were last deleted for lack of room.
+    /// The bytes added since the reclaimer last deleted the folder's superseded saves.
     pub new_bytes: u64,
     pub new_objects: u64,
-    /// The manifests that it has gained since the collector last reset this count.
+    /// The number of manifests added since the collector last reset this count.
     pub new_saves: u64,
 }
 
 #[derive(Default)]
 pub(crate) struct Contents {
-    /// By the folder's path.
+    /// The usage of each key's folder, by path.
     folders: BTreeMap<Arc<str>, FolderUsage>,
     index: BTreeMap<Fingerprint, (Arc<str>, ObjectName)>,
-    /// The folders that are being measured, with the sizes of the objects that have come or gone meanwhile.
+    /// The folders being measured, with the sizes of the objects that were added or removed meanwhile.
     measuring: BTreeMap<Arc<str>, BTreeMap<ObjectName, Option<u64>>>,
 }
 
 impl Contents {
-    /// An object that forks share counts once for each key.
+    /// Returns the total size of all folders. An object that forks share counts once for each key.
     pub fn bytes(&self) -> u64 {
         self.folders.values().map(|usage| usage.bytes).sum()
     }
@@ -50,7 +50,7 @@ impl Contents {
         self.folders.get_mut(folder)
     }
 
-    /// The path of an object that had this content.
+    /// Returns the path of an object that had this fingerprint.
     pub fn find(&self, content: Fingerprint) -> Option<String> {
         self.index.get(&content).map(|(folder, object)| format!("{folder}/{object}"))
     }
@@ -83,7 +83,7 @@ impl Contents {
         }
     }
 
-    /// The first object with a content keeps its entry, since a key usually outlives its forks.
+    /// Indexes an object by content. An existing entry stays, since a key usually outlives its forks.
     pub fn add_to_index(&mut self, folder: &str, object: ObjectName, content: Fingerprint) {
         if let Some((folder, _)) = self.folders.get_key_value(folder) {
             self.index.entry(content).or_insert_with(|| (folder.clone(), object));
@@ -97,7 +97,7 @@ impl Contents {
         self.index.remove(&content);
     }
 
-    /// `seen` is the folder's usage from before the collection.
+    /// Resets a folder's growth after a collection. `seen` is its usage from before the collection.
     pub fn note_collected(&mut self, folder: &str, seen: FolderUsage) {
         if let Some(usage) = self.folders.get_mut(folder) {
             usage.new_bytes = usage.new_bytes.saturating_sub(seen.new_bytes);
@@ -111,7 +111,7 @@ impl Contents {
         self.measuring.insert(folder, BTreeMap::new());
     }
 
-    /// The listing may or may not show the changes since [`Self::begin_measuring`].
+    /// Sets a folder's usage from `listing`, corrected for the changes since [`Self::begin_measuring`].
     pub fn end_measuring(&mut self, folder: &str, listing: &[(ObjectName, u64)]) {
         let Some((folder, changes)) = self.measuring.remove_entry(folder) else { return };
         let unchanged = listing.iter().filter(|(object, _)| !changes.contains_key(object));

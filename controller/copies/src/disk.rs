@@ -1,4 +1,4 @@
-//! The files of a replica. Everything here blocks.
+//! File operations on a replica's directory. Every function here blocks.
 //!
 //! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that
 //! the directory remains a `file://` store.
@@ -20,11 +20,11 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 const INCOMING: &str = "incoming";
 const CHECKSUM_ATTRIBUTE: &str = "user.holdfast.xxh3";
-/// A large object is synced in pieces of this size, so that a sync of the Raft log waits for one at most.
-/// After each piece the writer pauses for as long as the piece took, up to a limit.
+/// A large object is synced in pieces of this size, so that a sync of the Raft log waits for at most one.
+/// After each piece the writer pauses for as long as the piece took, up to `REST_MAX`.
 const PIECE_BYTES: usize = 256 << 10;
 const REST_MAX: Duration = Duration::from_millis(5);
-/// A tenth of the file system's bytes and inodes is left to others, but no more than this.
+/// The cap on the reserve, which is a tenth of the file system's bytes and inodes that is left to others.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
 
@@ -35,15 +35,15 @@ pub(crate) struct Disk {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Space {
-    /// What is free beyond the reserve; 0 if that holds for either bytes or inodes.
+    /// The free bytes beyond the reserve. 0 if either bytes or inodes are down to their reserve.
     pub room_bytes: u64,
-    /// The lower limit for large objects, so that one oversized upload leaves room for other keys.
+    /// The smaller room for large objects, so that one oversized upload leaves room for other keys.
     pub bulk_room_bytes: u64,
-    /// The room that large objects must leave.
+    /// The part of the room that only small objects may use.
     pub small_only_bytes: u64,
     /// How much of the reserve is used.
     pub overdrawn_bytes: u64,
-    /// The inodes that are free beyond their reserve.
+    /// The free inodes beyond the reserve.
     pub room_inodes: u64,
     /// Less than twice the reserve is free.
     pub is_short: bool,
@@ -81,7 +81,7 @@ pub(crate) fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
     Fingerprint { size: bytes.len() as u64, checksum: xxh3_128(bytes) as u64 }
 }
 
-/// A file in `incoming/`, which is removed unless it is placed.
+/// A temporary file in `incoming/`, which is removed on drop unless it was renamed into place.
 pub(crate) struct Incoming {
     path: PathBuf,
     unsynced: Option<File>,
@@ -103,7 +103,7 @@ impl Drop for Incoming {
 }
 
 impl Disk {
-    /// Creates what is missing, and locks the directory for as long as the result is open.
+    /// Creates any missing folders, and locks the directory until the returned file is closed.
     pub fn open(&self) -> io::Result<File> {
         let parent = self.root.parent().unwrap_or(&self.root);
         fs::create_dir_all(parent)?;
@@ -114,14 +114,14 @@ impl Disk {
             error => error.into(),
         })?;
         self.folders().iter().try_for_each(|folder| create_directory(folder))?;
-        // A mount point may belong to another user, and the folders are private anyway.
+        // Ignore a failure: a mount point may belong to another user, and the folders are private anyway.
         let _ = lock.set_permissions(fs::Permissions::from_mode(0o700));
         for (name, _) in list_directory(&self.root.join(INCOMING))? {
-            // On a read-only disk the saves must still be served.
+            // Ignore a failure: a read-only disk must still serve its saves.
             let _ = fs::remove_file(self.root.join(INCOMING).join(name));
         }
         lock.sync_all()?;
-        // The parent need not be readable.
+        // Ignore a failure: the parent directory may not be readable.
         let _ = sync_directory(parent);
         Ok(lock)
     }
@@ -130,24 +130,24 @@ impl Disk {
         [KEYS, INCOMING, &Folder::Owners.path(), &Folder::Probes.path()].map(|name| self.root.join(name))
     }
 
-    /// Whether it still has what [`Self::open`] creates.
+    /// Returns true if the folders that [`Self::open`] creates still exist.
     pub fn has_folders(&self) -> bool {
         self.folders().iter().all(|folder| folder.is_dir())
     }
 
-    /// The number of keys' folders, if the file system counts them as links. Holdfast never removes one.
+    /// Counts the keys' folders by link count, if the file system keeps one. Holdfast never removes them.
     pub fn count_key_folders(&self) -> io::Result<Option<u64>> {
         Ok(self.root.join(KEYS).metadata()?.nlink().checked_sub(2))
     }
 
-    /// The top of the file system that has the directory, or would have it.
+    /// Returns the mount point of the file system that has the directory, or would have it.
     pub fn mount_point(&self) -> PathBuf {
         let mut devices = self.root.ancestors().filter_map(|path| Some((path, path.metadata().ok()?.dev())));
         let Some((nearest, device)) = devices.next() else { return PathBuf::new() };
         devices.take_while(|(_, above)| *above == device).last().map_or(nearest, |(path, _)| path).to_owned()
     }
 
-    /// Identifies the inode of `keys/`. Its number alone may be the same on another disk.
+    /// Identifies `keys/` by inode number and creation time, since the number may recur on another disk.
     pub fn inode(&self) -> io::Result<u64> {
         let keys = self.root.join(KEYS).metadata()?;
         let created = keys.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -205,15 +205,15 @@ impl Disk {
             return None;
         }
         let file = File::open(&incoming.path).ok()?;
-        // A repair may have replaced the twin in between.
+        // Compare inodes, because a repair may have replaced `twin` between the link and the read.
         let is_same = file.metadata().ok()?.ino() == self.root.join(twin).metadata().ok()?.ino();
-        // An old pack without a manifest would be taken for a failed upload.
+        // Refresh the modification time, or the collector would take an old pack for an abandoned upload.
         file.set_modified(SystemTime::now()).and_then(|()| file.sync_all()).ok()?;
         is_same.then_some(incoming)
     }
 
-    /// Syncs the file if need be, and returns the object that it has replaced. The name is durable only after
-    /// [`Self::sync_name`].
+    /// Syncs `incoming` and renames it to `path`. Returns the fingerprint of any replaced object. The name is
+    /// durable only after [`Self::sync_name`].
     pub fn place(&self, incoming: &mut Incoming, path: &str) -> io::Result<Option<Fingerprint>> {
         incoming.sync()?;
         let target = self.root.join(path);
@@ -280,7 +280,7 @@ impl Disk {
         Ok(Some(DiskObject { bytes, size, integrity }))
     }
 
-    /// Reads only the range, up to the end of the file. A device error counts as a missing file.
+    /// Reads only `range`, without verifying the checksum. A device error counts as a missing file.
     pub fn read_unverified(&self, path: &str, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
         let mut bytes = vec![0; range.end.min(file.metadata()?.len()).saturating_sub(range.start) as usize];
@@ -290,7 +290,7 @@ impl Disk {
         }
     }
 
-    /// Goes by the stored checksum, and does not read the file.
+    /// Returns a file's fingerprint from its stored checksum, without reading its content.
     pub fn fingerprint(&self, path: &str) -> io::Result<Option<Fingerprint>> {
         let path = self.root.join(path);
         let Some(file) = unless_missing(path.metadata())? else { return Ok(None) };
@@ -299,7 +299,7 @@ impl Disk {
         Ok(Some(Fingerprint { size: file.len(), checksum: u128::from_le_bytes(checksum) as u64 }))
     }
 
-    /// The objects in a key's folder, sorted.
+    /// Lists the objects in a key's folder, sorted.
     pub fn objects(&self, folder: &str) -> io::Result<Vec<ObjectName>> {
         let mut objects = Vec::new();
         for entry in unless_missing(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
@@ -309,7 +309,7 @@ impl Disk {
         Ok(objects)
     }
 
-    /// The sizes of some files of one folder.
+    /// Returns the size of each of `names` in `folder`, or `None` for a missing file.
     pub fn sizes(&self, folder: &str, names: &[String]) -> io::Result<Vec<Option<u64>>> {
         let Some(folder) = unless_missing(File::open(self.root.join(folder)))? else {
             return Ok(vec![None; names.len()]);
@@ -336,7 +336,7 @@ impl Disk {
         Ok(false)
     }
 
-    /// The paths of the keys' folders, sorted.
+    /// Lists the paths of the keys' folders, sorted.
     pub fn key_folders(&self) -> io::Result<Vec<String>> {
         let mut paths = Vec::new();
         for entry in fs::read_dir(self.root.join(KEYS))? {
@@ -349,7 +349,7 @@ impl Disk {
         Ok(paths)
     }
 
-    /// The size of all keys' objects.
+    /// Returns the total size of all keys' objects.
     pub fn measure(&self) -> io::Result<u64> {
         let size = |path: &String| Ok(self.list(path)?.iter().map(|(_, size)| size).sum::<u64>());
         self.key_folders()?.iter().map(size).sum()
@@ -376,11 +376,11 @@ fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<File> {
     for piece in bytes.chunks(PIECE_BYTES) {
         let _guard = WRITER.lock();
         let began = Instant::now();
-        // Writing it back is not enough: the log's next sync would flush it from the device's cache.
+        // Sync each piece fully, or the Raft log's next sync would have to flush it from the device's cache.
         file.write_all(piece).and_then(|()| file.sync_data())?;
         std::thread::sleep(began.elapsed().min(REST_MAX));
     }
-    // It would push the state out of the page cache.
+    // Drop the object from the page cache, where it would evict the Raft state.
     let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
     Ok(file)
 }

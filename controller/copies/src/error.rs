@@ -1,26 +1,24 @@
-//! Why a replica, or a majority of them, has not done what was asked.
-
 use bincode::{Decode, Encode};
 use holdfast_files::FilesError;
 use holdfast_tables::StateError;
 
 pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// What the messages about a full replica begin with.
+/// The prefix of every error message about a full replica.
 pub(crate) const FULL: &str = "the store is full";
-/// What they end with if it lacks inodes.
+/// The suffix of the error message about a replica that has run out of inodes.
 pub(crate) const NO_INODES: &str = "its file system has run out of inodes";
 
-/// Members send it to each other, so variants may only be appended.
+/// A failure of a replica or of a majority. Members send it to each other, so only append variants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]
 pub enum ReplicaError {
     /// The work is under way, and a retry may succeed.
     #[error("{0}")]
     Busy(String),
-    /// The request may not have arrived.
+    /// The member did not respond. The request may or may not have arrived.
     #[error("{0}")]
     Unreachable(String),
-    /// No member has a good replica of an object that the save needs.
+    /// No member has an intact copy of an object that the save needs.
     #[error("{0}")]
     Missing(String),
     #[error("{0}")]
@@ -54,7 +52,7 @@ impl From<ReplicaError> for FilesError {
     }
 }
 
-/// Names the members that have failed, each with its reason.
+/// Formats the failed members and their errors as one message.
 pub(crate) fn reasons<'a>(errors: impl IntoIterator<Item = (&'a u64, &'a ReplicaError)>) -> String {
     let reasons = errors.into_iter().map(|(member, error)| format!("controller {member}: {error}"));
     reasons.collect::<Vec<_>>().join("; ")

@@ -1,4 +1,4 @@
-//! The other members' replicas, as the source from which this one gets what it lacks.
+//! Fetches the objects that this replica lacks from the other members' replicas.
 
 use crate::error::{ReplicaError, Result};
 use crate::key_work::KeyWork;
@@ -20,16 +20,16 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Saves that are fetched at a time. Each holds its manifest and one more object in memory.
+/// Maximum number of saves fetched at a time. Each holds its manifest and one more object in memory.
 const FETCHES_MAX: usize = 8;
 /// The cooldown after a large fetch, as a multiple of its duration. It is longer while live saves arrive.
 const COOLDOWN_FACTOR: u32 = 1;
 const LIVE_COOLDOWN_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_millis(500);
-/// For so long after a live save, more are expected.
+/// How long after a live save the longer cooldown applies, since more saves are expected.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
-/// What all fetches share.
+/// The state that all fetches share.
 pub(crate) struct Fetching {
     pub own: Arc<ReplicaDirectory>,
     pub peers: Arc<Peers>,
@@ -46,7 +46,7 @@ impl Fetching {
         *self.last_live_save.lock() = Some(Instant::now());
     }
 
-    /// Never returns a damaged object.
+    /// Searches the other replicas for an object. Never returns a damaged object.
     pub async fn find(
         &self,
         folder: &Folder,
@@ -60,7 +60,8 @@ impl Fetching {
         let send = |member| {
             let reply =
                 self.peers.request(member, request.clone(), Bytes::new()).map(move |reply| match reply {
-                    // Its predecessor may have passed the object on to a replica that has responded already.
+                    // Distrust a miss from a new directory: the old one may have given the object to a
+                    // replica already asked.
                     Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
                         Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
                     }
@@ -76,14 +77,14 @@ impl Fetching {
     }
 }
 
-/// The source of one save.
+/// A read-only store over the other replicas, from which one save is fetched.
 pub(crate) struct Fetcher {
     fetching: Arc<Fetching>,
     missing_on: MissingOn,
     needs_room: bool,
-    /// The key, if a commit may be waiting for this save.
+    /// The key's state, if a commit may be waiting for this save.
     head_of: Option<Arc<KeyWork>>,
-    /// Taken at the first read, since most saves need none.
+    /// The fetch permit, acquired at the first read, since most saves need no reads.
     permit: OnceCell<Option<OwnedSemaphorePermit>>,
     /// When the last read returned. The time since then went into writing that object.
     returned_at: Mutex<Option<Instant>>,
@@ -160,7 +161,7 @@ impl Objects for Fetcher {
         Ok(self.fetching.find(folder, name, Some(0..0), self.missing_on).await?.map(|found| found.size))
     }
 
-    /// What those that respond have together.
+    /// Lists the objects of all peers that respond.
     async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
         let peers = &self.fetching.peers;
         let send = |member| peers.request(member, Request::List { folder: folder.clone() }, Bytes::new());

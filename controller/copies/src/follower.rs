@@ -13,14 +13,14 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// The saves of a busy key between two scans cost one check.
+/// The interval between scans of the log. All of a key's saves within one interval cost one check.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const SCAN_ROWS: usize = 256;
 const KEYS_AT_ONCE: usize = 4;
-/// Bounds the memory of a replica that is far behind.
+/// Limits the backlog, and so the memory of a replica that is far behind.
 const LACKING_KEYS_MAX: u64 = 200_000;
 
-/// Runs while the directory is open. `to_verify` delivers keys that may no longer be complete.
+/// Catches up for as long as the directory is open. `to_verify` delivers keys that may be incomplete.
 pub(crate) async fn follow(
     completer: &Completer,
     collector: &Collector,
@@ -50,7 +50,8 @@ pub(crate) async fn follow(
                 state.progress = progress;
                 state.stuck_because = backlog.problem();
                 state.marker.complete = resume;
-                // After a long scan the next tick would be due at once, and starve the fetches.
+                // Reset the timer, or after a long scan the next tick would be due at once and starve the
+                // fetches.
                 scans.reset();
             }
             Some((key, index, outcome)) = running.next() => backlog.finish(key, index, &outcome, Instant::now()),
@@ -63,7 +64,7 @@ pub(crate) async fn follow(
     }
 }
 
-/// Reads about `room` entries at most.
+/// Adds up to about `room` new entries of the log of required saves to `backlog`.
 async fn scan(raft: &(dyn RaftNode + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
     let applied = raft.applied();
     for _ in 0..room.div_ceil(SCAN_ROWS as u64) {
@@ -83,7 +84,7 @@ async fn scan(raft: &(dyn RaftNode + 'static), backlog: &mut Backlog, room: u64)
     Ok(())
 }
 
-/// Returns the log index of the save that it tried to fetch.
+/// Fetches a key's required save. Returns the key, that save's log index, and the result.
 async fn catch_up(
     completer: &Completer,
     collector: &Collector,
@@ -101,7 +102,7 @@ async fn catch_up(
         Some(save) => completer.catch_up(&key, save).await,
         None => Ok(None),
     };
-    // The others may have collected the save, or a directory may have been replaced between responses.
+    // Report a loss only if the log is unchanged: the save may have been collected, or a directory replaced.
     if matches!(outcome, Err(ReplicaError::Missing(_)))
         && (raft.catch_up().await.is_err() || read().as_ref() != Ok(&before))
     {

@@ -1,11 +1,9 @@
-//! Finds out from its manifests which key a folder belongs to.
-
 use crate::disk::Disk;
 use holdfast_files::{Folder, ObjectName, SUMMARY_END_MAX, identify_manifest};
 use holdfast_types::files::SaveId;
 use std::io;
 
-/// Also returns the id of its newest manifest, readable or not. It blocks.
+/// Identifies a folder's key by its manifests. Also returns the newest one's id, readable or not. Blocks.
 pub(crate) fn identify(disk: &Disk, path: &str) -> io::Result<Option<(Folder, SaveId)>> {
     let manifests: Vec<ObjectName> =
         disk.objects(path)?.into_iter().rev().filter(|it| it.part == 0).collect();

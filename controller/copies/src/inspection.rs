@@ -1,7 +1,7 @@
-//! Checks a newly opened directory against its marker. Meanwhile it serves requests, but is not complete.
+//! Checks a newly opened directory against its marker. The replica serves meanwhile, but is not complete.
 //!
-//! Nothing but a look at every object shows that none was lost while the controller was stopped. Handing a
-//! job to a disk thread costs more than looking at a small key, so each job takes many keys.
+//! Every object must be checked, since any may have been lost while the controller was stopped. Handing a job
+//! to a disk thread costs more than checking a small key, so each job takes many keys.
 
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
@@ -17,11 +17,11 @@ use holdfast_types::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Keeps each operation short, so that a large folder is not taken for a disk that hangs.
+/// The batch size for checking objects, so that a large folder is not mistaken for a hung disk.
 const OBJECTS_AT_ONCE: usize = 512;
 const KEYS_PER_JOB: usize = 32;
 const JOBS_AT_ONCE: usize = 4;
-/// So much of a manifest usually has its summary.
+/// The length of a manifest's prefix that usually contains its summary.
 const PREFIX_BYTES: u64 = 16 << 10;
 const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ pub(crate) async fn inspect(completer: &Completer) {
         let state = own.state.lock();
         (state.contents.bytes() != state.marker.bytes, state.marker.complete)
     };
-    // A crash leaves a wrong size too, so that alone proves nothing.
+    // A changed size alone proves no loss, since a crash causes that too, so check the saves.
     if has_changed
         && complete > 0
         && !planted(Bug::EmptyDiskIsComplete)
@@ -67,13 +67,13 @@ async fn until_done<T>(own: &ReplicaDirectory, attempt: impl AsyncFn() -> Result
     }
 }
 
-/// Brings what is known of some keys' folders up to date. No folder may be measured twice at a time.
+/// Remeasures and reindexes the key folders in `paths`. A folder must not be measured twice at once.
 pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, paths: &[String]) -> Result<()> {
     paths.iter().for_each(|path| own.state.lock().contents.begin_measuring(path));
     let folders = paths.to_vec();
     let listed: Vec<Vec<ObjectName>> =
         own.on_disk(Small, move |_, disk| folders.iter().map(|it| disk.objects(it)).collect()).await?;
-    // Each with the position of its folder in `paths`.
+    // Pair each object with the position of its folder in `paths`.
     let objects: Vec<(usize, ObjectName)> = (listed.into_iter().enumerate())
         .flat_map(|(folder, objects)| objects.into_iter().map(move |object| (folder, object)))
         .collect();
@@ -96,7 +96,7 @@ pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, paths: &[String]) -> Re
 }
 
 async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
-    // An older state could require saves that this replica has rightly collected.
+    // Catch up first: an older state could require saves that this replica has rightly collected.
     completer.raft.catch_up().await.map_err(ReplicaError::Busy)?;
     let mut after = None;
     loop {
@@ -118,7 +118,7 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
         let Some(head) = required.save else { continue };
         heads.push((key, head.id));
         for save in completer.raft.protected_saves(key)? {
-            // No replica may have it, so its absence says nothing of this one. The follower looks for it.
+            // A missing protected save may be missing everywhere, so only make the follower search for it.
             if completer.find_whole(key, save).await?.is_none() {
                 let marker = &mut completer.own.state.lock().marker;
                 marker.complete = marker.complete.min(required.index.saturating_sub(1));
@@ -128,7 +128,7 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
     are_whole(completer, &heads).await
 }
 
-/// Whether the replica has every object of these saves, by their sizes.
+/// Returns true if the replica has every object of `saves`, judged by size.
 async fn are_whole(completer: &Completer, saves: &[(&KeyConfig, SaveId)]) -> Result<bool> {
     let own = &completer.own;
     let manifests: Vec<String> = (saves.iter())

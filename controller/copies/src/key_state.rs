@@ -1,4 +1,4 @@
-//! What a replica is doing with one key, and what it knows of the key's saves. No IO, no clock and no lock.
+//! A replica's work in progress on one key, and its cache of the key's complete saves. No IO, clock or lock.
 //!
 //! ```text
 //!            request_collection            begin_collection, once no save is being completed
@@ -7,8 +7,8 @@
 //!    └───────── end_collection ──────┴────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Saves are completed in every phase but `Draining`. So each completion either ends before a collection
-//! lists the key's objects, or begins while that collection records what must be spared.
+//! Saves are completed in every phase but `Draining`. Each completion therefore either ends before a
+//! collection lists the key's objects, or begins while that collection records which objects to spare.
 
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::files::SaveId;
@@ -16,25 +16,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Proposers that may wait for one key, so that a lagging key cannot fill the window that all keys share.
+/// Maximum number of proposers waiting for one key, so that a lagging key cannot fill the shared window.
 const PROPOSERS_MAX: usize = 4;
-/// A proposer that has asked for a save for this long lacks a majority without this replica.
+/// How long a proposer retries a save before it is urgent, since no majority forms without this replica.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
-/// Bounds the saves that are remembered to be whole, and those that are remembered to be read.
+/// Maximum number of saves that are cached as complete, and of saves that are held for readers.
 const SAVES_MAX: usize = 1_024;
-/// The follower is usually this close to the proposers, and then need not read a busy key's head again.
+/// How many recent save summaries are cached, so that the follower need not reread a busy key's head.
 const RECENT_MAX: usize = 3;
-/// Readers of later saves prolong the hold on a save with which they share objects, but not beyond this time.
+/// The longest time for which reads of objects shared with later saves can extend a save's hold.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
-/// For how long an object that was found on the disk is not looked for again. Only something other than the
-/// replica can remove it meanwhile, which could as well happen just after the confirmation.
+/// How long an object's presence on the disk is cached. Only an outside process can remove it meanwhile,
+/// which could equally happen just after the confirmation.
 const FOUND_FOR: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
     Open,
-    /// A collection waits for the completions in progress, and no other may begin.
+    /// A collection is waiting for the completions in progress, and no new completion may begin.
     Draining,
     /// Any save before `anchor` may be deleted unless `spared`. Without an anchor, readers are ignored.
     Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
@@ -47,7 +47,7 @@ pub(crate) enum SaveRole {
     Earlier,
 }
 
-/// The permission to complete one save. It goes back to [`KeyState::end_completion`].
+/// A permit to complete one save. It must be returned to [`KeyState::end_completion`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Completion {
     save: SaveId,
@@ -63,13 +63,13 @@ pub(crate) enum Admission {
     TooMany,
 }
 
-/// Keeps a save that is being read from collections.
+/// Protects a save that is being read from garbage collection.
 struct Hold {
     since: Instant,
     until: Instant,
 }
 
-/// The objects, with their sizes, that the latest saves have needed and found on the disk.
+/// A cache of the objects, with their sizes, that recent saves needed and found on the disk.
 struct FoundObjects {
     since: Instant,
     objects: BTreeSet<(ObjectName, u64)>,
@@ -86,7 +86,7 @@ pub(crate) struct KeyState {
     is_urgent: bool,
     whole: BTreeSet<SaveId>,
     found: Option<FoundObjects>,
-    /// Counts the calls of [`Self::forget`].
+    /// Counts the calls of [`Self::forget`], so that a completion can detect an invalidation.
     resets: u64,
     recent: VecDeque<Completed>,
     holds: BTreeMap<SaveId, Hold>,
@@ -103,7 +103,7 @@ impl KeyState {
         !self.whole.is_empty()
     }
 
-    /// Whether a commit is waiting for this replica, so that fetches are not throttled.
+    /// Returns true if a commit is waiting for this replica, so that fetches must not be throttled.
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
     }
@@ -126,7 +126,7 @@ impl KeyState {
         self.proposers -= 1;
     }
 
-    /// Returns `None` while the caller has to wait.
+    /// Begins completing `save`. Returns `None` if the caller must wait.
     pub fn begin_completion(&mut self, save: SaveId, role: SaveRole) -> Option<Completion> {
         if self.phase == Phase::Draining || (role == SaveRole::Head && self.is_completing_head) {
             return None;
@@ -136,7 +136,7 @@ impl KeyState {
         Some(Completion { save, role, resets: self.resets })
     }
 
-    /// Records the success of a completion, unless what it has seen was invalidated meanwhile.
+    /// Caches a save as complete, unless the cache was invalidated during its completion.
     pub fn note_whole(&mut self, completion: Completion) {
         if completion.resets == self.resets {
             self.whole.insert(completion.save);
@@ -146,7 +146,7 @@ impl KeyState {
         }
     }
 
-    /// Those among a save's objects that it has to look for. A busy key's saves need almost the same ones.
+    /// Returns the `needed` objects that are not cached as present. A busy key's saves share most objects.
     pub fn not_found_lately(
         &mut self,
         mut needed: Vec<(ObjectName, u64)>,
@@ -159,7 +159,7 @@ impl KeyState {
         needed
     }
 
-    /// Records objects that were on the disk after `since`, unless that was invalidated meanwhile.
+    /// Caches `objects` as present since `since`, unless the cache was invalidated during `completion`.
     pub fn note_found(&mut self, completion: Completion, objects: Vec<(ObjectName, u64)>, since: Instant) {
         if completion.resets == self.resets {
             self.found
@@ -179,12 +179,12 @@ impl KeyState {
         self.recent.truncate(RECENT_MAX);
     }
 
-    /// Returns `None` unless the save is whole, and among the last that were completed.
+    /// Returns the cached summary of a recently completed save.
     pub fn summary(&self, save: SaveId) -> Option<Completed> {
         self.recent.iter().find(|it| it.save.id == save && self.is_whole(save)).cloned()
     }
 
-    /// Makes every save be checked on the disk again.
+    /// Invalidates the caches, so that every save is checked on the disk again.
     pub fn forget(&mut self) {
         self.whole.clear();
         self.found = None;
@@ -203,8 +203,9 @@ impl KeyState {
         Some(save) <= self.dropped_up_to
     }
 
-    /// Reading the start of a manifest holds that save, and any read extends the holds of saves that may need
-    /// the object. Returns whether the running collection must stop because it does not spare this save.
+    /// Records a read. The start of a manifest holds its save, and any read extends the holds of saves that
+    /// may need the object. Returns true if the running collection must stop, since it does not spare the
+    /// save.
     pub fn note_read(&mut self, object: ObjectName, offset: u64, now: Instant, hold: Duration) -> bool {
         let until = now + hold;
         self.holds.retain(|_, hold| hold.until > now);
@@ -231,7 +232,7 @@ impl KeyState {
         self.holds.iter().filter(move |(_, hold)| hold.until > now).map(|(save, _)| *save)
     }
 
-    /// Returns false while another collection runs. Otherwise [`Self::end_collection`] must follow.
+    /// Starts draining for a collection, unless another runs. If true, call [`Self::end_collection`] later.
     pub fn request_collection(&mut self) -> bool {
         let is_free = self.phase == Phase::Open;
         if is_free {
@@ -240,14 +241,15 @@ impl KeyState {
         is_free
     }
 
-    /// Returns the saves before `anchor` that are being read, or `None` while the caller has to wait.
+    /// Begins collecting, and returns the saves before `anchor` being read. `None` means wait and retry.
     pub fn begin_collection(&mut self, anchor: Option<SaveId>, now: Instant) -> Option<Vec<SaveId>> {
         if self.completions > 0 {
             return None;
         }
         let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
         self.phase = Phase::Collecting { anchor, spared: spared.clone() };
-        // A save that is confirmed from memory would not tell the collection what it relies on.
+        // Invalidate the caches: a save confirmed from cache would not pin its objects against the
+        // collection.
         self.forget();
         Some(spared)
     }

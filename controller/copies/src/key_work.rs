@@ -1,4 +1,4 @@
-//! Lets tasks share a [`KeyState`]: they wait for its steps, and end them even if they are cancelled.
+//! Shares a [`KeyState`] between tasks, with waits for its steps and permits that are safe to cancel.
 
 use crate::key_state::{Completion, KeyState};
 use parking_lot::Mutex;
@@ -11,14 +11,14 @@ pub(crate) struct KeyWork {
     step_ended: Notify,
 }
 
-/// What a task has begun in a [`KeyState`].
+/// An operation that a task has begun on a [`KeyState`].
 pub(crate) enum KeyStep {
     Proposal,
     Completion(Completion),
     Collection,
 }
 
-/// Ends its step when it is dropped.
+/// A guard that ends its step when it is dropped.
 pub(crate) struct KeyPermit(Arc<KeyWork>, KeyStep);
 
 impl KeyWork {

@@ -8,10 +8,10 @@
 //!   the log of required saves ──▶ follower ───────────────────┴── collector, reclaimer, scrub, maintenance
 //! ```
 //!
-//! Objects never change, and the Raft log says which save counts, so the store needs no consensus of its own.
-//! The rules are in [`holdfast_types::files::Voters`], and `docs/internals/mechanisms.md` gives the reasons.
-//! `key_state` orders the work on one key, `save_groups` lets the small saves of several keys share a job on
-//! the disk, and `opening` decides whether a directory is the one that it claims to be.
+//! Objects are immutable, and the Raft log says which save counts, so the store needs no consensus of its
+//! own. The rules are in [`holdfast_types::files::Voters`], and `docs/internals/mechanisms.md` gives the
+//! reasons. `key_state` orders the work on one key, `save_groups` batches small saves into one disk job, and
+//! `opening` checks a directory's identity.
 //!
 //! Invariants:
 //!
@@ -19,7 +19,8 @@
 //! 2. A replica that publishes a log index has every required save up to it, or a later one of the same key,
 //!    unless no member has it.
 //! 3. A replica that cannot respond is an error, and never counts as empty.
-//! 4. A replica deletes only what a committed save has superseded, and nothing needed by a save it confirms.
+//! 4. A replica deletes only objects that a committed save has superseded, and none that a confirmation
+//!    needs.
 //! 5. No failing disk or member ties up the Raft node's threads or connections, or unbounded memory.
 
 mod backlog;

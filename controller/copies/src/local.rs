@@ -1,4 +1,4 @@
-//! This controller's part of the store: it serves requests to its replica, and runs that replica's tasks.
+//! This controller's part of the store: serves requests to its replica, and runs the replica's tasks.
 
 use crate::collector::Collector;
 use crate::completer::Completer;
@@ -28,16 +28,16 @@ use tokio::io::BufReader;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Bounds of one page of a take-over's listing.
+/// Maximum number of keys in one page of a take-over's listing.
 const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a read keeps its save from being collected: for a client, and for another replica, which reads
-/// most saves of a busy key while it lags.
+/// How long a client's read protects its save from collection. A replica's read does so for less time,
+/// because a lagging replica reads most saves of a busy key.
 const CLIENT_HOLD: Duration = Duration::from_secs(60);
 const REPLICA_HOLD: Duration = Duration::from_secs(15);
-/// How often a write that a full replica has refused is tried again after a collection.
+/// How often a write that a full replica refused is retried after a collection.
 const FULL_RETRIES: usize = 2;
 
 #[derive(Debug, Clone)]
@@ -45,9 +45,9 @@ pub struct ReplicaSettings {
     pub dir: PathBuf,
     /// A file beside the Raft state that records which directory this member has, and on which mount.
     pub last_opened: PathBuf,
-    /// The least that it leaves free on its file system.
+    /// The minimum space that the replica leaves free on its file system.
     pub reserve_bytes_min: u64,
-    /// For how long daily and displaced saves are kept.
+    /// How long daily and displaced saves are kept.
     pub keep_ms: u64,
     pub scrub_every_ms: u64,
 }
@@ -61,7 +61,7 @@ pub(crate) struct LocalReplica {
     scrub_every_ms: u64,
 }
 
-/// Whether a drone or the command line may have written this name in this folder. It then is no path.
+/// Returns true if a client may use `name` in `folder`. A valid name is never a path.
 pub fn is_valid_name(folder: &Folder, name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_%".contains(&byte);
     match folder {
@@ -93,7 +93,8 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Once the registration is applied, so is every save that an earlier directory confirmed.
+            // Wait for the registration: once it is applied, so is every save that an earlier directory
+            // confirmed.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }
@@ -119,7 +120,7 @@ impl LocalReplica {
         self.collector.note_client_read(folder, name, offset);
     }
 
-    /// Returns once a restart would not forget it.
+    /// Starts an operator's scrub, and returns once the marker on the disk records it.
     async fn begin_verification(&self) {
         let state = &self.own.state;
         state.lock().marker.is_verifying = true;
@@ -134,7 +135,7 @@ impl LocalReplica {
         }
     }
 
-    /// Waits for room between attempts, since a key cannot be collected while a save is being completed.
+    /// Retries a request if the replica is full. Waits between attempts, as a completion blocks collection.
     async fn handle_with_room(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let mut retries = 0..FULL_RETRIES;
         loop {
@@ -244,7 +245,7 @@ fn keys_after(disk: &Disk, after: &str) -> std::io::Result<Reply> {
     Ok(Reply::Keys { keys, next: None })
 }
 
-/// Serves a request of any member, this one included.
+/// Serves a request from any member, including this one.
 pub(crate) async fn handle(
     local: Option<&LocalReplica>,
     request: Request,
@@ -263,7 +264,7 @@ pub(crate) async fn serve(local: Option<&LocalReplica>, channel: Box<dyn Channel
             Frame::<Request>::read(&mut reader).await.ok().map(|frame| (frame, reader))
         });
     let mut requests = std::pin::pin!(requests);
-    // The other member's window bounds it.
+    // The queue is bounded by the other member's window of requests.
     let (replies, queue) = mpsc::unbounded_channel::<Frame<Reply>>();
     let respond = |Frame { number, message, payload }| async move {
         let replied = handle(local, message, payload).await;

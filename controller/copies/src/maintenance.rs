@@ -25,17 +25,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const TICK: Duration = Duration::from_millis(200);
-/// How often the marker is compared with the disk, and a directory that cannot be opened is tried again.
+/// How often the marker is compared with the disk, and a failed open of the directory is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a marker is written whose progress has changed. It shows too when a failed disk works again.
+/// How often changed progress is written to the marker. The write also detects a recovered disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// Between requests for earlier claims. The member that has them may be away.
+/// The back-off between requests for earlier claims, since the member that has them may be down.
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
-/// Tells the log which directory this member has, whenever that differs from what is on record.
+/// Proposes this member's directory id whenever it differs from the id that the log records.
 pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option<&ReplicaDirectory>) {
     loop {
-        // One that cannot be opened stays on record, since it may come back as it was.
+        // Leave a directory that cannot be opened on record, since it may come back intact.
         let directory = own.map(ReplicaDirectory::directory).transpose();
         if let Ok(directory) = directory
             && let Err(error) = register(raft, directory).await
@@ -57,7 +57,7 @@ async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId
     Ok(())
 }
 
-/// Keeps the directory open for as long as that is possible, and runs `while_open` for that time.
+/// Opens the directory, reopening it after any failure, and runs `while_open` while it is open.
 pub(crate) async fn keep_open(completer: &Completer, last_opened: &Path, mut while_open: impl AsyncFnMut()) {
     let own = &completer.own;
     loop {
@@ -94,7 +94,7 @@ struct Maintenance<'a> {
 
 impl Drop for Maintenance<'_> {
     fn drop(&mut self) {
-        // A child process that is starting shares the descriptor, so closing it may not release the lock.
+        // Unlock explicitly: a starting child process shares the descriptor, so closing it may keep the lock.
         let _ = rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock);
     }
 }
@@ -103,7 +103,7 @@ fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
     Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
 }
 
-/// Fails until an unmarked directory stops changing: a running `rm -r` could delete what was just found.
+/// Returns an unmarked directory's size once it is stable, since a running `rm -r` could still empty it.
 fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     let bytes = disk.measure()?;
     let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
@@ -135,7 +135,7 @@ fn open_directory(
     if let Some(why) = opening.refusal() {
         return Err(io::Error::other(why));
     }
-    // A directory that has saves must serve them even if its disk has become read-only.
+    // Check only a new directory: one with saves must serve them even if its disk has become read-only.
     if opening.marker.is_none() {
         check_directory(&disk.root, &[DirectoryUse::BuiltInStore]).map_err(io::Error::other)?;
     }
@@ -149,7 +149,7 @@ fn open_directory(
     }
     let mut measured_bytes = None;
     if opening.needs_size(&new) {
-        // The markers of version 0.5 count these too.
+        // Include claims and probes, which the markers of version 0.5 count too.
         let others = [disk.list(&Folder::Owners.path())?, disk.list(&Folder::Probes.path())?].concat();
         measured_bytes = Some(disk.measure()? + others.iter().map(|(_, size)| size).sum::<u64>());
     }
@@ -230,7 +230,7 @@ impl<'a> Maintenance<'a> {
         };
         let (lock, written) = own.on_disk(Small, open).await?;
         let mut maintenance = Self { completer, cluster_id, directory: written.id, owned: None, lock };
-        // A replica that lacks the claim would let the store pass for one that nobody owns.
+        // Write the claim before opening, or the store could appear to have no owner.
         maintenance.check_claims().await?;
         maintenance.follow_epoch().await?;
         own.state.lock().closed_because = None;
@@ -238,7 +238,7 @@ impl<'a> Maintenance<'a> {
         Ok(maintenance)
     }
 
-    /// Returns once the directory has to be opened anew.
+    /// Maintains the marker and claims. Returns an error once the directory has to be reopened.
     async fn run(&mut self) -> Result<!> {
         let own = &self.completer.own;
         let mut checked_at = Instant::now();
@@ -267,7 +267,7 @@ impl<'a> Maintenance<'a> {
                 continue;
             }
             checked_at = Instant::now();
-            // The size is what shows that a cloned directory is partial.
+            // Write a changed size promptly, because the size reveals a partial clone of the directory.
             let is_due = written_at.elapsed() >= WRITE_INTERVAL || marker.bytes != written.bytes;
             let writes = is_urgent || has_failed || (marker != written && is_due);
             if writes {
@@ -279,13 +279,13 @@ impl<'a> Maintenance<'a> {
             note(&written);
             own.state.lock().written = written;
             self.check_claims().await?;
-            // A claim that has been deleted is written again.
+            // Forget a claim that was deleted from the disk, so that it is written again.
             self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
             self.completer.forget_idle_keys();
         }
     }
 
-    /// Fails if the directory belongs to a cluster that this one has not taken the store over from.
+    /// Fails if another cluster has claimed the directory in this cluster's epoch or a later one.
     async fn check_claims(&self) -> Result<()> {
         let claims = self.completer.store.claims().await?;
         let foreign = claims.iter().rfind(|(id, _)| *id != self.cluster_id);
@@ -328,7 +328,7 @@ impl<'a> Maintenance<'a> {
             *caught_up_at = record.last_index();
         }
         let state = &mut *self.completer.own.state.lock();
-        // A lost save holds the marker's index back, since another directory may yet turn up with it.
+        // Judge by the marker's index, which a lost save holds back, since another directory may yet have it.
         let was_complete =
             state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
         state.marker.voters =
@@ -337,14 +337,15 @@ impl<'a> Maintenance<'a> {
     }
 }
 
-/// Fails unless the disk still has its folders and the `written` marker. Returns the current one. Blocks.
+/// Checks that the disk still has its folders and the `written` marker, and writes `new`. Returns the marker
+/// that is on the disk. Blocks.
 fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
     if read_marker(disk)?.as_ref() != Some(&written) {
         return Err(io::Error::other("it has been emptied or replaced"));
     }
     let count = disk.count_key_folders()?;
     if count.is_some_and(|count| count < std::mem::replace(&mut own.state.lock().key_folders, count)) {
-        // It begins again as a new replica, so nothing that it has confirmed counts any more.
+        // Remove the marker, so that the directory reopens as a new replica and its confirmations are void.
         std::fs::remove_file(disk.root.join(COPY_MARKER))?;
         return Err(io::Error::other("the folder of a key has been removed"));
     }
@@ -357,12 +358,13 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     if consent.exists() {
         own.state.lock().marker.is_unannounced = false;
         if !written.is_unannounced {
-            // It must not apply to a later loss. A failure shows in the other writes.
+            // Remove the consent, so that it cannot apply to a later loss. Other writes report a failing
+            // disk.
             let _ = std::fs::remove_file(consent);
         }
     }
     let Some(new) = new else { return Ok(written) };
-    // A disk that cannot be written to still serves reads, and the failure is reported.
+    // Keep the old marker if the write fails: the disk still serves reads, and the failure is reported.
     Ok(if own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok() { new } else { written })
 }
 
@@ -390,7 +392,7 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
-/// Gets the claims of earlier epochs, by which a backup of the files is recognised as one of this store.
+/// Copies the claims of earlier epochs, which identify a backup of the files as belonging to this store.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {

@@ -1,38 +1,38 @@
-//! What a directory says of itself. It lies among the keys' folders, so that it goes when they do. No IO.
+//! A replica directory's identity and progress. Stored among the keys' folders, so it is lost with them.
 
 use holdfast_types::files::{DirectoryId, RecordedVoters};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A marker is stored as one line of JSON, and a line with the XXH3 of that in hex.
+/// A replica's marker file: one line of JSON, and a line with that line's XXH3 in hexadecimal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Marker {
     pub id: DirectoryId,
-    /// Whose replica it is, and so whose log the indexes are of.
+    /// The cluster that the replica belongs to, and whose log the indexes refer to.
     pub cluster_id: String,
     pub member: u64,
     /// The replica has every save up to this log index.
     pub complete: u64,
     /// The keys that were last saved up to this index have been collected since.
     pub collected: u64,
-    /// The size of its objects. They are measured again whenever the directory is opened.
+    /// The total size of the replica's objects. It is remeasured whenever the directory is opened.
     pub bytes: u64,
     /// When the last scrub ended, in milliseconds since 1970.
     pub scrubbed_ms: u64,
-    /// The namespace and name up to which the present scrub has got.
+    /// The namespace and name of the last key that the current scrub has checked.
     pub scrubbed_key: Option<(String, String)>,
     pub voters: Option<RecordedVoters>,
     /// The inode of `keys/`, which differs in a copied directory. Version 0.5 leaves it 0.
     pub inode: u64,
-    /// The directory replaces another, and confirms no save until enough voters have noted that.
+    /// The directory replaces another, and confirms no save until enough voters have recorded that.
     pub is_unannounced: bool,
-    /// An operator is waiting for the present scrub.
+    /// An operator is waiting for the current scrub.
     pub is_verifying: bool,
 }
 
 impl Marker {
-    /// Withdraws the claim to have any save, until the replica has caught up again.
+    /// Resets the progress, so that the replica claims to have no save until it has caught up again.
     pub fn start_over(&mut self) {
         self.complete = 0;
         self.collected = 0;
@@ -46,7 +46,7 @@ impl Marker {
         format!("{json}\n{:016x}\n", xxh3_64(json.as_bytes()))
     }
 
-    /// Returns `None` if it is damaged.
+    /// Parses a marker file. Returns `None` if it is damaged.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (json, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
         let is_whole = u64::from_str_radix(checksum.trim(), 16) == Ok(xxh3_64(json.as_bytes()));

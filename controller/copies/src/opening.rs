@@ -1,45 +1,45 @@
-//! Decides what the directory at `--files-dir` is: the one that this member had, a clone of it, its
-//! replacement, or the mount point of a disk that is not mounted. No IO.
+//! Decides whether `--files-dir` is this member's previous directory, a clone of it, a replacement, or the
+//! mount point of an unmounted disk. No IO.
 
 use crate::marker::Marker;
 use holdfast_types::files::DirectoryId;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The operator creates this file in a directory to say that the earlier one will not come back.
+/// The file that an operator creates in a new directory to confirm that the old one will not come back.
 pub(crate) const CONSENT: &str = "NEW";
 
-/// What a member keeps of its directory outside of it, as JSON.
+/// A member's JSON record of its last directory, which is stored outside that directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastOpened {
     pub directory: DirectoryId,
     pub mount_point: PathBuf,
 }
 
-/// What is known before anything is written to the directory.
+/// The facts about a directory that are gathered before anything is written to it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Opening {
     pub root: PathBuf,
-    /// Of the file system that has the directory, or would have it.
+    /// The mount point of the file system that has the directory, or would have it.
     pub mount_point: PathBuf,
     pub marker: Option<Marker>,
     pub has_keys: bool,
     pub has_consent: bool,
     pub last: Option<LastOpened>,
     pub owns_store: bool,
-    /// This member's directory by the log, if the cluster owns the store and has saves in it.
+    /// This member's directory according to the log, if the cluster owns the store and has saves in it.
     pub in_use: Option<DirectoryId>,
     pub is_only_voter: bool,
 }
 
 impl Opening {
     fn is_previous(&self) -> bool {
-        // The log can be behind this member's own record.
+        // Prefer this member's own record, since the log may lag behind it.
         let previous = self.last.as_ref().map(|last| last.directory).or(self.in_use);
         self.marker.as_ref().is_some_and(|marker| Some(marker.id) == previous)
     }
 
-    /// Says why the directory must stay untouched.
+    /// Returns why the directory must be left untouched, or `None` if it may be opened.
     pub fn refusal(&self) -> Option<String> {
         if self.has_consent || self.is_previous() {
             return None;
@@ -63,13 +63,13 @@ impl Opening {
         })
     }
 
-    /// Whether [`Self::next_marker`] needs the directory's size. Before a take-over, no log says what a
-    /// copied directory must have.
+    /// Returns true if [`Self::next_marker`] needs the directory's size. Before a take-over, no log can say
+    /// whether a copied directory is complete.
     pub fn needs_size(&self, new: &Marker) -> bool {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
-    /// Whether an earlier directory may have confirmed saves, which after a crash may not be applied yet.
+    /// Returns true if an earlier directory may have confirmed saves, even some that are not applied yet.
     fn has_had_replica(&self) -> bool {
         self.owns_store && (self.in_use.is_some() || self.last.is_some())
     }
@@ -78,7 +78,7 @@ impl Opening {
         self.has_had_replica() && found.cluster_id == new.cluster_id
     }
 
-    /// The marker with which the directory opens. `new` is the one that an empty directory would get.
+    /// Returns the marker to open the directory with. `new` is the marker that an empty directory would get.
     pub fn next_marker(&self, new: Marker, measured_bytes: Option<u64>) -> Marker {
         let mut replaces = self.has_had_replica() && !self.is_previous();
         let mut marker = new.clone();
@@ -87,7 +87,7 @@ impl Opening {
             marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
-                // The original may still exist, and must not be mistaken for this directory.
+                // Take a new id: the original may still exist, and must not be mistaken for this directory.
                 marker.id = new.id;
                 replaces = true;
                 marker.start_over();
@@ -101,9 +101,9 @@ impl Opening {
     }
 }
 
-/// Whether a new directory of `member` may confirm saves, now that the `witnesses` have recorded it. The old
-/// directory and the remaining voters must not form a majority, or a take-over could trust them and miss
-/// those saves. A single voter needs no witness.
+/// Returns true if enough `witnesses` have recorded `member`'s new directory for it to confirm saves. The old
+/// directory and the other voters must not form a majority, or a take-over could trust them and miss those
+/// saves. A single voter needs no witness.
 pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
     let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
     sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())

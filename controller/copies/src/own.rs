@@ -1,4 +1,4 @@
-//! This controller's replica: its objects, and what is known of its disk.
+//! This controller's replica: reads and writes its objects, and tracks the health of its disk.
 //!
 //! Only a bounded set of threads uses the disk, so a hanging disk blocks nothing else in the controller.
 
@@ -23,20 +23,20 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-/// Threads for small objects, whose concurrent syncs share journal commits, and for bulk work.
+/// The number of threads for small objects, whose concurrent syncs share journal commits.
 const SMALL_THREADS: usize = 32;
 const BULK_THREADS: usize = 2;
-/// The disk counts as failing while an operation has taken longer.
+/// The disk counts as failing while any operation has been running for longer than this.
 const STALL: Duration = Duration::from_secs(5);
-/// Bounds the memory of a replica that is damaged throughout. The scrub finds the others again.
+/// Maximum number of damaged objects that are tracked in memory. The scrub finds any others again.
 const DAMAGED_MAX: usize = 10_000;
-/// Fetched objects of one size are written one at a time, so that a duplicate finds its twin.
+/// The number of locks that serialise writes of fetched objects by size, so that duplicates get linked.
 const FETCH_LANES: usize = 16;
 
-/// The problem of a directory whose first attempt to open has not ended.
+/// The problem that a directory reports until its first attempt to open has finished.
 pub(crate) const OPENING: &str = "it is not open yet";
 
-/// Shared by a collection and the threads that use its folder, until its last deletion has finished.
+/// The objects that a running collection must not delete. Lives until the last deletion has finished.
 #[derive(Default)]
 struct Pins {
     /// Objects that saves have needed since the collection began. A deletion holds this lock, so only disk
@@ -45,7 +45,7 @@ struct Pins {
     is_stopped: AtomicBool,
 }
 
-/// Allows deletions in one folder while it exists.
+/// A guard that allows deletions in one folder until it is dropped.
 pub(crate) struct Deleting(Arc<Pins>);
 
 impl Deleting {
@@ -60,7 +60,7 @@ impl Drop for Deleting {
     }
 }
 
-/// Counts as in progress on the disk until it is dropped.
+/// A guard that counts as a disk operation in progress until it is dropped.
 struct Operation(Arc<ReplicaDirectory>, u64);
 
 impl Drop for Operation {
@@ -72,7 +72,7 @@ impl Drop for Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectSource {
     Client,
-    /// What another replica has must fit here too, so it may use all room, and equal objects are hard-linked.
+    /// A fetched object. It may use all room, since it must fit here too, and equal objects are hard-linked.
     OtherReplica,
 }
 
@@ -87,19 +87,19 @@ pub(crate) struct PendingWrite {
 
 #[derive(Default)]
 pub(crate) struct DirectoryState {
-    /// The current marker, which is written to disk from time to time.
+    /// The current marker, which is written to the disk periodically.
     pub marker: Marker,
-    /// The marker that the disk has.
+    /// The marker as last written to the disk.
     pub written: Marker,
     pub progress: Progress,
-    /// The marker on the disk has the voters as of this log index. No later one is published as complete.
+    /// The log index as of which the written marker has the voters. Published progress is capped at it.
     pub noted_index: u64,
-    /// The latest epoch that is claimed here, and the latest that another cluster has claimed.
+    /// The latest epoch claimed in this directory. `foreign_epoch` is another cluster's latest.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
     pub contents: Contents,
-    /// The most room that a refused write has needed since the reclaimer last looked.
+    /// The most room that a refused write has needed since the reclaimer's last pass.
     pub wanted_room_bytes: Option<u64>,
     /// Why the replica cannot become complete.
     pub stuck_because: Option<String>,
@@ -110,13 +110,13 @@ pub(crate) struct DirectoryState {
     pub unmarked_bytes: u64,
     /// The number of keys' folders at the last check.
     pub key_folders: u64,
-    /// Why the last write has failed.
+    /// The error of the last write, if it failed.
     pub write_failure: Option<String>,
     pub damaged: BTreeSet<(Folder, String)>,
     pub fetched_objects: u64,
     pub fetched_bytes: u64,
     pub repaired_objects: u64,
-    /// When each operation in progress began, by its number.
+    /// The start time of each disk operation in progress, by its number.
     operations: BTreeMap<u64, Instant>,
     next_operation: u64,
     collections: BTreeMap<Folder, Weak<Pins>>,
@@ -126,19 +126,19 @@ pub(crate) struct ReplicaDirectory {
     disk: Disk,
     raft: Arc<dyn RaftNode>,
     pub state: Mutex<DirectoryState>,
-    /// The directory's id while it is open. Each send, even of the same id, invalidates what is cached.
+    /// The directory's id while it is open. Each send, even of the same id, invalidates caches.
     pub opened: watch::Sender<Option<DirectoryId>>,
-    /// An object has failed its check.
+    /// Notified when an object fails its check, which starts a scrub.
     pub suspicion: Notify,
-    /// An operator has asked for a scrub.
+    /// Notified when an operator requests a scrub.
     pub verification: Notify,
     fetch_lanes: [tokio::sync::Mutex<()>; FETCH_LANES],
     small_threads: Arc<Semaphore>,
     bulk_threads: Arc<Semaphore>,
 }
 
-/// A full replica takes what lets a key start or be deleted. Such a save has no content of its own, except
-/// for a restore from a backup, whose packs need room as any others do.
+/// Returns true for the saves that a full replica accepts, so that keys can start or be deleted. They have no
+/// content of their own, except for a restore from a backup, whose packs still need room.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }
@@ -148,7 +148,7 @@ fn is_taken_when_full(folder: &Folder, name: &str, bytes: &[u8]) -> bool {
         (Folder::Key { .. }, Some(0)) => {
             identify_manifest(bytes).is_some_and(|(_, save)| needs_no_room(save.kind))
         }
-        // The marker of a deletion.
+        // Also accept the small object that marks a deletion.
         (Folder::Key { .. }, part) => part == Some(u32::MAX) && bytes.len() <= 4096,
         _ => true,
     }
@@ -178,7 +178,7 @@ impl ReplicaDirectory {
         ReplicaError::Failed(self.named(error))
     }
 
-    /// Fails unless the directory is open.
+    /// Returns the directory's id. Fails unless the directory is open.
     pub fn directory(&self) -> Result<DirectoryId> {
         let opened = *self.opened.borrow();
         let why = || self.state.lock().closed_because.clone().unwrap_or_default();
@@ -197,7 +197,7 @@ impl ReplicaDirectory {
         self.state.lock().operations.first_key_value().is_some_and(|(_, began)| began.elapsed() >= STALL)
     }
 
-    /// Fails if a write would.
+    /// Fails if the directory is closed, or its disk is stalled, failing or full.
     pub fn check_writable(&self) -> Result<()> {
         self.directory()?;
         let stall = self.is_stalled().then(|| self.named("its disk does not respond"));
@@ -217,7 +217,7 @@ impl ReplicaDirectory {
         ReplicaError::Full(format!("{FULL}: {}", self.named(why)))
     }
 
-    /// Asks the reclaimer for room, and returns the error for the write that lacks it.
+    /// Asks the reclaimer for room, and returns the error for the refused write.
     pub fn refuse(&self, needed_room_bytes: u64) -> ReplicaError {
         let mut state = self.state.lock();
         state.wanted_room_bytes = state.wanted_room_bytes.max(Some(needed_room_bytes));
@@ -230,7 +230,7 @@ impl ReplicaDirectory {
         Ok(space)
     }
 
-    /// Fails while this directory must confirm no save.
+    /// Fails while this directory is an unannounced replacement, which must not confirm saves.
     pub fn check_announced(&self) -> Result<()> {
         if !self.state.lock().marker.is_unannounced {
             return Ok(());
@@ -272,7 +272,7 @@ impl ReplicaDirectory {
         }
     }
 
-    /// Runs `work` on a thread of the replica, to its end even if the caller stops waiting.
+    /// Runs `work` on one of the replica's disk threads. It completes even if the caller is cancelled.
     pub async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,
         class: SizeClass,
@@ -308,14 +308,14 @@ impl ReplicaDirectory {
         self.state.lock().write_failure = Some(failure);
     }
 
-    /// Notes how a write has ended. It blocks.
+    /// Durably writes a file, and records whether the write failed. Blocks.
     pub fn write_file(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
         self.disk.write(path, bytes).inspect_err(|error| self.note_failed_write(error))?;
         self.state.lock().write_failure = None;
         Ok(())
     }
 
-    /// Only keys' objects count towards the replica's size.
+    /// Updates the size and content index after a file changed. Only keys' objects count.
     fn note_change(&self, path: &str, before: Option<Fingerprint>, after: Option<Fingerprint>) {
         if let Some((folder, name)) = path.rsplit_once('/')
             && folder.starts_with(holdfast_files::KEYS)
@@ -328,7 +328,7 @@ impl ReplicaDirectory {
         }
     }
 
-    /// Links to an equal object under another path, if the replica has one. It blocks.
+    /// Hard-links an equal object under another path, if the replica has one. Blocks.
     fn share(&self, path: &str, bytes: &[u8], content: Fingerprint) -> Option<Incoming> {
         let twin = self.state.lock().contents.find(content).filter(|twin| twin != path)?;
         let shared = self.disk.receive_as_link(&twin, bytes);
@@ -338,7 +338,7 @@ impl ReplicaDirectory {
         shared
     }
 
-    /// An object never changes, so an existing one is replaced only if it cannot be shown to be good.
+    /// Durably writes an object. Objects are immutable, so an existing one is kept if it verifies.
     pub async fn write(
         self: &Arc<Self>,
         folder: &Folder,
@@ -349,7 +349,7 @@ impl ReplicaDirectory {
         let object = (folder.clone(), name.to_owned());
         let class = SizeClass::of(&bytes);
         let is_fetched = source == ObjectSource::OtherReplica;
-        // A small object must not queue behind bulk.
+        // Separate the lanes by size class, so that a small object never queues behind a large one.
         let lane = &self.fetch_lanes[(2 * bytes.len() + class as usize) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
         let write = move |this: &Self, _: &Disk| {
@@ -360,7 +360,7 @@ impl ReplicaDirectory {
         self.on_disk(class, write).await?
     }
 
-    /// Writes the object to `incoming/`. Returns `None` if the replica has it durably already. It blocks.
+    /// Writes an object to `incoming/`. Returns `None` if the replica already has it durably. Blocks.
     pub fn begin_write(
         &self,
         object: (Folder, String),
@@ -371,7 +371,7 @@ impl ReplicaDirectory {
         let (folder, name) = &object;
         let path = format!("{}/{name}", folder.path());
         let existing = self.disk.read(&path, 0..u64::MAX).map_err(failed)?;
-        // A probe shows that the disk can be written to.
+        // Skip an existing intact object, but always write a probe, which tests that the disk is writable.
         if let Some(existing) =
             existing.as_ref().filter(|it| it.integrity == Integrity::Good && *folder != Folder::Probes)
         {
@@ -395,15 +395,15 @@ impl ReplicaDirectory {
         if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
             return Err(self.refuse(needed_room));
         }
-        // A read that finds the new file takes it off the list, maybe before its name is synced.
+        // Check now: a read of the new file clears its damage mark, possibly before its name is synced.
         let was_damaged = self.state.lock().damaged.contains(&object);
         let incoming = shared.map_or_else(|| self.disk.receive(bytes), Ok);
         let incoming = incoming.inspect_err(|error| self.note_failed_write(error)).map_err(failed)?;
         Ok(Some(PendingWrite { object, path, content, was_damaged, incoming }))
     }
 
-    /// Makes the objects durable under their names, one step at a time for all of them. A write that fails is
-    /// replaced by its error. Returns the time of the fastest sync of an object. It blocks.
+    /// Syncs and renames the pending writes, each step for all of them before the next. A write that fails is
+    /// replaced by its error. Returns the duration of the fastest sync. Blocks.
     pub fn finish_writes(&self, writes: &mut [Result<Option<PendingWrite>>]) -> Duration {
         let mut for_each_write = |step: &mut dyn FnMut(&mut PendingWrite) -> io::Result<()>| {
             for write in &mut *writes {
@@ -433,7 +433,7 @@ impl ReplicaDirectory {
         fastest_sync
     }
 
-    /// Skips missing and damaged objects, which are fetched when the save that needs them is completed.
+    /// Hard-links objects into `to`. Skips missing and damaged ones, which a later completion fetches.
     pub async fn link(
         self: &Arc<Self>,
         from: &Folder,
@@ -457,7 +457,7 @@ impl ReplicaDirectory {
         .await
     }
 
-    /// Reads and verifies an object, and notes if it is damaged.
+    /// Reads and verifies an object, and records whether it is damaged.
     pub async fn read(
         self: &Arc<Self>,
         folder: &Folder,
@@ -470,7 +470,8 @@ impl ReplicaDirectory {
             self.on_disk(class, move |_, disk| disk.read(&path, range.unwrap_or(0..u64::MAX))).await?;
         let mut state = self.state.lock();
         match found.as_mut().map(|it| &mut it.integrity) {
-            // Nothing could show that another replica has better content.
+            // Without checksum support, trust the object: nothing could show that another replica's is
+            // better.
             Some(integrity @ Integrity::Unknown) if !state.has_checksums => *integrity = Integrity::Good,
             Some(Integrity::Unknown) => self.suspicion.notify_waiters(),
             Some(Integrity::Damaged) => {
@@ -487,13 +488,13 @@ impl ReplicaDirectory {
         Ok(found)
     }
 
-    /// An object that is known to be damaged counts as missing. A collection in progress spares them all.
+    /// Returns the objects' sizes, `None` if missing or damaged, and pins them against a running collection.
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
         self.on_disk(Small, move |this, _| this.sizes_blocking(&folder, names)).await
     }
 
-    /// Whether [`Self::sizes`] finds each object with that size. It blocks.
+    /// Returns true if [`Self::sizes`] would find each object with the given size. Blocks.
     pub fn has_objects(&self, folder: &Folder, objects: &[(ObjectName, u64)]) -> io::Result<bool> {
         if objects.is_empty() {
             return Ok(true);
@@ -514,11 +515,11 @@ impl ReplicaDirectory {
         self.on_disk(Small, move |_, disk| disk.list(&path)).await
     }
 
-    /// Deletes in the given order. Fails unless a [`Deleting`] allows it.
+    /// Deletes objects in the given order, except pinned ones. Fails unless a [`Deleting`] allows it.
     pub async fn delete(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<()> {
         let folder = folder.clone();
         let pins = self.pins(&folder);
-        // It is not bulk work, because a save may have to wait for the lock of the pins.
+        // Do not use the bulk threads, because a save may have to wait for the lock on the pins.
         self.on_disk(Small, move |this, disk| {
             let path = folder.path();
             for name in names {
@@ -536,7 +537,7 @@ impl ReplicaDirectory {
         .await
     }
 
-    /// Blocks.
+    /// Removes a file and updates the replica's size. Blocks.
     pub fn remove_file(&self, disk: &Disk, path: &str) -> io::Result<()> {
         let content = disk.fingerprint(path)?;
         if unless_missing(std::fs::remove_file(disk.root.join(path)))?.is_some() {
@@ -545,7 +546,7 @@ impl ReplicaDirectory {
         Ok(())
     }
 
-    /// Returns `None` while a deletion of an earlier collection is still on the disk.
+    /// Allows deletions in `folder`. Returns `None` while an earlier collection's deletion is still running.
     pub fn begin_deleting(&self, folder: Folder) -> Option<Deleting> {
         let collections = &mut self.state.lock().collections;
         collections.retain(|_, pins| pins.strong_count() > 0);

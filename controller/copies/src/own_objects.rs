@@ -1,4 +1,4 @@
-//! This controller's replica as a store of its own, in which a damaged object is missing.
+//! Presents this controller's replica as a store, in which a damaged object counts as missing.
 
 use crate::own::{ObjectSource, ReplicaDirectory};
 use crate::wire::Integrity;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The manifest comes from a client, and whatever else is missing from the other replicas.
+    /// The manifest comes from a client, and any other missing objects from the other replicas.
     Upload,
     CatchUp,
     /// Reads only manifests' summaries, which have their own checksums, without verifying the whole object.

@@ -1,6 +1,6 @@
-//! Requests to the other members' replicas, on two connections to each: for small messages, and for bulk.
+//! Sends requests to the other members' replicas, on two connections each: for small messages and for bulk.
 //!
-//! A member that does not respond holds only its own [`Window`], and so a bounded amount of memory.
+//! An unresponsive member ties up only its own [`Window`], and so a bounded amount of memory.
 
 use crate::error::{ReplicaError, Result};
 use crate::raft::{Channel, RaftNode};
@@ -19,16 +19,16 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Requests in flight to one member.
+/// Maximum number of small requests in flight to one member.
 pub(crate) const SMALL_REQUESTS_MAX: usize = 128;
 const BULK_REQUESTS_MAX: usize = 2;
 /// How long a replica works on a request. The caller disconnects after a further [`REPLY_MARGIN`].
 pub(crate) const WORK_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLY_MARGIN: Duration = Duration::from_secs(15);
-/// After a failed attempt to connect, requests fail at once for this long, and while the next attempt lasts.
+/// The cooldown after a failed connect. Requests fail at once during it, and during the next attempt.
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
 
-/// A reply that is no refusal, with its payload.
+/// A successful reply, with its payload.
 pub(crate) type Replied = (Reply, Bytes);
 
 /// Bounds the requests in flight to one replica.
@@ -39,8 +39,8 @@ impl Window {
         Self(Arc::new(Semaphore::new(if class == Bulk { BULK_REQUESTS_MAX } else { SMALL_REQUESTS_MAX })))
     }
 
-    /// Waits for room, and then runs a request to its end even if the caller stops waiting. The request
-    /// is boxed because each future around it would copy its kilobytes again.
+    /// Waits for a slot, then runs `request` to completion even if the caller is cancelled. The request is
+    /// boxed because each enclosing future would copy its kilobytes again.
     pub async fn run(&self, request: BoxFuture<'static, Result<Replied>>) -> Result<Replied> {
         let permit = self.0.clone().acquire_owned().await;
         let task = tokio::spawn(async move {
@@ -85,7 +85,7 @@ impl Connection {
     async fn exchange(&self, message: Request, payload: Bytes) -> Result<Replied> {
         let (sender, reply) = oneshot::channel();
         let number = self.pending.lock().insert(sender);
-        // If it fails, the connection is closed.
+        // Ignore a failed send: the connection is then closed, which the wait below reports.
         let _ = self.frames.send(Frame { number, message, payload });
         match timeout(WORK_TIMEOUT + REPLY_MARGIN, self.closed.run_until_cancelled(reply)).await {
             Ok(Some(Ok((Reply::Refused(error), _)))) => Err(error),
@@ -101,9 +101,9 @@ impl Connection {
 
 struct Link {
     window: Window,
-    /// Locked while it connects.
+    /// The current connection. The lock is held while connecting.
     connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
-    /// When and why the last attempt to connect has failed.
+    /// The time and error of the last attempt to connect, if it failed.
     failure: Mutex<Option<(Instant, String)>>,
 }
 
@@ -132,9 +132,8 @@ impl Link {
 
 pub(crate) struct Peers {
     pub raft: Arc<dyn RaftNode>,
-    /// By member and size class.
     links: Mutex<HashMap<(u64, SizeClass), Arc<Link>>>,
-    /// The member that has served the last read.
+    /// The member that served the last read.
     last_source: AtomicU64,
 }
 
@@ -155,7 +154,7 @@ impl Peers {
         link.window.run(Box::pin(exchange)).await
     }
 
-    /// The other members, beginning with the one that has served the last read.
+    /// Returns the other members, starting with the member that served the last read.
     pub fn sources(&self) -> Result<Vec<u64>> {
         let mut others = self.raft.members()?;
         others.retain(|member| *member != self.raft.id());

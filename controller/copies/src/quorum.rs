@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// For how long the confirmations of a manifest's upload serve for its commit. A proposal can take as long.
+/// How long the confirmations of a manifest's upload can be reused for its commit. A proposal may take as
+/// long.
 const CONFIRMED_FOR: Duration = Duration::from_secs(1);
 /// How long the notice of a read waits for a slot in a member's window.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,9 +42,9 @@ struct Confirmed {
 pub(crate) struct Quorum {
     pub peers: Arc<Peers>,
     pub local: Option<Arc<LocalReplica>>,
-    /// For this controller's own replica: small requests, and bulk.
+    /// The windows for small and for bulk requests to this controller's own replica.
     windows: [Window; 2],
-    /// The latest uploads of manifests, the oldest first.
+    /// The confirmations of recently uploaded manifests, oldest first.
     confirmed: Mutex<VecDeque<Confirmed>>,
 }
 
@@ -52,8 +53,8 @@ impl Quorum {
         Self { peers, local, windows: [Small, Bulk].map(Window::new), confirmed: Mutex::default() }
     }
 
-    /// Fails while this member's state is empty or of an old level. Such a state may name no voters, and the member
-    /// would take its own replica for the only one.
+    /// Fails while this member's state is empty or at an old format level. Such a state may name no voters,
+    /// so the member would mistake its own replica for the only one.
     pub fn check_formed(&self) -> Result<()> {
         if self.peers.raft.view().format_level()? >= FORMAT_LEVEL_MIN {
             return Ok(());
@@ -83,8 +84,8 @@ impl Quorum {
         Ok(voters)
     }
 
-    /// Sends the request to all voters, and returns the replicas that have stored it as soon as they are a
-    /// majority. Requests in flight then run to completion.
+    /// Sends `request` to all voters, and returns as soon as a majority has stored it, with those replicas.
+    /// Requests that are still in flight run to completion.
     async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<ReplicaId>> {
         let deadline = Instant::now() + COPIES_TIMEOUT;
         let mut voters = self.voters()?;
@@ -107,7 +108,8 @@ impl Quorum {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
                     let replica = ReplicaId { member, directory };
-                    // The directory may be newer than this request, or than the applied state.
+                    // Reload the directories, since this one may have been registered after the request
+                    // began.
                     if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }
@@ -140,7 +142,7 @@ impl Quorum {
         self.store(Request::Put { folder, name }, bytes).await.map(drop)
     }
 
-    /// `manifest` is empty if the replicas have it, or can fetch it.
+    /// Completes a save on a majority. `manifest` is empty if the replicas have it or can fetch it.
     pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         self.store(Request::Complete { folder, save }, manifest).await
     }
@@ -154,7 +156,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// The confirmations for a commit. The first attempt reuses those of a manifest that was just uploaded.
+    /// Returns the confirmations for a commit. The first attempt reuses those of a recent upload.
     pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
@@ -214,7 +216,8 @@ impl Quorum {
         Ok(())
     }
 
-    /// As [`Self::list`], without earlier epochs' saves that a take-over rejected, which a drone could pick.
+    /// Like [`Self::list`], but hides earlier epochs' saves that a take-over rejected, so no drone picks
+    /// them.
     pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let key = key_of(&folder);
         let mut listing = self.list(folder).await?;
@@ -227,7 +230,7 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// The union of a majority's listings. It has every committed save, unless too few have caught up.
+    /// Merges a majority's listings. The result has every committed save, unless too few have caught up.
     pub async fn list(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let voters = self.voters()?;
         let is_majority = |members: &[u64]| {
@@ -251,7 +254,8 @@ impl Quorum {
             match reply {
                 Ok((Reply::Listing { objects, was_complete }, _)) => {
                     for (name, size) in objects {
-                        // A truncated file must not be mistaken for the whole object.
+                        // Keep the largest size, so that a truncated file is not mistaken for the whole
+                        // object.
                         let known = listing.entry(name).or_insert(size);
                         *known = size.max(*known);
                     }
@@ -274,9 +278,9 @@ fn is_transient(error: &ReplicaError) -> bool {
     matches!(error, ReplicaError::Busy(_) | ReplicaError::Unreachable(_))
 }
 
-/// Why there is no majority.
+/// Combines the members' errors into one error that explains why there is no majority.
 fn verdict(mut errors: BTreeMap<u64, ReplicaError>) -> ReplicaError {
-    // The request may have ended before the others could respond.
+    // Drop transient errors if there is a definite one: the request may have ended before others responded.
     if errors.values().any(|error| matches!(error, ReplicaError::Missing(_) | ReplicaError::Full(_))) {
         errors.retain(|_, error| !is_transient(error));
     }
@@ -334,7 +338,7 @@ impl Objects for Quorum {
         Ok(Self::list(self, folder.clone()).await?.into_iter().collect())
     }
 
-    /// Each controller collects its own replica.
+    /// Does nothing, because each controller collects its own replica.
     async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
         Ok(())
     }

@@ -1,5 +1,3 @@
-//! What the store needs of its controller's Raft node.
-
 use async_trait::async_trait;
 use holdfast_files::Folder;
 use holdfast_state::entry::Outcome;
@@ -20,25 +18,25 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Channel for T {}
 pub trait RaftNode: ReadState + Send + Sync {
     fn id(&self) -> u64;
 
-    /// A log index that later reads of the state include.
+    /// Returns the applied log index. Later reads of the state include it.
     fn applied(&self) -> u64;
 
     fn cluster_time_ms(&self) -> u64;
 
-    /// The applied sets of voters, at least as new as earlier reads of the state.
+    /// Returns the applied voter sets, which are at least as new as earlier reads of the state.
     fn voters(&self) -> Result<Vec<Vec<u64>>, StateError>;
 
-    /// The earlier of this machine's and the leader's wall clock, so that one fast clock expires no saves.
+    /// Returns the earlier of this machine's and the leader's wall clock, so one fast clock expires no saves.
     fn wall_ms(&self) -> u64;
 
-    /// Waits until this node has applied all that was committed before the call.
+    /// Waits until this node has applied every entry that was committed before the call.
     async fn catch_up(&self) -> Result<(), String>;
 
     async fn propose(&self, command: Command) -> Result<Outcome, String>;
 
     async fn connect(&self, member: u64) -> Result<Box<dyn Channel>, String>;
 
-    /// Runs blocking work on the replica's disk, to its end.
+    /// Runs blocking disk work on another thread, to completion.
     fn spawn_disk_work(&self, is_bulk: bool, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(move || holdfast_files::yielding(is_bulk, work));
     }
@@ -49,19 +47,19 @@ impl dyn RaftNode {
         View(self)
     }
 
-    /// The epoch in which this cluster owns the store.
+    /// Returns the epoch in which this cluster owns the store, or `None` if it does not own it.
     pub(crate) fn epoch(&self) -> Result<Option<u64>, StateError> {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
     }
 
-    /// The saves of a key that are never collected: its checkpoints, and the one a trial may roll back to.
+    /// Returns a key's saves that are never collected: its checkpoints, and the save of its undo.
     pub(crate) fn protected_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
         let mut saves = self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default();
         saves.extend(self.view().undo_point(key)?);
         Ok(saves)
     }
 
-    /// The voters and the learners.
+    /// Returns the ids of the voters and the learners.
     pub(crate) fn members(&self) -> Result<Vec<u64>, StateError> {
         Ok(self.view().member_ids()?.members().to_vec())
     }
@@ -76,7 +74,7 @@ pub(crate) fn key_of(folder: &Folder) -> Option<KeyConfig> {
     Some(KeyConfig { namespace, name, tag: String::new() })
 }
 
-/// The key's name in messages.
+/// Formats a key for messages.
 pub(crate) fn key_text(key: &KeyConfig) -> String {
     match key.namespace.as_str() {
         "" => key.name.clone(),

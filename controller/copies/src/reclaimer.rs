@@ -1,7 +1,7 @@
-//! Collects by need, ahead of the collector's schedule.
+//! Frees disk space on demand, ahead of the collector's schedule.
 //!
-//! While space is low, the keys that fill the disk lose their superseded saves at once. If a write still
-//! fails, large histories lose their older part. Last saves, protected saves and those being read stay.
+//! While space is low, the fastest-growing keys lose their superseded saves at once. If a write still fails,
+//! large histories lose their older half. Last saves, protected saves and saves being read always stay.
 
 use crate::collector::delete_objects;
 use crate::completer::Completer;
@@ -25,18 +25,18 @@ use tokio::time::{Instant, sleep, timeout};
 const TICK: Duration = Duration::from_millis(200);
 /// How long a refused write waits for room.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a collection may hold up the saves of its key while it waits for one in progress.
+/// How long a collection may block its key's new saves while it waits for a save in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after dropping history has not made enough room.
+/// The cooldown after dropping history has failed to make enough room.
 const HISTORY_COOLDOWN: Duration = Duration::from_secs(2);
 const KEYS_PER_PASS: usize = 64;
-/// A key is collected before any write is refused once it has gained this percentage of the remaining room.
+/// A key is collected early once it has grown by this percentage of the remaining room.
 const GROWTH_PERCENT: u64 = 12;
-/// A history is large from this percentage of the replica on.
+/// The percentage of the replica's size from which a key's history counts as large.
 const LARGE_HISTORY_PERCENT: u64 = 1;
-/// Freed beyond what the refused write needs, since other writes compete for it.
+/// The space to free beyond the refused write's need, since other writes compete for it.
 const MARGIN_BYTES: u64 = 1 << 20;
-/// How many of its newest manifests a replica that is behind tries as the anchor.
+/// How many of a key's newest manifests a lagging replica tries as the anchor.
 const ANCHORS_MAX: usize = 8;
 
 pub(crate) struct Reclaimer {
@@ -46,11 +46,11 @@ pub(crate) struct Reclaimer {
     pass_ended: Notify,
 }
 
-/// A key, and the newest save up to its required one that this replica has whole.
+/// A key and its anchor: the newest complete save in this replica, up to the required save.
 struct Anchored {
     key: KeyConfig,
     anchor: Completed,
-    /// Otherwise the anchor may be an upload that was never committed, and its parent must stay.
+    /// Whether the anchor is the required save. If not, it may be uncommitted, so its parent must stay.
     is_required: bool,
 }
 
@@ -59,7 +59,7 @@ impl Reclaimer {
         Self { completer, last_pass: Mutex::default(), pass_ended: Notify::new() }
     }
 
-    /// Waits for an attempt to make room for a write that has just been refused.
+    /// Waits until the reclaimer has tried to make room for a write that was just refused.
     pub async fn wait_for_pass(&self) {
         let now = Some(Instant::now());
         let passed = async {
@@ -70,7 +70,7 @@ impl Reclaimer {
         let _ = timeout(WRITE_TIMEOUT, passed).await;
     }
 
-    /// Runs for as long as the directory stays open.
+    /// Reclaims space for as long as the directory stays open.
     pub async fn run(&self) {
         let mut cooldown_ends = Instant::now();
         loop {
@@ -88,7 +88,7 @@ impl Reclaimer {
         let own = &self.completer.own;
         let wanted = own.state.lock().wanted_room_bytes.take();
         let space = own.state.lock().space;
-        // Until a take-over, the directory may have all that is left of another cluster.
+        // Delete nothing before a take-over: the directory may be all that is left of another cluster.
         if (wanted.is_none() && !space.is_short) || self.completer.raft.epoch()?.is_none() {
             return Ok(());
         }
@@ -100,7 +100,7 @@ impl Reclaimer {
             match self.drop_superseded(&path).await {
                 Ok(being_read) if !being_read.is_empty() => {}
                 Err(ReplicaError::Busy(_)) => is_exhausted = false,
-                // The collector retries a key that fails.
+                // Treat a failure as collected too, since the collector retries the key.
                 _ => own.state.lock().contents.note_collected(&path, usage),
             }
             let room_bytes = own.refresh_space().await?.room_bytes;
@@ -133,10 +133,10 @@ impl Reclaimer {
         let found = completer.own.on_disk(Small, move |_, disk| identify(disk, &path)).await?;
         let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
         let required = completer.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
-        // A full replica cannot fetch the required save before it has made room.
+        // Fall back to an earlier save, since a full replica cannot fetch the required one yet.
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
-            // A deletion may never have been committed. The collector carries out one that was.
+            // Skip a deletion, which may never have been committed. The collector handles committed ones.
             if let Some(anchor) = completer.find_whole(&key, save).await?
                 && anchor.save.kind != SaveKind::Delete
             {
@@ -146,12 +146,12 @@ impl Reclaimer {
         Ok(None)
     }
 
-    /// The newest first.
+    /// Returns the saves that the anchor keeps as history, newest first.
     fn history(&self, Anchored { anchor, .. }: &Anchored) -> Vec<SaveId> {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
-    /// Keeps only this part of the history. Returns the other saves that it has spared for their readers.
+    /// Deletes a key's old saves except `history`. Returns the other saves that were spared for readers.
     async fn collect(
         &self,
         Anchored { key, anchor, .. }: &Anchored,
@@ -193,7 +193,7 @@ impl Reclaimer {
                 keys.push((bytes, anchored));
             }
         }
-        // Something else has filled the disk, and the history would go for nothing.
+        // Keep the histories if dropping them all would not suffice: something else has filled the disk.
         if keys.iter().map(|(bytes, _)| bytes).sum::<u64>() < missing_bytes {
             return Ok(());
         }
@@ -206,7 +206,7 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Drops the older half of a key's history until `wanted` bytes are free. Returns the free bytes.
+    /// Repeatedly drops the older half of a key's history until `wanted` bytes are free. Returns the room.
     async fn shorten_history(&self, anchored: &Anchored, wanted: u64) -> Result<u64> {
         let own = &self.completer.own;
         let key = &anchored.key;
@@ -234,7 +234,7 @@ impl Reclaimer {
     }
 }
 
-/// What a key has gained, as a percentage of the remaining bytes or inodes, whichever is more.
+/// Returns a key's growth as a percentage of the remaining bytes or inodes, whichever is higher.
 fn growth_percent(usage: &FolderUsage, space: Space) -> u64 {
     let percent = |gained: u64, room: u64| gained.saturating_mul(100) / room.max(1);
     let of_inodes = percent(usage.new_objects, space.room_inodes);

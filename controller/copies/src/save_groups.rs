@@ -1,8 +1,8 @@
-//! Writes the small saves that wait together in one job on the disk.
+//! Batches concurrent small saves into one disk job (group commit).
 //!
-//! A job writes all of its manifests before it syncs one, and renames all before it syncs a folder. So the
-//! saves share the file system's writes of metadata, and their replies share a write to the socket. Each save
-//! still has its own syncs and its own result.
+//! A job writes all of its manifests before it syncs any, and renames all before it syncs a folder. The saves
+//! therefore share the file system's metadata writes, and their replies share a write to the socket. Each
+//! save still has its own syncs and its own result.
 
 use crate::disk::Disk;
 use crate::error::{ReplicaError, Result};
@@ -17,13 +17,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// A save waits, and others join it, only while this many jobs are running.
+/// Saves wait and form a group only while this many jobs are running.
 const JOBS_BEFORE_WAITING: usize = 2;
-/// A group begins after this time in any case, so that a job that hangs holds up no later save.
+/// The longest time that a group waits to start, so that a hung job blocks no later save.
 const WAIT_MAX: Duration = Duration::from_millis(4);
 const GROUP_SAVES_MAX: usize = 8;
-/// A job's syncs run one after the other, which saves CPU but costs time on a slow disk. So saves share jobs
-/// only if a sync has been this fast within the last [`FAST_FOR`].
+/// Saves are grouped only if a sync was this fast within the last [`FAST_FOR`]. A job's syncs run in
+/// sequence, which saves CPU but costs time on a slow disk.
 const FAST_SYNC: Duration = Duration::from_millis(1);
 const FAST_FOR: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ impl SaveGroups {
     pub async fn write_if_whole(self: &Arc<Self>, save: SmallSave) -> Result<bool> {
         let permit = self.running.try_acquire();
         let is_fast = self.fast_sync_at.lock().is_some_and(|at| at.elapsed() < FAST_FOR);
-        // A save may have to wait for a deletion in its folder, and other keys must not wait with it.
+        // Do not group a save whose folder is being collected: it may block, and would delay other keys.
         let shares = permit.is_err() && is_fast && !self.own.is_collecting(&save.folder);
         let (sender, written) = oneshot::channel();
         if shares {
@@ -92,13 +92,13 @@ impl SaveGroups {
             *self.fast_sync_at.lock() = Some(Instant::now());
         }
         for (sender, result) in senders.into_iter().zip(results) {
-            // The save may have been cancelled.
+            // Ignore a failed send: the save may have been cancelled.
             let _ = sender.send(result);
         }
     }
 }
 
-/// Returns each save's result, and the time of the fastest sync of a manifest. It blocks.
+/// Writes a group's manifests. Returns each save's result, and the duration of the fastest sync. Blocks.
 fn write_group(own: &ReplicaDirectory, saves: Vec<SmallSave>) -> (Vec<Result<bool>>, Duration) {
     let begin = |SmallSave { folder, id, manifest, needed }| match own.has_objects(&folder, &needed) {
         Ok(true) => {

@@ -1,4 +1,4 @@
-//! Reads the whole replica slowly, and repairs what is damaged or missing from the other replicas.
+//! Reads the whole replica slowly, and repairs damaged or missing objects from the other replicas.
 
 use crate::collector::Collector;
 use crate::completer::Completer;
@@ -18,12 +18,12 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A scrub rests so many times as long as it has worked.
+/// The scrub's pause after each step, as a multiple of the step's duration.
 const COOLDOWN_FACTOR: u32 = 9;
-/// How often the clock is compared with the last scrub, and damaged objects are tried again.
+/// How often to check whether a scrub is due, and whether damaged objects need repair.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// A folder with nothing but packs is emptied after it has not changed for this long.
+/// How long a folder with packs but no manifest must be unchanged before it is emptied.
 const STRAY_AGE: Duration = Duration::from_secs(24 * 3_600);
 const SCAN_ROWS: usize = 256;
 
@@ -35,7 +35,7 @@ pub(crate) struct Scrubber<'a> {
 }
 
 impl Scrubber<'_> {
-    /// Runs for as long as the directory stays open.
+    /// Scrubs and repairs for as long as the directory stays open.
     pub async fn run(&self) {
         let restarting = async {
             loop {
@@ -58,7 +58,7 @@ impl Scrubber<'_> {
         done
     }
 
-    /// A disk that has damaged one object has likely damaged more, so that starts a scrub too.
+    /// Runs a scrub when one is due, and when an object is damaged, since the disk has likely damaged more.
     async fn keep_scrubbing(&self) {
         let own = &self.completer.own;
         let raft = &self.completer.raft;
@@ -107,7 +107,7 @@ impl Scrubber<'_> {
             after = Some(key);
         }
         self.sweep_folders().await?;
-        // The follower has to report the keys to verify before the scrub counts as done.
+        // Give the follower time to report the incomplete keys before the scrub counts as done.
         sleep(CHECK_INTERVAL).await;
         let marker = &mut own.state.lock().marker;
         marker.is_verifying = false;
@@ -128,7 +128,7 @@ impl Scrubber<'_> {
         if let Some(save) = required.save
             && self.throttled(self.completer.catch_up(key, save)).await.is_err()
         {
-            // The follower reports the key, and keeps trying.
+            // Hand the key to the follower, which reports it and keeps retrying.
             let _ = self.to_verify.send(key.clone());
         } else {
             self.collector.note_save(key, &required);
@@ -137,15 +137,15 @@ impl Scrubber<'_> {
         Ok(())
     }
 
-    /// Returns whether the object is now intact or deleted. A missing checksum is computed from the local
-    /// content, unless another replica has better.
+    /// Checks and repairs an object, and returns true if it is now intact or deleted. A missing checksum is
+    /// computed from the local content, unless another replica has a verified copy.
     async fn check(&self, folder: &Folder, name: &str) -> Result<bool> {
         let own = &self.completer.own;
         let Some(mine) = own.read(folder, name, None).await?.filter(|it| it.integrity != Integrity::Good)
         else {
             return Ok(true);
         };
-        // An object that was cut short must not get a checksum while an absent replica has all of it.
+        // Ask all replicas, so that a truncated object gets no checksum while an absent replica has it whole.
         let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::All).await? {
             Some(theirs) if theirs.integrity > mine.integrity => theirs.bytes,
             _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),
@@ -154,7 +154,7 @@ impl Scrubber<'_> {
         own.write(folder, name, bytes, ObjectSource::OtherReplica).await.map(|()| true)
     }
 
-    /// Measures the replica, and finds the folders of keys that have never had a committed save.
+    /// Remeasures the replica, and cleans up the folders of keys that never had a committed save.
     async fn sweep_folders(&self) -> Result<()> {
         let own = &self.completer.own;
         let mut required = HashSet::new();

@@ -1,4 +1,4 @@
-//! Reads an object from whichever replica has a good one.
+//! Reads an object from any replica that has an intact copy, with hedged requests.
 
 use crate::error::{ReplicaError, Result, reasons};
 use crate::peers::Replied;
@@ -11,25 +11,25 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long a replica has before the next one is asked too.
+/// How long to wait for one replica before also asking the next.
 const SMALL_HEAD_START: Duration = Duration::from_millis(50);
 const BULK_HEAD_START: Duration = Duration::from_secs(1);
-/// How long silent replicas are waited for once the others allow a result.
+/// How long to wait for silent replicas once the other replies allow a result.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who must say that an object is missing. A replica that cannot tell never counts.
+/// The replicas that must report an object as missing. A replica that fails to respond never counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingOn {
     All,
-    /// For what can be done without: an earlier save, or an object that a drone would then upload again.
+    /// For optional objects: an earlier save, or an object that a drone would then upload again.
     Majority,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// The range that was asked for.
+    /// The content of the requested range.
     pub bytes: Bytes,
-    /// Of the whole object.
+    /// The size of the whole object.
     pub size: u64,
     pub(crate) integrity: Integrity,
     pub(crate) member: u64,
@@ -38,8 +38,8 @@ pub struct Found {
 /// A member, and a request to it that is sent when it is first polled.
 pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
 
-/// Returns the best that any replica has, and a damaged object only if that would otherwise be missing.
-/// `lacking` further replicas are known to have none.
+/// Returns the best copy that any replica has, and a damaged copy only if the object is otherwise missing.
+/// `lacking` is the number of further replicas that are known to lack it.
 pub(crate) async fn search(
     attempts: Vec<Attempt<'_>>,
     lacking: usize,

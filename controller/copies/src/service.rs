@@ -1,4 +1,4 @@
-//! The handle by which a controller uses the store. All work runs on a thread of the store's own.
+//! The handle through which a controller uses the store. All work runs on the store's own thread.
 
 use crate::error::{ReplicaError, Result};
 use crate::local::{LocalReplica, ReplicaSettings, serve};
@@ -46,7 +46,8 @@ pub struct ReplicaMetrics {
 }
 
 impl BuiltInStore {
-    /// Without a directory it forwards to the others. `stopping` ends the thread and releases the Raft node.
+    /// Starts the store's thread, until `stopping` is cancelled. Without `settings` it only forwards
+    /// requests.
     pub fn start(
         raft: Arc<dyn RaftNode>,
         settings: Option<ReplicaSettings>,
@@ -62,7 +63,7 @@ impl BuiltInStore {
             let store = Self::new(raft, settings, runtime.handle().clone());
             drop(started.send(Ok(store.clone())));
             runtime.block_on(stopping.run_until_cancelled(store.run_tasks()));
-            // A disk that hangs must not keep the controller from stopping.
+            // Do not wait for disk threads: a hung disk must not keep the controller from stopping.
             runtime.shutdown_background();
         })?;
         store.recv().map_err(io::Error::other)?
@@ -76,14 +77,14 @@ impl BuiltInStore {
         Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
     }
 
-    /// Does the store's background work until it is dropped.
+    /// Runs the store's background tasks until the future is dropped.
     pub async fn run_tasks(&self) {
         let local = self.quorum.local.as_deref();
         let registration = keep_registered(&*self.quorum.peers.raft, local.map(|local| &*local.own));
         tokio::join!(OptionFuture::from(local.map(LocalReplica::run)), registration, self.survey.run());
     }
 
-    /// The work is cancelled with the result.
+    /// Spawns `work` on the store's thread. Dropping the returned future cancels it.
     fn run<T, E, F>(&self, work: F) -> impl Future<Output = std::result::Result<T, E>> + Send + use<T, E, F>
     where
         T: Send + 'static,
@@ -97,7 +98,7 @@ impl BuiltInStore {
         }
     }
 
-    /// The runtime on which [`Self::serve`] polls its connection.
+    /// Returns the runtime on which [`Self::serve`] polls its connection.
     pub fn runtime(&self) -> &Handle {
         &self.thread
     }
@@ -111,13 +112,13 @@ impl BuiltInStore {
         })
     }
 
-    /// Succeeds once a majority has the object durably.
+    /// Stores an object, and succeeds once a majority has it durably.
     pub async fn put(&self, folder: Folder, name: String, bytes: Bytes) -> Result<()> {
         let quorum = self.quorum.clone();
         self.run(async move { quorum.put(folder, name, bytes).await }).await
     }
 
-    /// The same for the manifest of a save, which a replica takes only once it has the rest.
+    /// Like [`Self::put`], for a save's manifest, which a replica accepts only once it has the other objects.
     pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
         let quorum = self.quorum.clone();
         self.run(async move { quorum.put_save(folder, save, manifest).await }).await
@@ -130,7 +131,7 @@ impl BuiltInStore {
         self.run(async move { quorum.confirm(folder, save).await }).await
     }
 
-    /// Does [`Self::put_save`] and [`Self::confirm`] in one round of requests.
+    /// Combines [`Self::put_save`] and [`Self::confirm`] in one round of requests.
     pub async fn complete(&self, key: &KeyConfig, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
@@ -151,7 +152,7 @@ impl BuiltInStore {
         self.run(async move { Ok(target.fork(&source, save, new, is_checked).await?) }).await
     }
 
-    /// An empty range asks only for the size.
+    /// Reads an object from any replica. An empty `range` asks only for the size.
     pub async fn get(
         &self,
         folder: Folder,
@@ -162,7 +163,7 @@ impl BuiltInStore {
         self.run(async move { quorum.get(folder, name, range).await }).await
     }
 
-    /// Returns the sizes by name as JSON, since a long listing must not be encoded on the API's threads.
+    /// Lists a folder's sizes by name as JSON, so that the API's threads need not encode a long listing.
     pub async fn list(&self, folder: Folder) -> Result<Vec<u8>> {
         let quorum = self.quorum.clone();
         self.run(
@@ -171,13 +172,13 @@ impl BuiltInStore {
         .await
     }
 
-    /// By the claims that a majority has.
+    /// Returns the store's owner, according to the claims on a majority of the replicas.
     pub async fn owner(&self) -> Result<Owner> {
         let store = Store::of("", self.quorum.clone());
         self.run(async move { Ok(store.owner().await?) }).await
     }
 
-    /// Makes every member read all of its replica now. [`Self::exact_status`] shows when they are done.
+    /// Starts a scrub of every member's replica. [`Self::exact_status`] shows when they are done.
     pub async fn scrub_now(&self) -> Result<()> {
         let survey = self.survey.clone();
         self.run(async move { survey.scrub_now().await }).await
@@ -196,17 +197,17 @@ impl BuiltInStore {
         self.survey.recent_status(Some(reports))
     }
 
-    /// The same as of a second ago.
+    /// Like [`Self::status`], but from the last background poll, which is up to a second old.
     pub fn polled_status(&self) -> Option<FilesStatus> {
         self.survey.recent_status(None)
     }
 
-    /// Says what the promotion or removal of `member`, which makes `next` the voters, is waiting for.
+    /// Returns why the promotion or removal of `member`, which makes `next` the voters, must wait.
     pub fn objection(&self, member: u64, next: &[u64]) -> Option<String> {
         self.survey.objection(member, next).unwrap_or_else(|error| Some(error.to_string()))
     }
 
-    /// Returns the epoch that it has claimed in the directories. The log has still to be told.
+    /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
     pub async fn take_over(
         &self,
         accepts_loss: bool,
@@ -220,7 +221,7 @@ impl BuiltInStore {
         .await
     }
 
-    /// Says what [`Self::take_over`] would find.
+    /// Returns the findings of a dry run of [`Self::take_over`].
     pub async fn plan_take_over(
         &self,
         progress: Arc<Mutex<String>>,
@@ -233,7 +234,7 @@ impl BuiltInStore {
         .await
     }
 
-    /// Returns `None` without a directory.
+    /// Returns this replica's metrics, or `None` if the controller has no directory.
     pub fn metrics(&self) -> Option<ReplicaMetrics> {
         let own = &self.quorum.local.as_ref()?.own;
         let is_usable = own.report().problem.is_none();

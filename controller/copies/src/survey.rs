@@ -1,4 +1,4 @@
-//! What all members say of their replicas: for the status, and for the wait before the voters change.
+//! Polls all members for reports on their replicas, for the status and to gate changes of the voters.
 
 use crate::error::{ReplicaError, Result, reasons};
 use crate::quorum::Quorum;
@@ -16,22 +16,22 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two polls, while something waits for the replicas.
+/// The shorter poll interval while a caller is waiting for the replicas.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A report that is older counts for no change of the voters.
+/// The maximum age of a report that counts towards a change of the voters.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
-/// A replica may lack the saves of so many polls before it counts as behind.
+/// How many polls a replica may lag before it counts as behind.
 const LAG_POLLS: usize = 5;
 /// How long an exact status waits for the latest saves to reach every replica.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A change of the voters that is not asked for again within this time begins its wait anew.
+/// A change of the voters that is not requested again within this time starts its wait over.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
 pub(crate) type Reports = BTreeMap<u64, std::result::Result<Report, String>>;
 
-/// A change of the voters that has been asked for.
+/// A requested change of the voters that is waiting for the replicas.
 struct Wait {
     present: Vec<Vec<u64>>,
     next: Vec<u64>,
@@ -41,9 +41,9 @@ struct Wait {
 
 #[derive(Default)]
 struct Surveyed {
-    /// With the time at which the poll began.
+    /// The reports of the last poll, with the time at which it began.
     reports: Option<(Instant, Reports)>,
-    /// The last index that the log required at each of the last polls, and when.
+    /// The time of each recent poll, with the last log index that was required then.
     required: VecDeque<(Instant, u64)>,
     waits: Vec<Wait>,
 }
@@ -59,7 +59,7 @@ impl Survey {
         Self { quorum, surveyed: Mutex::default(), eager: Notify::new() }
     }
 
-    /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
+    /// Returns the replicas' record, if the store is in use or a take-over or move is filling it.
     fn record(&self) -> Result<Option<ReplicasRecord>> {
         let raft = &self.quorum.peers.raft;
         if raft.view().has_left_built_in_store()? {
@@ -131,7 +131,7 @@ impl Survey {
 
     /// As [`Self::settled_status`], with the state of each replica's scrub.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
-        // The reports come second, so that they have all findings of a scrub that has ended.
+        // Poll the scrubs before the reports, so that the reports have all findings of a finished scrub.
         let scrubs = match self.can_verify()? {
             true => self.broadcast(Request::ScrubReport, REPORT_TIMEOUT).await?,
             false => BTreeMap::new(),
@@ -143,7 +143,7 @@ impl Survey {
                     copy.verifying = *is_verifying;
                     copy.repaired_objects = *repaired_objects;
                 }
-                // A replica that has missed only this request must not pass for verified.
+                // A replica that missed only this request must not appear verified.
                 Some(_) => copy.verifying = copy.problem.is_none(),
                 None => {}
             }
@@ -151,7 +151,7 @@ impl Survey {
         Ok(status)
     }
 
-    /// Counts a replica as complete only if it has all that this node has applied.
+    /// Returns the status, counting a replica as complete only if it has every save applied here.
     async fn settled_status(&self) -> Result<FilesStatus> {
         let raft = &self.quorum.peers.raft;
         let wanted = raft.view().copies()?.last_index();
@@ -173,7 +173,7 @@ impl Survey {
         }
     }
 
-    /// The status from `reports` or else the last poll, tolerating a few seconds of lag.
+    /// Returns the status from `reports` or else the last poll, tolerating a few seconds of lag.
     pub fn recent_status(&self, reports: Option<Reports>) -> Option<FilesStatus> {
         let record = self.record().ok()??;
         let surveyed = self.surveyed.lock();
@@ -185,7 +185,7 @@ impl Survey {
         matches!(self.record(), Ok(Some(_)))
     }
 
-    /// Why promoting or removing `member`, which makes `next` the voters, must wait. Reads only the state.
+    /// Returns why promoting or removing `member`, which makes `next` the voters, must wait. Sends nothing.
     pub fn objection(&self, member: u64, next: &[u64]) -> Result<Option<String>> {
         let now_ms = self.quorum.peers.raft.cluster_time_ms();
         let Some(record) = self.record()? else { return Ok(None) };
@@ -230,7 +230,7 @@ impl Survey {
     }
 }
 
-/// Why a replica is not complete.
+/// Describes why a replica is not complete.
 pub fn shortfall(copy: &CopyStatus) -> String {
     let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
     match &copy.problem {
@@ -267,7 +267,7 @@ fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
             complete: has_all && report.problem.is_none() && report.damaged_objects == 0,
             bytes: report.bytes,
             room_bytes: report.room_bytes,
-            // A busy key always has a save that is still to be checked.
+            // Hide the backlog of a caught-up replica, since a busy key always has a save left to check.
             lacking_keys: if has_all { 0 } else { report.progress.lacking_keys },
             lacking_bytes: if has_all { 0 } else { report.progress.lacking_bytes },
             damaged_objects: report.damaged_objects,

@@ -24,13 +24,13 @@ use std::time::Duration;
 
 const OPENING_POLL: Duration = Duration::from_millis(500);
 const OPENING_POLLS_MAX: usize = 10;
-/// Half an hour, for a directory that was copied and has to be measured first.
+/// Allows half an hour for a copied directory, which has to be measured before it opens.
 const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
-/// Most keys that a plan names.
+/// Maximum number of keys that a plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
 const SCAN_ROWS: usize = 256;
-/// How often a key's entry is proposed. It is refused if the voters have changed meanwhile.
+/// How often a key's adoption is proposed. It is refused if the voters have changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,34 +51,33 @@ pub(crate) struct TakeOver<'a> {
     pub quorum: Arc<Quorum>,
     pub survey: &'a Survey,
     pub accepts_loss: bool,
-    /// For people.
+    /// A description of the current step, for the operator.
     pub progress: &'a Mutex<String>,
 }
 
-/// The directories that the members have now.
+/// The members' current directories.
 struct Directories {
     reports: BTreeMap<u64, Report>,
-    /// Why the other members have none.
+    /// Why the remaining members have no usable directory.
     problems: Vec<String>,
-    /// Together they may lack saves that were committed.
+    /// The directories together may lack saves that were committed.
     are_too_few: bool,
 }
 
-/// The save from which a key goes on.
+/// The save from which a key will resume.
 struct KeyChoice {
     key: KeyConfig,
     save: Option<Save>,
     /// The replicas that have confirmed the save.
     replicas: Vec<ReplicaId>,
-    /// A later save that the key's record or a directory knows of.
+    /// A later save that the key's record or a directory knows of, but that is incomplete.
     lost: Option<SaveId>,
-    /// With its checkpoints, for people.
+    /// Problems with the key's checkpoints, for the operator.
     problems: Vec<String>,
 }
 
 impl TakeOver<'_> {
-    /// Says what [`Self::run`] would lose. Replicates saves between the directories, and changes nothing
-    /// else.
+    /// Returns the saves that [`Self::run`] would lose. Replicates saves, but changes nothing else.
     pub async fn plan(&self) -> Result<TakeOverPlan> {
         let directories = self.directories().await?;
         let choices = self.choose_all(&directories).await?;
@@ -96,7 +95,7 @@ impl TakeOver<'_> {
         })
     }
 
-    /// Returns the epoch that it has claimed. The log has still to be told.
+    /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
     pub async fn run(&self) -> Result<u64> {
         let directories = self.directories().await?;
         if directories.are_too_few && !self.accepts_loss {
@@ -109,7 +108,7 @@ impl TakeOver<'_> {
         }
         let choices = self.choose_all(&directories).await?;
         choices.iter().try_for_each(|choice| self.check_consent(choice))?;
-        // A drone may have uploaded a save of an epoch whose claim was only in the lost directories.
+        // Consider the saves' epochs too, since an epoch's claim may have been only in the lost directories.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;
@@ -120,7 +119,7 @@ impl TakeOver<'_> {
         let mut reports = BTreeMap::new();
         let mut problems = Vec::new();
         let mut polled = self.survey.poll_reports().await?;
-        // A controller that has just been added opens its directory a moment later, and then tells the log.
+        // Wait for newly added controllers to open their directories and register them in the log.
         for poll in 0.. {
             let recorded = self.quorum.peers.raft.view().copies().map_err(failed)?.voters.directories;
             let is_recorded = |report: &Report| recorded.values().any(|it| Some(*it) == report.directory);
@@ -147,12 +146,12 @@ impl TakeOver<'_> {
             reports.values().filter_map(|it| Some((it.directory?, it.voters.clone()))).collect();
         let noted_epoch =
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
-        // A later cluster has taken the store over, and none of these directories knows its voters.
+        // Detect a later cluster's take-over, whose voters none of these directories has recorded.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
         Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
     }
 
-    /// Claims an epoch after `saved_epoch` and all that are known, and returns it.
+    /// Claims and returns an epoch that is later than `saved_epoch` and every known epoch.
     async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
         let raft = &self.quorum.peers.raft;
         let unclaimed = |member, error| {
@@ -170,8 +169,8 @@ impl TakeOver<'_> {
         let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
-        // Every directory that has counted must show the new claim, or it could count for the earlier cluster
-        // once more. By the earlier claims, a backup of the files is recognised as one of this store.
+        // Write all claims to every directory that counted. The new claim stops it from counting for the
+        // earlier cluster again, and the earlier claims identify this store's backups.
         claims.insert((cluster_id.clone(), epoch));
         for (id, epoch) in &claims {
             let (name, text) = claim_object(id, *epoch);
@@ -187,7 +186,7 @@ impl TakeOver<'_> {
         Ok(epoch)
     }
 
-    /// Runs several steps at a time. `done` says in the progress what has become of their keys.
+    /// Runs one step per key, several at a time. `done` is the word for finished keys in the progress text.
     async fn each_key<T>(&self, done: &str, steps: Vec<BoxFuture<'_, Result<T>>>) -> Result<Vec<T>> {
         let count = steps.len();
         let mut steps = futures::stream::iter(steps).buffer_unordered(KEYS_AT_ONCE);
@@ -203,7 +202,8 @@ impl TakeOver<'_> {
         Store::of("", self.quorum.clone())
     }
 
-    /// Of every key that has a manifest in one of these members' directories, or a record.
+    /// Returns the newest save id of every key that has a record, or a manifest in these members'
+    /// directories.
     async fn newest_saves(&self, members: Vec<u64>) -> Result<BTreeMap<KeyConfig, Option<SaveId>>> {
         let mut newest = BTreeMap::new();
         for member in members {
@@ -247,7 +247,7 @@ impl TakeOver<'_> {
         Ok(choices)
     }
 
-    /// Finds the newest complete save up to `newest`, and gives it and the key's named saves to a majority.
+    /// Finds the newest complete save up to `newest`, and replicates it and the checkpoints to a majority.
     async fn choose(&self, key: KeyConfig, newest: Option<SaveId>) -> Result<KeyChoice> {
         let record = self.quorum.peers.raft.view().files(&key).map_err(failed)?;
         let record = record.filter(|record| record.store == CLUSTER_STORE).unwrap_or_default();
@@ -257,7 +257,8 @@ impl TakeOver<'_> {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
                 Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
-                // While a member is down, even a save that was forgotten long ago is not known to be missing.
+                // Only report the error: while a member is down, even a long-forgotten save is not known to
+                // be missing.
                 Err(error) => error.to_string(),
             };
             if !is_temporary(&key.namespace, name, named) {
@@ -282,8 +283,8 @@ impl TakeOver<'_> {
         Ok(KeyChoice { key, save: None, replicas: Vec::new(), lost: known, problems })
     }
 
-    /// Lists every directory, since the majority that responds first may be the empty ones. It does not go
-    /// back past a deletion of which only the marker is left.
+    /// Returns the key's newest save before `id`, but none from before a deletion marker. Lists every
+    /// directory, since the majority that responds first may be the empty ones.
     async fn save_before(&self, key: &KeyConfig, id: SaveId) -> Result<Option<SaveId>> {
         let voters = self.quorum.peers.raft.view().copies().map_err(failed)?.voters;
         let mut found = Vec::new();
@@ -305,7 +306,7 @@ impl TakeOver<'_> {
         loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {
                 Ok(replicas) => return Ok(Some(replicas)),
-                // A large key takes longer than one request.
+                // Keep retrying, since a large key takes longer than one request.
                 Err(ReplicaError::Busy(why)) => {
                     let bytes: u64 =
                         self.survey.poll_reports().await?.into_values().flatten().map(|it| it.bytes).sum();

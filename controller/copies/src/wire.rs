@@ -14,9 +14,9 @@ use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// Larger transfers have their own connections, threads and memory, so that small saves never wait for them.
+/// Larger transfers have their own connections, threads and memory, so small saves never wait for them.
 pub const SMALL_BYTES_MAX: usize = 512 << 10;
-/// The largest manifest of format 1 fits.
+/// Maximum size of an object. The largest manifest of format 1 fits.
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
 /// Frames that are ready together share one write and one read, up to this size.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
@@ -26,7 +26,7 @@ impl OneVersion for Reply {}
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Request {
-    /// Stores the payload.
+    /// Stores the payload as an object.
     Put {
         folder: Folder,
         name: String,
@@ -36,7 +36,7 @@ pub(crate) enum Request {
         folder: Folder,
         save: SaveId,
     },
-    /// An empty range asks only for the size.
+    /// Reads an object. An empty `range` asks only for the size.
     Get {
         folder: Folder,
         name: String,
@@ -46,7 +46,7 @@ pub(crate) enum Request {
         folder: Folder,
     },
     Report,
-    /// One page of the keys whose folders come after this path.
+    /// Lists one page of the keys whose folder paths sort after `after`.
     Keys {
         after: String,
     },
@@ -56,7 +56,7 @@ pub(crate) enum Request {
         to: Folder,
         names: Vec<(String, String)>,
     },
-    /// A client is reading this object and may switch to this replica.
+    /// Announces that a client is reading this object, and may switch to this replica.
     Reading {
         folder: Folder,
         name: String,
@@ -77,7 +77,7 @@ impl Request {
     }
 }
 
-/// Which connections and threads serve a piece of work. See [`SMALL_BYTES_MAX`].
+/// Selects the connections and threads that serve a request. See [`SMALL_BYTES_MAX`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum SizeClass {
     Small,
@@ -103,7 +103,7 @@ pub(crate) enum Reply {
     Refused(ReplicaError),
     /// The object is durable in this directory.
     Stored(DirectoryId),
-    /// The object's size and state. Its range is the payload.
+    /// The object's size and integrity. The payload is the requested range.
     Object(u64, Integrity),
     /// This directory lacks the object.
     Lacks(DirectoryId),
@@ -112,7 +112,7 @@ pub(crate) enum Reply {
         was_complete: bool,
     },
     Report(Box<Report>),
-    /// Each with the id of its newest manifest. `next` is absent on the last page.
+    /// A page of keys, each with the id of its newest manifest. `next` is `None` on the last page.
     Keys {
         keys: Vec<(Folder, SaveId)>,
         next: Option<String>,
@@ -124,7 +124,7 @@ pub(crate) enum Reply {
     },
 }
 
-/// What an object's checksum says, the worst first.
+/// The result of verifying an object's checksum, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) enum Integrity {
     Damaged,
@@ -133,13 +133,13 @@ pub(crate) enum Integrity {
     Good,
 }
 
-/// What a member says of its replica.
+/// A member's report on its replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Report {
-    /// Absent unless the directory is open.
+    /// The directory's id, or `None` unless it is open.
     pub directory: Option<DirectoryId>,
     pub voters: Option<RecordedVoters>,
-    /// The latest epoch that is claimed in it, and the latest that another cluster has claimed.
+    /// The latest epoch claimed in the directory. `foreign_epoch` is another cluster's latest.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub progress: Progress,
@@ -153,12 +153,12 @@ pub(crate) struct Report {
 /// How far a replica has caught up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Progress {
-    /// The replica has every save up to this log index, or a later one of the same key, unless that is lost.
+    /// The replica has every save up to this log index, or a later one of the same key, except lost saves.
     pub complete: u64,
     pub lacking_keys: u64,
     pub lacking_bytes: u64,
     pub lost_keys: u64,
-    /// The first few of those.
+    /// The names of the first few lost keys.
     pub lost: Vec<String>,
 }
 
