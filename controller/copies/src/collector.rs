@@ -120,7 +120,6 @@ impl Collector {
         }
     }
 
-    /// Collects garbage for as long as the directory stays open.
     pub async fn run(&self) {
         // Use separate loops, so that a busy key does not wait behind thousands of others.
         tokio::join!(self.run_hourly(), self.run_for_busy_keys());
@@ -138,8 +137,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Reschedule, in case the key's last save came meanwhile. The follower handles a head that is
-                // missing.
+                // Reschedule in case the key was last saved meanwhile. The follower handles a missing head.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
                 {

@@ -54,7 +54,6 @@ impl Collecting {
     }
 }
 
-/// A permit to complete one save.
 struct Completing {
     work: Arc<KeyWork>,
     save: SaveId,
@@ -138,8 +137,7 @@ impl Completer {
         }
     }
 
-    /// Fetches every object of the save that this replica lacks. Existing objects' names may not be durable
-    /// yet.
+    /// Fetches the save's objects that this replica lacks. Existing objects' names may not be durable yet.
     async fn gather(
         &self,
         key: &KeyConfig,

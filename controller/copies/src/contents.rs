@@ -55,7 +55,6 @@ impl Contents {
         self.index.get(&content).map(|(folder, object)| format!("{folder}/{object}"))
     }
 
-    /// Records that an object was added, replaced or removed.
     pub fn change(
         &mut self,
         folder: &str,

@@ -299,7 +299,6 @@ impl Disk {
         Ok(Some(Fingerprint { size: file.len(), checksum: u128::from_le_bytes(checksum) as u64 }))
     }
 
-    /// Lists the objects in a key's folder, sorted.
     pub fn objects(&self, folder: &str) -> io::Result<Vec<ObjectName>> {
         let mut objects = Vec::new();
         for entry in unless_missing(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
@@ -336,7 +335,6 @@ impl Disk {
         Ok(false)
     }
 
-    /// Lists the paths of the keys' folders, sorted.
     pub fn key_folders(&self) -> io::Result<Vec<String>> {
         let mut paths = Vec::new();
         for entry in fs::read_dir(self.root.join(KEYS))? {

@@ -29,7 +29,6 @@ const REST_MAX: Duration = Duration::from_millis(500);
 /// How long after a live save the longer cooldown applies, since more saves are expected.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
-/// The state that all fetches share.
 pub(crate) struct Fetching {
     pub own: Arc<ReplicaDirectory>,
     pub peers: Arc<Peers>,

@@ -50,8 +50,7 @@ pub(crate) async fn follow(
                 state.progress = progress;
                 state.stuck_because = backlog.problem();
                 state.marker.complete = resume;
-                // Reset the timer, or after a long scan the next tick would be due at once and starve the
-                // fetches.
+                // Reset the timer, or after a long scan the next tick would starve the fetches.
                 scans.reset();
             }
             Some((key, index, outcome)) = running.next() => backlog.finish(key, index, &outcome, Instant::now()),

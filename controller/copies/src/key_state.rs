@@ -248,8 +248,7 @@ impl KeyState {
         }
         let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
         self.phase = Phase::Collecting { anchor, spared: spared.clone() };
-        // Invalidate the caches: a save confirmed from cache would not pin its objects against the
-        // collection.
+        // Invalidate the caches: a save confirmed from cache would not pin its objects.
         self.forget();
         Some(spared)
     }

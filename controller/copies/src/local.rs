@@ -28,7 +28,6 @@ use tokio::io::BufReader;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of keys in one page of a take-over's listing.
 const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
@@ -93,8 +92,7 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Wait for the registration: once it is applied, so is every save that an earlier directory
-            // confirmed.
+            // Once the registration is applied, so is every save that an earlier directory confirmed.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }

@@ -358,8 +358,7 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     if consent.exists() {
         own.state.lock().marker.is_unannounced = false;
         if !written.is_unannounced {
-            // Remove the consent, so that it cannot apply to a later loss. Other writes report a failing
-            // disk.
+            // Remove the consent, so that it cannot cover a later loss. Other writes report a failure.
             let _ = std::fs::remove_file(consent);
         }
     }

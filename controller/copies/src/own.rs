@@ -110,7 +110,6 @@ pub(crate) struct DirectoryState {
     pub unmarked_bytes: u64,
     /// The number of keys' folders at the last check.
     pub key_folders: u64,
-    /// The error of the last write, if it failed.
     pub write_failure: Option<String>,
     pub damaged: BTreeSet<(Folder, String)>,
     pub fetched_objects: u64,
@@ -470,8 +469,7 @@ impl ReplicaDirectory {
             self.on_disk(class, move |_, disk| disk.read(&path, range.unwrap_or(0..u64::MAX))).await?;
         let mut state = self.state.lock();
         match found.as_mut().map(|it| &mut it.integrity) {
-            // Without checksum support, trust the object: nothing could show that another replica's is
-            // better.
+            // Without checksum support, trust the object: no other copy could be shown to be better.
             Some(integrity @ Integrity::Unknown) if !state.has_checksums => *integrity = Integrity::Good,
             Some(Integrity::Unknown) => self.suspicion.notify_waiters(),
             Some(Integrity::Damaged) => {

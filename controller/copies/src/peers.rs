@@ -133,7 +133,6 @@ impl Link {
 pub(crate) struct Peers {
     pub raft: Arc<dyn RaftNode>,
     links: Mutex<HashMap<(u64, SizeClass), Arc<Link>>>,
-    /// The member that served the last read.
     last_source: AtomicU64,
 }
 

@@ -26,8 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// How long the confirmations of a manifest's upload can be reused for its commit. A proposal may take as
-/// long.
+/// How long an upload's confirmations can be reused for its commit. A proposal may take as long.
 const CONFIRMED_FOR: Duration = Duration::from_secs(1);
 /// How long the notice of a read waits for a slot in a member's window.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -108,8 +107,7 @@ impl Quorum {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
                     let replica = ReplicaId { member, directory };
-                    // Reload the directories, since this one may have been registered after the request
-                    // began.
+                    // Reload the directories: this one may have registered after the request began.
                     if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }
@@ -216,8 +214,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Like [`Self::list`], but hides earlier epochs' saves that a take-over rejected, so no drone picks
-    /// them.
+    /// Like [`Self::list`], but hides old saves that a take-over rejected, so that no drone picks them.
     pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let key = key_of(&folder);
         let mut listing = self.list(folder).await?;
@@ -254,8 +251,7 @@ impl Quorum {
             match reply {
                 Ok((Reply::Listing { objects, was_complete }, _)) => {
                     for (name, size) in objects {
-                        // Keep the largest size, so that a truncated file is not mistaken for the whole
-                        // object.
+                        // Keep the largest size, in case one replica's file is truncated.
                         let known = listing.entry(name).or_insert(size);
                         *known = size.max(*known);
                     }

@@ -74,7 +74,6 @@ pub(crate) fn key_of(folder: &Folder) -> Option<KeyConfig> {
     Some(KeyConfig { namespace, name, tag: String::new() })
 }
 
-/// Formats a key for messages.
 pub(crate) fn key_text(key: &KeyConfig) -> String {
     match key.namespace.as_str() {
         "" => key.name.clone(),

@@ -70,7 +70,6 @@ impl Reclaimer {
         let _ = timeout(WRITE_TIMEOUT, passed).await;
     }
 
-    /// Reclaims space for as long as the directory stays open.
     pub async fn run(&self) {
         let mut cooldown_ends = Instant::now();
         loop {

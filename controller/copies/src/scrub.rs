@@ -35,7 +35,6 @@ pub(crate) struct Scrubber<'a> {
 }
 
 impl Scrubber<'_> {
-    /// Scrubs and repairs for as long as the directory stays open.
     pub async fn run(&self) {
         let restarting = async {
             loop {

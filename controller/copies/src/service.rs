@@ -46,8 +46,7 @@ pub struct ReplicaMetrics {
 }
 
 impl BuiltInStore {
-    /// Starts the store's thread, until `stopping` is cancelled. Without `settings` it only forwards
-    /// requests.
+    /// Runs the store's thread until `stopping` is cancelled. Without `settings`, it only forwards.
     pub fn start(
         raft: Arc<dyn RaftNode>,
         settings: Option<ReplicaSettings>,

@@ -55,7 +55,6 @@ pub(crate) struct TakeOver<'a> {
     pub progress: &'a Mutex<String>,
 }
 
-/// The members' current directories.
 struct Directories {
     reports: BTreeMap<u64, Report>,
     /// Why the remaining members have no usable directory.
@@ -202,8 +201,7 @@ impl TakeOver<'_> {
         Store::of("", self.quorum.clone())
     }
 
-    /// Returns the newest save id of every key that has a record, or a manifest in these members'
-    /// directories.
+    /// Returns the newest save id of every key that has a record, or a manifest on one of `members`.
     async fn newest_saves(&self, members: Vec<u64>) -> Result<BTreeMap<KeyConfig, Option<SaveId>>> {
         let mut newest = BTreeMap::new();
         for member in members {
@@ -257,8 +255,7 @@ impl TakeOver<'_> {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
                 Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
-                // Only report the error: while a member is down, even a long-forgotten save is not known to
-                // be missing.
+                // Do not fail: while a member is down, no save is known to be missing.
                 Err(error) => error.to_string(),
             };
             if !is_temporary(&key.namespace, name, named) {

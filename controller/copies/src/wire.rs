@@ -26,7 +26,6 @@ impl OneVersion for Reply {}
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Request {
-    /// Stores the payload as an object.
     Put {
         folder: Folder,
         name: String,

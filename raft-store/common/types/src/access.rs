@@ -64,7 +64,6 @@ pub struct AccessGrant {
 }
 
 impl AccessGrant {
-    /// An unrestricted administrator's grant.
     pub const ADMIN: Self = Self { role: AccessRole::Admin, drone: None, namespace: None };
 
     pub fn check(&self) -> Result<(), FieldError> {

@@ -32,8 +32,7 @@ where
     }
     if found == MARK {
         let added = A::decode(decoder)?;
-        // Reject encoded defaults: they would pass the level check here, while older programs reject the
-        // mark.
+        // Reject encoded defaults: they would pass the level check here, but fail on older programs.
         if added != A::default() {
             return Ok((added, bool::decode(decoder)?));
         }

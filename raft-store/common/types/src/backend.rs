@@ -31,7 +31,6 @@ pub enum BackendStatus {
 }
 
 impl BackendStatus {
-    /// All statuses, in lifecycle order.
     pub const ALL: [Self; 8] = [
         Self::Scheduled,
         Self::Loading,
@@ -43,7 +42,6 @@ impl BackendStatus {
         Self::Terminated,
     ];
 
-    /// Returns the status's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Scheduled => "scheduled",
@@ -166,11 +164,9 @@ pub enum BackendState {
         /// `None` if the backend exited by itself.
         #[serde(default)]
         reason: Option<TerminationReason>,
-        /// 128 + the signal's number after a signal. `None` if the backend never ran or its exit was not
-        /// seen.
+        /// 128 + the signal's number after a signal. `None` if the backend's exit was never seen.
         #[serde(default)]
         exit_code: Option<i32>,
-        /// The signal that ended the backend.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         signal: Option<i32>,
         /// Why the backend did not start or become ready, as a [`message`] for users.

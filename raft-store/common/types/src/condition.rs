@@ -122,11 +122,10 @@ pub struct FilesCondition {
     /// Why the drone cannot delete old saves from the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection_problem: Option<String>,
-    /// Roughly how many more bytes of keys' files fit on the drone's disk. Set only if some saves may not
-    /// fit.
+    /// Roughly how many more bytes of keys' files fit on the drone's disk, if some saves may not fit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
-    /// Roughly how many more files fit on the drone's disk. Set only if some saves may not fit.
+    /// Roughly how many more files fit on the drone's disk, if some saves may not fit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_files: Option<u64>,
 }

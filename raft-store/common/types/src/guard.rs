@@ -22,7 +22,6 @@ pub struct Update {
     pub soft_boot_ms: i64,
     /// When to kill all of the backend's processes, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
-    /// If set, terminate the backend immediately.
     #[serde(default, deserialize_with = "any_end")]
     pub end: Option<EndNow>,
     /// The lease's ttl, which caps how far ahead a deadline can be. Only the first update sets it.
@@ -80,7 +79,6 @@ pub enum Report {
     },
     /// The backend gets a cgroup instead of a PID namespace. Sent before the backend is started.
     Grouped {
-        /// The cgroup's directory.
         dir: PathBuf,
     },
     /// The backend has neither a PID namespace nor a cgroup, so its descendants are killed one by one.

@@ -84,7 +84,6 @@ impl LeaseConfig {
         Err(FieldError::new(field, problem))
     }
 
-    /// Returns the time allowed for a kill.
     pub fn kill_ms(&self) -> u64 {
         KILL_MS_MAX.min(self.expiry_ms / 20)
     }

@@ -11,7 +11,6 @@ pub const KEY_TAG_BYTES_MAX: usize = 256;
 pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 128;
 /// Maximum length of a cluster name (`HOST:PORT`).
 pub const CLUSTER_BYTES_MAX: usize = 255;
-/// Maximum number of labels per drone.
 pub const LABELS_MAX: usize = 64;
 /// Maximum length of a label's name or value.
 pub const LABEL_BYTES_MAX: usize = 256;
@@ -20,7 +19,6 @@ pub const GRACE_SECONDS_MAX: u32 = 60 * 60;
 pub const READY_TIMEOUT_SECONDS_MAX: u32 = 24 * 60 * 60;
 /// Maximum length of the path of a readiness or liveness check.
 pub const READY_PATH_BYTES_MAX: usize = 1024;
-/// The longest interval between two liveness probes.
 pub const LIVE_EVERY_SECONDS_MAX: u32 = 60 * 60;
 /// The highest number of consecutive failed liveness probes that can be configured.
 pub const LIVE_FAILURES_MAX: u32 = 1000;

@@ -118,8 +118,7 @@ impl<'a> FilesSources<'a> {
     /// the key's save in the backup's last run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // Reject saves above the owner's head: another branch left them, and the owner continued without
-        // them.
+        // Reject saves above the owner's head, which another branch left there.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }

@@ -98,7 +98,6 @@ impl ProgramToken {
     }
 }
 
-/// Returns the prefix of the names of a machine's access tokens.
 pub fn token_prefix(machine: &str) -> String {
     format!("machine/{machine}/")
 }

@@ -50,12 +50,10 @@ pub const NOT_PUBLIC_V4: [(Ipv4Addr, u8); 11] = [
     (Ipv4Addr::new(198, 18, 0, 0), 15),
     (Ipv4Addr::new(224, 0, 0, 0), 3),
 ];
-/// The public IPv6 range.
 pub const PUBLIC_V6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0), 3);
 /// A NAT64 gateway forwards an address of this /96 to the IPv4 address in its last bits, even a private one.
 pub const NAT64: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
 
-/// Returns true if `address` is on the public internet.
 pub fn is_public(address: IpAddr) -> bool {
     let address = address.to_canonical();
     match address {

@@ -238,7 +238,6 @@ impl RunOptions {
         executable
     }
 
-    /// Returns the time between SIGTERM and SIGKILL.
     pub fn grace_ms(&self) -> i64 {
         i64::from(self.grace_seconds.unwrap_or(GRACE_SECONDS_DEFAULT)) * 1000
     }

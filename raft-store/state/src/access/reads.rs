@@ -32,7 +32,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::AccessTokens, digest.as_bytes())
     }
 
-    /// Returns all access tokens, each with the hash of its secret.
     fn access_tokens(&self) -> Result<Vec<(String, AccessTokenRecord)>, StateError> {
         self.named_rows(Table::AccessTokens, ACCESS_TOKENS_MAX)
     }

@@ -1,4 +1,3 @@
-/// Maximum number of alarms in the cluster.
 pub const ALARMS_MAX: u64 = 10_000_000;
 pub const ALARMS_PER_NAMESPACE_MAX: u64 = 2_000_000;
 /// Maximum number of alarms that one entry rings or deletes, but each template gets at least one.

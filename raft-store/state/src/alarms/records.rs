@@ -25,8 +25,7 @@ pub struct AlarmRecord {
     /// The log index at which the alarm was set, until a backend sets or reads it. A backend with a smaller
     /// fencing token cannot change the alarm.
     pub unread_since: Option<u64>,
-    /// A backend tried to change the alarm without having read it. The alarm does not keep that backend
-    /// awake.
+    /// A backend tried to change the alarm without having read it, and so is not kept awake by it.
     pub is_passed_over: bool,
     /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
@@ -52,8 +51,7 @@ impl AlarmRecord {
         (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
     }
 
-    /// Returns true if the alarm was set while the backend with `token` ran, and that backend has not read
-    /// it.
+    /// Returns true if the alarm was set while the backend with `token` ran, and is still unread.
     pub fn is_unread_by(&self, token: u64) -> bool {
         self.unread_since.is_some_and(|index| index > token)
     }
@@ -135,7 +133,6 @@ pub struct AlarmCounts {
     pub rung: u64,
     /// The earliest time at which an alarm may need ringing or deleting. `None` means never.
     pub next_at_ms: Option<u64>,
-    /// The number of rows in `unsaved_alarms`.
     pub unsaved: u64,
 }
 

@@ -30,8 +30,7 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         return Ok(false);
     };
     let key = &backend.key;
-    // Merge with an earlier unsaved alarm. It waits for the same working copy, or a loss would have settled
-    // it.
+    // Merge with an earlier unsaved alarm, which waits for the same working copy or would be settled.
     let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
     let unsaved = UnsavedAlarm {
         template: from.name.clone(),

@@ -97,7 +97,6 @@ pub struct LostDroneRecord {
 }
 
 impl LostDroneRecord {
-    /// Returns true if `incarnation` was declared lost.
     pub fn names(&self, incarnation: &str) -> bool {
         self.incarnations.iter().any(|lost| lost == incarnation)
     }

@@ -28,7 +28,6 @@ impl Demand {
         Self { own_ttl_ms, ..self }
     }
 
-    /// Returns the key's lease durations.
     pub fn lease(&self) -> LeaseConfig {
         self.formed.or_ttl(self.own_ttl_ms)
     }

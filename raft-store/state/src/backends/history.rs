@@ -20,7 +20,6 @@ impl BackendRecord {
         })
     }
 
-    /// Returns true if the backend exited by itself with code 0.
     pub fn exited_cleanly(&self) -> bool {
         matches!(
             self.state(),
@@ -64,8 +63,7 @@ impl BackendRecord {
         self.ended_unasked() && !(self.has_worked() && self.exited_cleanly())
     }
 
-    /// Returns true if the backend ended unasked within [`CRASH_MS`], with any code, except as a finished
-    /// job.
+    /// Returns true if the backend ended unasked within [`CRASH_MS`], except as a finished job.
     pub fn was_short_lived(&self) -> bool {
         let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
         self.ended_unasked()

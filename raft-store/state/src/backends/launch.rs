@@ -181,8 +181,7 @@ impl Launch {
         self.executable_json.len()
     }
 
-    /// Returns the executable's JSON with `options` embedded. Fails only on invalid JSON, which is never
-    /// proposed.
+    /// Returns the executable with `options` embedded. Fails only on invalid JSON, which is never proposed.
     pub fn executable_with(&self, options: &RunOptions) -> Result<Value, serde_json::Error> {
         Ok(options.with(serde_json::from_str(&self.executable_json)?))
     }

@@ -7,8 +7,7 @@ use holdfast_types::files::FilesConfig;
 use holdfast_types::{DroneCondition, StartCause};
 use std::fmt;
 
-/// The template or program that a backend runs. Within a namespace, its starts should work on the same
-/// drones.
+/// The template or program that a backend runs. A namespace's starts of it should work on the same drones.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Workload {
     Template(String),

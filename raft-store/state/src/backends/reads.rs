@@ -24,8 +24,7 @@ pub impl<R: ReadState> View<R> {
             RenewedKey::OfRound { row, own_ttl_ms } => {
                 let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
                 let members = self.members(renewer, *own_ttl_ms)?.into_iter();
-                // Skip members that were renewed by name at the same time or later. Those renewals are
-                // reported too.
+                // Skip members that were renewed by name no earlier. Those renewals are reported too.
                 let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
                 renewed
                     .filter_map(|PagedLease { id, token, .. }| match renewer {

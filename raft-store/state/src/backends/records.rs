@@ -64,8 +64,7 @@ pub struct BackendRecord {
     pub activity: Option<ActivityRecord>,
     /// The backend's time in the index `backend_ends`: [`Self::ends_at_ms`] as of the last write.
     pub end_indexed_at_ms: Option<u64>,
-    /// The key's consecutive [failed starts](Self::failed_to_start), including this backend once it has
-    /// ended.
+    /// The key's consecutive [failed starts](Self::failed_to_start), including this one once it has ended.
     pub failed_starts: u32,
     /// The key's own ttl, fixed for the backend's life. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
@@ -82,7 +81,6 @@ pub struct BackendRecord {
     pub is_tenants_program: bool,
 }
 
-/// The drone that a backend was given to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendDrone {
     pub id: i32,
@@ -157,8 +155,7 @@ impl BackendRecord {
         self.history.first().map_or(0, |(at_ms, _)| *at_ms)
     }
 
-    /// Returns true if an operator or the loss of the drone ended the backend, so its program is not at
-    /// fault.
+    /// Returns true if an operator or the loss of the drone ended the backend, not its program.
     pub fn was_interrupted(&self) -> bool {
         use TerminationReason::{External, KeyExpired, Lost};
         matches!(self.termination_asked, Some((_, External)))
@@ -195,8 +192,7 @@ impl BackendRecord {
         })
     }
 
-    /// Returns true if the backend failed by itself very soon, or before it was ready. Its key then backs
-    /// off.
+    /// Returns true if the backend failed by itself very soon or before it was ready, so its key backs off.
     pub fn failed_to_start(&self) -> bool {
         if self.start.is_some() && self.has_failed() && !self.was_ready() && !self.exited_cleanly() {
             return true;

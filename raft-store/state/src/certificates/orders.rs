@@ -24,8 +24,7 @@ const AFTER_PRECHECK: Backoff = Backoff::from_ms(5_000, 20_000);
 /// After this many failed checks, which take about a day, a name is checked only every [`RARE_PRECHECK_MS`].
 const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
 const RARE_PRECHECK_MS: u64 = 120_000;
-/// The short delay after the CA hit a dead address. It may pick a live one next time. The hourly limit
-/// applies.
+/// The short delay after the CA hit a dead address, since it may pick a live one next. Rate limits apply.
 const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
 /// Consecutive refusals after which the normal back-off applies. Let's Encrypt pauses a name at about 1,000.
 const UNLUCKY_REFUSALS_MAX: u32 = 200;

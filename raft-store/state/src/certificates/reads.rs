@@ -12,8 +12,7 @@ const DUE_READ_MAX: usize = 100_000;
 
 #[ext(CertificateReads)]
 pub impl<R: ReadState> View<R> {
-    /// Converts cluster time to the leader's wall clock in Unix milliseconds. All replicas get the same
-    /// result.
+    /// Converts cluster time to the leader's wall clock in Unix milliseconds, the same on all replicas.
     fn tls_time_ms(&self, now_ms: u64) -> Result<u64, StateError> {
         let wall = self.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms));
         Ok(wall.map_or(now_ms, |wall| wall.wall_ms()))

@@ -34,8 +34,7 @@ pub(crate) fn judge_first_start(
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
-        // Begin the period here too: the backend may have opened the files before the format level was
-        // raised.
+        // Begin the period here too: the backend may have opened the files at a lower format level.
         begin_period(cx, key, from, &record)?;
         return change_key_versions(cx, key, note_served).map(drop);
     }

@@ -53,8 +53,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // This full scan runs once per incarnation. Controllers throttle lists, which also paces the
-            // scans.
+            // This full scan runs once per incarnation. Controllers throttle lists, which paces the scans.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }

@@ -49,7 +49,6 @@ pub enum Outcome {
         is_new: bool,
         ttl_ms: u64,
     },
-    /// A template version was stored.
     Stored {
         version: u64,
         kept_keys: u64,

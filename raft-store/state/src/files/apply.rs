@@ -21,8 +21,7 @@ pub(crate) fn apply_replicas(
 ) -> Result<Outcome, StateError> {
     let mut record = cx.view().copies()?;
     match command {
-        // Ignore a wrapped `Reserve`: it needs no confirmation, and would bypass the checks before a
-        // proposal.
+        // Ignore a wrapped `Reserve`: it needs no confirmation, and would bypass the proposer's checks.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {

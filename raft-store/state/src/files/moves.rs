@@ -13,8 +13,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_UNSAVED_MOVES;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesRecord, ReplicaId, Save, Verdict};
 
-/// Moves a key's record to the store `url`. After a take-over the record may be missing, or older than
-/// `head`.
+/// Moves a key's record to the store `url`. After a take-over, the record may be missing or stale.
 pub(super) fn move_files(
     cx: &mut Context,
     key: &KeyConfig,

@@ -131,8 +131,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if `drone` uses the record's store or, as just after a move, an earlier store of this
-/// cluster.
+/// Returns true if `drone` uses the record's store or, as after a move, an earlier store of this cluster.
 fn can_save(
     view: &View<impl ReadState>,
     drone: &DroneRecord,

@@ -66,8 +66,7 @@ pub struct FilesStoreRecord {
     pub bytes: u64,
     /// How many times a key has resumed without its home drone's unsaved writes.
     pub losses: u64,
-    /// The id of the last cluster whose operator gave up a drone that might have had an earlier epoch's
-    /// files.
+    /// The last cluster whose operator gave up a drone that might have had an earlier epoch's files.
     pub given_up_by: Option<String>,
     /// The log index at which a drone last returned after the wait. Earlier starts may have missed its saves.
     pub late_index: u64,

@@ -94,8 +94,7 @@ pub(crate) fn begin_period(
     change_key_versions(cx, key, begin).map(drop)
 }
 
-/// Updates the version history after a replacement. A restore brings back the save's version, unlike an
-/// import.
+/// Updates the version history after a replacement. Only a restore brings back the save's version.
 fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save) -> Result<(), StateError> {
     let undo = cx.view().undo(key)?;
     if undo.is_some() {

@@ -9,7 +9,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Hosts, host.as_bytes())
     }
 
-    /// Returns up to `limit` host names that sort after `after`.
     fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
         let rows = self.0.scan(Table::Hosts, &row_keys::after(after.into()), None, limit)?;
         rows.into_iter().map(|(host, record)| Ok((text(host)?, decode(&record)?))).collect()

@@ -20,8 +20,7 @@ impl KeyRules {
         if self.is_by_alarm { None } else { self.keep.as_ref() }
     }
 
-    /// Returns true if an operator keeps or suspends the key
-    /// ([`crate::templates::TemplateCounts::key_rules`]).
+    /// Returns true if an operator keeps or suspends the key, which then counts in `key_rules`.
     pub fn is_by_operator(&self) -> bool {
         self.is_suspended || self.operators_keep().is_some()
     }

@@ -10,8 +10,7 @@ pub enum KeySettingsCommand {
     AddHost { host: String, record: HostRecord },
     /// Removes a host name, if it still belongs to this key.
     RemoveHost { host: String, namespace: String, name: String },
-    /// Removes everything that could start the key, revokes its tokens, and kills its backend. Keeps its
-    /// files.
+    /// Removes everything that could start the key, revokes its tokens, and kills its backend. Files stay.
     Delete {
         namespace: String,
         name: String,

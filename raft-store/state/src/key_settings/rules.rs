@@ -153,8 +153,7 @@ fn delete_key_and_starts(
     change_rules(cx, namespace, name, |rules| rules.is_suspended = !is_last)?;
     drop_keep(cx, namespace, name)?;
     if is_last {
-        // Forget the last backend, so that a new key of this name inherits neither its output nor its
-        // template.
+        // Forget the last backend, so that a new key of this name does not inherit its output or template.
         cx.txn.delete(Table::FailedStarts, row_keys::pair(namespace, name));
     }
     if let Some(id) = backend_id {

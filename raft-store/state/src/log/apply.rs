@@ -91,8 +91,7 @@ pub fn apply_blank(txn: &mut Txn, at: Position) -> Result<(), StateError> {
     Ok(())
 }
 
-/// Applies a membership entry, and marks the member `ids` as used forever. A joint membership has two
-/// `voters`.
+/// Applies a membership entry, and marks `ids` as used forever. A joint membership has two `voters` sets.
 pub fn apply_membership(
     txn: &mut Txn,
     at: Position,

@@ -64,9 +64,7 @@ pub enum Command {
     },
     /// Registers a drone's new session.
     RegisterDrone(RegisterDrone),
-    /// Records the heartbeats of many drones.
     Heartbeats(Vec<HeartbeatItem>),
-    /// Requests a backend's termination.
     Terminate {
         backend_id: String,
         kind: TerminationKind,
@@ -130,7 +128,6 @@ pub enum Command {
     /// Acquires a key for a program that renews it itself, without a drone.
     Lock(Lock),
     RenewLock(LockToken),
-    /// Releases a lock.
     Unlock(LockToken),
     /// Declares a drone's machine dead (`drones/lost.rs`), and frees up to
     /// [`crate::drones::LOST_BACKENDS_PER_ENTRY_MAX`] of its keys. The proposer repeats it until none remain.
@@ -226,8 +223,7 @@ pub enum Command {
         session: String,
         condition: DroneCondition,
     },
-    /// Records the leader's clock in Unix milliseconds. No lease uses it
-    /// ([`holdfast_tables::WallClockRecord`]).
+    /// Records the leader's clock in Unix milliseconds, which no lease depends on.
     WallClock {
         wall_ms: u64,
     },
@@ -439,8 +435,7 @@ impl Command {
 /// A sweep of expired keys and old records. Apply finds the expired keys in pages and rounds by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
-    /// Keys that the proposer saw as expired, which apply rechecks. At most
-    /// [`holdfast_keys::SWEEP_KEYS_MAX`].
+    /// Keys that looked expired, which apply rechecks. At most [`holdfast_keys::SWEEP_KEYS_MAX`].
     pub keys: Vec<SweepKey>,
     /// Whether to delete old records too, up to [`crate::entry::SWEEP_RECORDS_MAX`] of each kind.
     pub records: bool,

@@ -55,8 +55,7 @@ pub(super) fn apply_withdrawal(
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
             forget_response(cx, &record_name(namespace, record))?
         }
-        // Leave a tombstone: an attempt may still be in flight, or queued in a proxy that hides the
-        // disconnect.
+        // Leave a tombstone: an attempt may still be in flight, or queued in a proxy.
         Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
             remember_response(cx, &tombstone(*id), [0; 16], &Outcome::Done)?;
         }

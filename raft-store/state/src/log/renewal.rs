@@ -94,8 +94,7 @@ impl<Owner> RenewalPlan<Owner> {
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Read the rounds before the pages. If a round's serial is unchanged at apply, the pages were
-        // current.
+        // Read the rounds first. If a round's serial is unchanged at apply, the pages were current.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {

@@ -38,7 +38,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Machines, digest.as_bytes())
     }
 
-    /// Returns all machines, each with the digest of its token.
     fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
         self.named_rows(Table::Machines, MACHINES_MAX)
     }
@@ -99,8 +98,7 @@ pub impl<R: ReadState> View<R> {
             ));
         }
         let machines_max = MACHINES_MAX - if is_controller(&machine) { 0 } else { MACHINES_RESERVED };
-        // Refuse a name with existing tokens: the joiner could pose as a manually set up drone, or revoke its
-        // token.
+        // Refuse a name with tokens: the joiner could pose as an existing drone, or revoke its token.
         if tokens
             .iter()
             .any(|(digest, token)| machine.owns(token) || join.tokens.iter().any(|(_, new)| new == digest))

@@ -22,8 +22,7 @@ pub struct Acquire {
     pub is_confined: bool,
 }
 
-/// The arguments of [`crate::log::Command::Start`]. The proposer generates the random values, as for
-/// [`Spawn`].
+/// The arguments of [`crate::log::Command::Start`]. The proposer generates the random values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
     pub key: KeyConfig,

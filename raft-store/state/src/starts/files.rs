@@ -154,8 +154,7 @@ pub impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
-        // Let a start on a record from a backup proceed: only a drone can see whether the store has outdated
-        // it.
+        // Allow a start on a record from a backup: only a drone can see whether the store has outdated it.
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
@@ -172,8 +171,7 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // Exempt files of only failed starts, so that a broken version that adds `files` cannot block the old
-    // one.
+    // Exempt files that only failed starts had, so a broken version with `files` cannot block the old one.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -231,8 +229,7 @@ fn held_back_by_deploy(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Wait only for an ended backend, whose save has a deadline, since no other version can start
-        // instead.
+        // Wait only for an ended backend, whose save has a deadline: no other version can start instead.
         && last.as_ref().is_some_and(has_ended)
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

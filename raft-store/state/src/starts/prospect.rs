@@ -28,8 +28,7 @@ pub enum StartDecision {
 
 #[ext(StartReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the template, or a refusal if it is missing, excludes the namespace, or the key URL is
-    /// invalid.
+    /// Returns the template, or refuses if it is missing, excludes the namespace, or the key URL is void.
     fn template_for(
         &self,
         key: &KeyConfig,

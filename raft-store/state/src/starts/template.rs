@@ -14,8 +14,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 use holdfast_types::planted::{Bug, planted};
 
-/// Extra idle time for a trial, which passes only after the drone's next heartbeat and the leader's next
-/// pass.
+/// Extra idle time for a trial, which passes only after the next heartbeat and the leader's next pass.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Builds a spawn from the template, and acquires the key as for any other backend.

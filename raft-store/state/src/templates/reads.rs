@@ -18,7 +18,6 @@ pub impl<R: ReadState> View<R> {
         Ok(self.template(name)?.filter(|record| record.template.serves(namespace)))
     }
 
-    /// Returns up to `limit` templates whose names sort after `after`.
     fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {
         let rows = self.0.scan(Table::Templates, &row_keys::after(after.into()), None, limit)?;
         rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()

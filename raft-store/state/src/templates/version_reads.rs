@@ -66,7 +66,6 @@ pub impl<R: ReadState> View<R> {
         }))
     }
 
-    /// Returns all trials, with the names of their templates.
     fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
         self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
     }

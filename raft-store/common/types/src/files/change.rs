@@ -91,9 +91,7 @@ pub enum Handover {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeContext {
     pub now_ms: u64,
-    /// The index of the log entry.
     pub index: u64,
-    /// The store's epoch.
     pub epoch: u64,
     pub handover: Handover,
     /// The requesting drone, as the home that it would become. `None` for an operator.
@@ -207,8 +205,7 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // Keep `Missing`, or a late failure report would let a download pass for the missing working
-                // copy.
+                // Keep `Missing`, or a download could later be mistaken for the missing working copy.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -279,8 +276,7 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // A retry is fenced if the working copy was lost meanwhile: only a later token can record that
-            // loss.
+            // Fence a retry if the working copy was lost: only a later token can record that loss.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -302,8 +298,7 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // The key may have run unsaved on a given-up drone, which `on_loss: wait` must report as a
-                // loss.
+                // The key may have run unsaved on a given-up drone, so `on_loss: wait` reports a loss.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -365,8 +360,7 @@ impl FilesRecord {
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
-        // Restart the collection: a restore reuses an old save's objects, which the old anchor may let
-        // expire.
+        // Restart the collection: a restore reuses old objects, which the old anchor may let expire.
         self.collection = None;
         self.set_head(save, now);
         Verdict::Done
@@ -379,8 +373,7 @@ impl FilesRecord {
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // Treat all earlier backends' writes as possibly lost, since their fate in the old epoch is
-            // unknown.
+            // Treat earlier backends' writes as possibly lost, since their fate is unknown.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.save_problem) = (None, None);
         }

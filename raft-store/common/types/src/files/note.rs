@@ -61,13 +61,11 @@ impl Note {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // Do not assume `Home`: since the backup, the record may have been closed and the key run
-                // elsewhere.
+                // Not `Home`: since the backup, the record may have closed and the key run elsewhere.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone stopped between opening the record and updating its note, unless the copy went
-                // missing.
+                // The drone stopped after it opened the record, before it updated its note.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }

@@ -171,7 +171,6 @@ impl FilesRecord {
         !self.is_open && self.head.is_some_and(|head| head.kind == SaveKind::Delete)
     }
 
-    /// Returns true if the record has a head that is not a deletion.
     pub fn has_content(&self) -> bool {
         self.head.is_some_and(|head| head.kind != SaveKind::Delete)
     }
@@ -215,8 +214,7 @@ impl FilesRecord {
         on_loss == OnLoss::Resume && self.has_save_problem(SaveProblemKind::Failing)
     }
 
-    /// Returns where the key may start, given whether the home `can_start` it and `has_failed` its last
-    /// start.
+    /// Returns where the key may start. `can_start` and `has_failed` (its last start) refer to the home.
     pub fn start_scope(
         &self,
         on_loss: OnLoss,
@@ -232,8 +230,7 @@ impl FilesRecord {
         match (can_start, has_failed) {
             (true, false) => StartScope::OnlyAtHome,
             _ if self.may_be_claimed(on_loss) => StartScope::Anywhere,
-            // Retry at home only if it cannot save. Otherwise the record closes soon, and another drone can
-            // try.
+            // Retry at home only if it cannot save. Otherwise the record is about to be closed.
             (true, true) if self.save_problem.is_some() => StartScope::OnlyAtHome,
             _ => StartScope::Unavailable,
         }
