@@ -1,4 +1,4 @@
-//! The answer to a refused request, and which answer each error below gives.
+//! The API's error type, and conversions to it from the errors of lower layers.
 
 use crate::secrets::ids;
 use axum::Json;
@@ -15,39 +15,38 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_tables::StateError;
 use serde_json::{Value, json};
 
-/// `Retry-After` of the kinds that it helps to retry, in seconds.
+/// Default `Retry-After` for retryable errors, in seconds.
 const RETRY_AFTER_S: u64 = 1;
 
 /// `Retry-After` of an acquisition that waits for an operator's decision, in seconds.
 const OPERATOR_RETRY_AFTER_S: u64 = 10;
 
-/// Longest message in a response. The errors of libraries quote input of any length.
+/// Longest error message in a response. Library errors can quote input of any length.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
-/// At most 64 characters of a string from the client, for an error message or a log line.
+/// Truncates a client-supplied string to 64 characters, for an error message or a log line.
 pub fn shortened(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// A refused request. Its answer is an [`ApiError`] as JSON.
+/// A failed request. The response body is an [`ApiError`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind:?}: {message}")]
 pub struct Failure {
     pub kind: ApiErrorKind,
-    /// HTTP status, where it is not the usual one of the kind, such as 405 or 413.
+    /// Overrides the default HTTP status of `kind`, for example with 405 or 413.
     pub status: Option<StatusCode>,
-    /// For people.
     pub message: String,
-    /// `Retry-After` in seconds, where it is not [`RETRY_AFTER_S`].
+    /// Overrides [`RETRY_AFTER_S`].
     pub retry_after_s: Option<u64>,
-    /// Set if its `code` is [`FILES_UNAVAILABLE`].
+    /// Set if a key's files are unavailable. The response then has the code [`FILES_UNAVAILABLE`].
     pub files: Option<Outage>,
 }
 
 /// How long a key's files are expected to be unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outage {
-    /// Until a save ends or a lease expires, which a request can wait for.
+    /// The outage lasts until a save finishes or a lease expires, so a request can wait it out.
     Brief,
     Lasting,
 }
@@ -57,12 +56,11 @@ impl Failure {
         Self { kind, status: None, message: message.into(), retry_after_s: None, files: None }
     }
 
-    /// A request about a key's files that only a drone, a store or an operator can help.
+    /// Returns the error for a lasting outage of a key's files, which a request cannot wait out.
     pub fn files_unavailable(cause: impl Into<String>) -> Self {
         Refusal::FilesUnavailable { cause: cause.into(), is_brief: false }.into()
     }
 
-    /// A field that breaks a rule.
     pub fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
         FieldError::new(field, problem).into()
     }
@@ -75,7 +73,7 @@ impl Failure {
         Self::not_found(format!("there is no backend {:?}", shortened(id)))
     }
 
-    /// An invalid request whose HTTP status is not 400.
+    /// Returns an `InvalidRequest` error with an HTTP status other than 400.
     pub fn invalid_with(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status: Some(status), ..Self::new(ApiErrorKind::InvalidRequest, message) }
     }
@@ -84,14 +82,14 @@ impl Failure {
         Self::invalid_with(StatusCode::PAYLOAD_TOO_LARGE, message)
     }
 
-    /// The caller was locked out while it waited.
+    /// Returns the error for a caller whose access token became invalid during the request.
     pub fn withdrawn() -> Self {
         let message =
             "the access token was revoked or has expired; the request may already have taken effect";
         Self::new(ApiErrorKind::OutcomeUnknown, message)
     }
 
-    /// A call of a batch would have to wait. Nothing was done, and the client sends the call by its plain route.
+    /// Returns the error for a batched call that would block. The client resends the call on its own.
     pub fn would_wait() -> Self {
         let status = StatusCode::from_u16(SEND_ALONE_STATUS).ok();
         Self { status, ..Self::new(ApiErrorKind::Other, "no call waits in a batch") }
@@ -105,7 +103,7 @@ impl Failure {
         Self::new(ApiErrorKind::NoLeader, "this controller is stopping; nothing was done")
     }
 
-    /// The error for a refused command, or for an outcome that its command cannot have, which is a bug.
+    /// Converts a refusal to its error. Any other `outcome` is a bug, and becomes an internal error.
     pub fn unexpected(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Refused(refusal) => refusal.clone().into(),
@@ -283,14 +281,14 @@ impl From<BackupRefused> for Failure {
 }
 
 impl Failure {
-    /// Logs the refusal under a new id, and returns the body of its response.
+    /// Logs the failure under a new error id, and returns the response body.
     pub fn logged_body(&self) -> Value {
         let message = holdfast_logging::abridged(&self.message, MESSAGE_BYTES_MAX).into_owned();
         let body = ApiError { id: ids::error_id(), kind: self.kind, message };
         if self.kind == ApiErrorKind::Other {
             tracing::error!(id = %body.id, message = %body.message, "request failed");
         } else {
-            // The message may quote a secret that the request has in a wrong place.
+            // Do not log the message: it may quote a secret that the client put in the wrong field.
             tracing::debug!(id = %body.id, kind = ?body.kind, "request refused");
         }
         if self.files.is_some() {
@@ -300,7 +298,7 @@ impl Failure {
         json!(body)
     }
 
-    /// `Retry-After` in seconds, if a retry may help.
+    /// Returns `Retry-After` in seconds, or `None` if a retry cannot help.
     pub fn retry_after(&self) -> Option<u64> {
         let may_pass = matches!(
             self.kind,
@@ -317,7 +315,7 @@ impl Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let mut response = (self.status(), Json(self.logged_body())).into_response();
-        // For the audit log.
+        // The audit log reads the error kind from the response's extensions.
         response.extensions_mut().insert(self.kind);
         if let Some(seconds) = self.retry_after() {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));

@@ -21,9 +21,9 @@
 //! - `lifecycle` starts and stops the program.
 //! - `routes` and `console` serve HTTP. `session` serves drones and `proxies` proxies, over `websocket`.
 //! - `connect`, `starts`, `files`, `code`, `certificates`, `acme` and `health` have one feature each.
-//! - `http` authorises and parses requests, and `app` holds what they all share.
+//! - `http` authorises and parses requests, and `app` holds the shared state.
 //! - `drones` (with placement), `fleet`, `addresses` and `reach` track drones, proxies and machines.
-//! - `proposals` writes to the log. `wakeups` and `key_feed` announce what was applied.
+//! - `proposals` writes to the log. `wakeups` and `key_feed` announce applied changes.
 //! - `settings`, `server`, `limits`, `reporting`, `error` and `secrets` are used throughout.
 //!
 //! Invariants (the numbers are those of the design):
@@ -67,7 +67,7 @@ mod test_records;
 mod wakeups;
 mod websocket;
 
-/// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
+/// The controller's IO-free decision logic, exported only for the simulation in `tests/simulation`.
 #[doc(hidden)]
 pub mod simulated {
     pub use crate::connect::{AsOf, ConnectState, step};
@@ -90,7 +90,7 @@ pub use lifecycle::{disk_full, restore, serve};
 pub use server::tls;
 pub use settings::config;
 
-/// What reads input from the network, for the fuzzer in `tests/fuzz`. No interface for others.
+/// The parsers of network input, exported only for the fuzzer in `tests/fuzz`.
 #[doc(hidden)]
 pub mod fuzzed {
     pub use crate::http::json::parse_object;

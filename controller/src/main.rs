@@ -1,10 +1,10 @@
-//! `holdfast-controller`: the program of one replica.
+//! The `holdfast-controller` binary.
 
 use holdfast_api::Build;
 use std::process::ExitCode;
 
-/// Most memory here is allocated by one thread and freed by another, such as a request's answer. The C library's allocator is
-/// slow at that: it took about a fifth of a loaded controller's CPU time. `tests/bench/README.md` names the others.
+/// Uses jemalloc because most memory is freed by another thread than allocated it. The C library's allocator
+/// spent a fifth of a loaded controller's CPU time on that. See `tests/bench/README.md`.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

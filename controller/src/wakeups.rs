@@ -1,9 +1,7 @@
 //! Wakes tasks that wait for a change of the applied state.
 //!
-//! The store reports the effects of every applied entry. If each of thousands of drone sessions and waiting connects
-//! listened to all of them, every entry would wake every task. Here a task names its topic, and most entries on a
-//! follower wake no one. The store's own thread calls [`Wakeups::wake`]; it takes one lock, which is never held for
-//! long.
+//! Each task subscribes to one topic, so that an applied entry does not wake thousands of sessions and
+//! waiting connects. The store's thread calls [`Wakeups::wake`], which only takes one short-lived lock.
 //!
 //! Invariant: a task that takes its [`Subscription`] before it reads the state misses no change after that read. If the
 //! whole state was replaced, every task is woken.
@@ -15,12 +13,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-/// Changed backends that can wait for each session that follows them all.
+/// Capacity of the channel that broadcasts the ids of changed backends.
 const CHANGED_BACKENDS_MAX: usize = 16_384;
-/// Renewals of keys that can wait for the feed of the watches: more than one group of proposals holds.
+/// Capacity of the channel that sends key renewals to the key feed. Exceeds one batch of proposals.
 const RENEWALS_MAX: usize = 65_536;
 
-/// Something that can change.
+/// A part of the state that a task can subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// A drone's pending actions or session.
@@ -29,9 +27,9 @@ pub enum Topic {
     Backend(String),
     /// A key that may have become free.
     Key { namespace: String, name: String },
-    /// Access tokens that are valid no more.
+    /// An access token has become invalid.
     AccessTokens,
-    /// Which keys are held, and by whom.
+    /// A key's holder has changed.
     KeyEvents,
     /// The addresses of controllers and proxies.
     Addresses,
@@ -58,7 +56,7 @@ impl Topic {
 
 type Topics = HashMap<Topic, watch::Sender<()>>;
 
-/// All tasks of this controller that wait for a change. Clones share them.
+/// The registry of this controller's subscriptions. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Wakeups {
     topics: Arc<Mutex<Topics>>,
@@ -77,7 +75,7 @@ impl Default for Wakeups {
 }
 
 impl Wakeups {
-    /// The ids of changed backends, each sent after its change is applied. `None` if the state was replaced.
+    /// Subscribes to the ids of changed backends. `None` means that the whole state was replaced.
     pub fn changed_backends(&self) -> broadcast::Receiver<Option<Arc<str>>> {
         self.backends.subscribe()
     }
@@ -92,12 +90,11 @@ impl Wakeups {
                 Wakeup::Everything => None,
                 _ => continue,
             };
-            // The last receiver may be gone by now.
             let _ = self.backends.send(changed);
         }
     }
 
-    /// All renewals of keys, as long as the store is asked to tell them.
+    /// Subscribes to key renewals. They arrive only while the store's reporting of renewals is on.
     pub fn renewals(&self) -> broadcast::Receiver<Arc<Renewal>> {
         self.renewals.subscribe()
     }
@@ -105,13 +102,12 @@ impl Wakeups {
     fn tell_renewals(&self, effects: &[Wakeup]) {
         for effect in effects {
             if let Wakeup::Renewed(renewal) = effect {
-                // The last receiver may be gone by now.
                 let _ = self.renewals.send(Arc::new(renewal.clone()));
             }
         }
     }
 
-    /// Subscribes to a topic. Read the state after this, not before.
+    /// Subscribes to `topic`. Subscribe before reading the state, or a change may be missed.
     pub fn subscribe(&self, topic: Topic) -> Subscription {
         let receiver =
             self.topics.lock().entry(topic.clone()).or_insert_with(|| watch::Sender::new(())).subscribe();
@@ -122,7 +118,7 @@ impl Wakeups {
         self.topics.lock().contains_key(topic)
     }
 
-    /// Wakes the tasks whose topics these effects concern.
+    /// Wakes the subscribers of every topic that `effects` touch.
     pub fn wake(&self, effects: &[Wakeup]) {
         self.tell_changed_backends(effects);
         self.tell_renewals(effects);
@@ -152,10 +148,10 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for a change since the subscription or since the last change that this returned for.
+    /// Waits for a change since the previous call, or since subscribing.
     pub async fn changed(&mut self) {
         if self.receiver.changed().await.is_err() {
-            // The sender outlives its receivers. If it ever did not, waiting would be better than spinning.
+            // Unreachable, since the sender outlives its receivers. Block rather than spin.
             std::future::pending::<()>().await;
         }
     }
@@ -164,7 +160,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut topics = self.wakeups.topics.lock();
-        // This receiver still counts. No one can subscribe meanwhile, because that needs the lock.
+        // The count includes this receiver. The lock keeps out new subscribers during the check.
         if topics.get(&self.topic).is_some_and(|sender| sender.receiver_count() <= 1) {
             topics.remove(&self.topic);
         }

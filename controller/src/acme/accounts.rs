@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 #[derive(Default)]
 pub struct Accounts {
     transport: OnceLock<Result<CaTransport, AcmeError>>,
-    /// Held during a registration, since CAs allow an address few of them. It has the last one's failure,
-    /// so that the names in the queue do not time out one after the other.
+    /// Serializes registrations, which CAs limit per address. Caches the last failure, so that queued callers
+    /// fail at once instead of timing out in turn.
     registration: Mutex<Option<(Instant, AcmeError)>>,
 }
 
@@ -71,13 +71,14 @@ impl Accounts {
             thumbprint: new.thumbprint().to_owned(),
             credentials,
         };
-        // If another controller was faster, its account is the one to use.
+        // If another controller won the race, this proposal is a no-op and its account is read back.
         propose(app, TlsCommand::SetAccount { previous, account }).await?;
         stored(app, config).await?.ok_or(AttemptError::Superseded)
     }
 }
 
-/// Deactivates the stored account at the CA, and registers another. If only the first succeeds, the next order does the second.
+/// Deactivates the stored ACME account and registers a new one. If registering fails, the next order retries
+/// it.
 pub async fn replace_account(app: &App, config: &AcmeConfig) -> Result<(), Failure> {
     let accounts = Accounts::default();
     let replaced = async {

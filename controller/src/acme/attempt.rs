@@ -1,4 +1,4 @@
-//! The work under one lease: a poll of the renewal window, a new order, or the rest of a stored one.
+//! One attempt under a name's lease: polls the renewal window, places an order, or resumes a stored order.
 
 use super::accounts::Accounts;
 use super::lease::{AttemptError, NameLease};
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Returns the step that ends the lease.
+/// Runs one attempt, and returns the final step, which releases the lease.
 pub async fn run(lease: &NameLease, accounts: &Accounts) -> Result<OrderStep, AttemptError> {
     let attempt = OrderAttempt::read(lease, accounts).await?;
     if let Some(plan) = attempt.later_renewal().await {
@@ -44,7 +44,7 @@ struct OrderAttempt<'a> {
     pending: Option<PendingOrder>,
     last_reason: Option<String>,
     precheck: Precheck,
-    /// The name's failed orders of the last hour.
+    /// Number of this name's orders that failed in the last hour.
     failed_orders: usize,
     began: Instant,
     /// The leader's wall clock at `began`. This machine's may be wrong.
@@ -96,12 +96,12 @@ impl<'a> OrderAttempt<'a> {
             Err(_) => RenewalAdvice::Unavailable,
         };
         let validity_ms = issued.validity.not_before_ms..issued.validity.not_after_ms;
-        // A window that has begun is stored like any other, so that it is remembered if the order fails.
+        // Store the plan even if its window has begun, so that it survives a failed order.
         Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
     }
 
-    /// Returns an address of the name at which the CA would find no proxy. The last order of an hour is then saved for when that
-    /// machine is back, or its record is gone.
+    /// Runs the DNS precheck, and returns any address of the name at which no proxy responds. Fails in that
+    /// case if only one order remains for this hour, to keep that order until DNS is fixed.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
         let failed = self.failed_orders;
@@ -209,7 +209,8 @@ fn dead(name: &str, address: IpAddr) -> String {
     )
 }
 
-/// The cluster's name within a wildcard's domain. During a change of domain it is not the public name yet.
+/// Returns the host for connects under `wildcard`, if it is in `names`. During a change of domain, it differs
+/// from the public name.
 fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
     names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
 }

@@ -1,5 +1,4 @@
-//! Checks from time to time that the names with a certificate still lead to the proxies, and only to them. The leader does it, and
-//! records a result only when it changes.
+//! The leader's periodic check that names with a certificate resolve only to the cluster's proxies.
 
 use super::attempt::precheck;
 use super::lease::{AttemptError, propose};
@@ -15,13 +14,12 @@ use std::time::{Duration, Instant};
 
 /// Time between two checks of all names, unless the proxies' addresses change.
 const ALL_INTERVAL: Duration = Duration::from_secs(600);
-/// The same for the names that have a problem.
+/// Time between two checks of the names that have a DNS problem.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A problem is recorded only if a second check finds it too, this much later.
+/// Delay before a second check, which must confirm a problem before it is recorded.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
 const PAGE_ROWS: usize = 256;
-/// Most names that are checked at once.
 const CHECKS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -29,7 +27,7 @@ struct DnsWatch {
     proxies: BTreeSet<IpAddr>,
     checked_all_at: Option<Instant>,
     checked_problems_at: Option<Instant>,
-    /// Whether the last pass has left a name with a problem.
+    /// Whether the last pass found a DNS problem.
     has_problems: bool,
 }
 
@@ -83,7 +81,7 @@ impl DnsWatch {
     }
 }
 
-/// Returns whether the name has a problem now.
+/// Checks the DNS of `name`, records the result if it changed, and returns whether there is a problem.
 async fn check(
     app: &App,
     precheck: holdfast_acme::Precheck,

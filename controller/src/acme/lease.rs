@@ -13,7 +13,7 @@ const EXTEND_INTERVAL: Duration = Duration::from_millis(ORDER_LEASE_MS / 3);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
-    /// Only this is recorded as the name's failure.
+    /// An ACME error, the only kind that is recorded as a failure of the name.
     #[error(transparent)]
     Acme(#[from] AcmeError),
     #[error("another controller has the lease, a limit is reached, or the settings have changed")]
@@ -24,7 +24,7 @@ pub enum AttemptError {
     State(#[from] StateError),
 }
 
-/// Returns whether the command was accepted.
+/// Proposes a TLS command, and returns whether it took effect.
 pub async fn propose(app: &App, command: TlsCommand) -> Result<bool, Failure> {
     match app.proposals.proposer.propose_until_known(&Command::Tls(Box::new(command))).await?.outcome {
         Outcome::Refused(refusal) => Err(refusal.into()),
@@ -47,7 +47,7 @@ impl NameLease {
         Ok(Self { app: app.clone(), name: name.to_owned(), id })
     }
 
-    /// Returns once the step is committed.
+    /// Commits `step`. Fails with `Superseded` if the lease is lost.
     pub async fn step(&self, step: OrderStep) -> Result<(), AttemptError> {
         let command = TlsCommand::Step { name: self.name.clone(), lease: self.id, step };
         if propose(&self.app, command).await? { Ok(()) } else { Err(AttemptError::Superseded) }

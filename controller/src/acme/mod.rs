@@ -1,5 +1,5 @@
-//! Orders the certificates that are due. Every controller runs this task, and a name's lease decides which
-//! of them acts. Back-off and limits are rules of the state machine, so nothing here outlives an attempt.
+//! Orders the TLS certificates that are due. Every controller runs this task, and a lease per name decides
+//! which one acts. The state machine enforces back-off and rate limits.
 
 mod accounts;
 mod attempt;
@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Names that one controller works on at once. Most of that time is spent waiting for DNS or for the CA.
+/// Maximum concurrent certificate orders per controller. An order mostly waits for DNS or the CA.
 const ATTEMPTS_MAX: usize = 32;
 
 pub async fn order_certificates(app: App) {
@@ -29,7 +29,7 @@ pub async fn order_certificates(app: App) {
     let mut attempts = JoinSet::new();
     let mut running = HashMap::<String, tokio::task::AbortHandle>::new();
     loop {
-        // With fixed phases, two controllers that cannot reach the CA could always come before the third.
+        // Add jitter, so that controllers that cannot reach the CA do not always win the lease.
         tokio::time::sleep(jittered(POLL_INTERVAL, rand::random())).await;
         while attempts.try_join_next().is_some() {}
         running.retain(|_, attempt| !attempt.is_finished());
@@ -47,11 +47,11 @@ pub async fn order_certificates(app: App) {
 async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error + Send + Sync>> {
     let mut point = app.store.local();
     if point.view.tls_settings()?.acme.is_some() {
-        // The read keeps a replica that is behind from taking leases. It also gives a follower the leader's time,
-        // which it needs to take over from an idle leader of 0.7 that cannot reach the CA.
+        // Read linearizably, so that a lagging replica takes no lease. The read also gives a follower the
+        // leader's time, which it needs to take over from an idle 0.7 leader that cannot reach the CA.
         point = app.read_when_possible().await?;
     }
-    // When ordering is turned on, all hosts are due at once.
+    // Scan on a blocking thread: when ordering is first enabled, all hosts are due at once.
     let scan =
         tokio::task::spawn_blocking(move || point.view.due_tls_names(point.now_ms, app.store.id(), limit));
     Ok(scan.await??)

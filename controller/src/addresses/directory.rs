@@ -12,17 +12,17 @@ use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// A drone's machine counts for this long after its last heartbeat, or for as long as it is a joined machine.
+/// How long a drone's addresses stay listed after its last heartbeat. Joined machines stay listed.
 const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
-/// These keep the message below a drone's limit of 2 MiB, even if all addresses are IPv6.
+/// This limit and the next keep the message below a drone's 2 MiB limit, even with only IPv6.
 const MACHINES_MAX: usize = 30_000;
 const OF_PROXIES_MAX: usize = 8_000;
-/// Proxies redirect from there to HTTPS.
+/// The port on which proxies redirect to HTTPS.
 const HTTP_PORT: u16 = 80;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AddressDirectory {
-    /// Only public addresses. Drones block the others anyway, so a private network causes no updates.
+    /// The machines' public addresses. Drones block private addresses anyway.
     machines: BTreeSet<IpAddr>,
     proxies: BTreeSet<ProxyAddresses>,
     /// Whether the proxies also have [`HTTP_PORT`] open, because the cluster orders certificates.
@@ -50,14 +50,15 @@ impl AddressDirectory {
         view.each_drone_heard(now_ms.saturating_sub(SILENT_MS_MAX), |_, drone| {
             let condition = &drone.scheduling().condition;
             machines.extend(&condition.public_addresses);
-            // The source of its connection is the last resort, since it may be a load balancer's.
+            // Use the connection's source address only as a fallback: it may be a load balancer's.
             machines.extend(condition.ip.or_else(|| drone.session.address.parse().ok()));
         })?;
         machines.retain(|address| is_public(*address));
         Ok(Self { machines, proxies, serves_http: view.tls_settings()?.acme.is_some() })
     }
 
-    /// The proxies of other clusters are not admitted, and can be visited only at their public addresses.
+    /// Returns the list for the drones of `cluster`. Other clusters' proxies may not connect to their
+    /// backends, and are reachable only at public addresses.
     pub fn for_cluster(&self, cluster: &str) -> ClusterAddresses {
         let (own, others): (Vec<_>, Vec<_>) =
             self.proxies.iter().partition(|proxy| is_same_cluster(&proxy.cluster, cluster));

@@ -1,4 +1,4 @@
-//! Reads the directory once for all of this controller's drones, and only while one of them asks for it.
+//! Polls the address directory once for all of this controller's drones, while any is subscribed.
 
 use super::directory::AddressDirectory;
 use crate::wakeups::{Topic, Wakeups};
@@ -9,20 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// New drones and joined machines are found by polling. A new proxy is announced at once.
+/// How often to poll for new drones and joined machines. A new proxy wakes the feed at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// `None` while no drone asks.
+/// The current directory, or `None` while no drone is subscribed.
 type Latest = Option<AddressDirectory>;
 
-/// Clones share the directory.
 #[derive(Clone, Default)]
 pub struct AddressFeed {
     latest: watch::Sender<Latest>,
     subscribed: Arc<Notify>,
 }
 
-/// One drone's subscription.
 pub struct AddressSubscription {
     latest: watch::Receiver<Latest>,
     cluster: String,
@@ -60,7 +58,7 @@ async fn read(ReadPoint { view, now_ms, .. }: ReadPoint) -> Result<Latest, State
 }
 
 impl AddressSubscription {
-    /// Waits for the first list, or for one that differs from the last. Cancel-safe.
+    /// Waits for the first address list, or for a changed list. Cancel-safe.
     pub async fn next(&mut self) -> MessageToDrone {
         loop {
             if self.latest.changed().await.is_err() {

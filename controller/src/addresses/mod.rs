@@ -1,13 +1,12 @@
-//! Tells drones with isolated backends where the cluster's machines and proxies are.
+//! Sends the addresses of the cluster's machines and proxies to drones with isolated backends.
 //!
 //! ```text
 //!   proxy ──handshake──▶ its controller ──entry──▶ the state ──▶ every controller ──▶ its drones
 //!                        (recorder)                              (directory, feed)
 //! ```
 //!
-//! The list follows from the replicated state alone, so it is the same at every controller and under every
-//! leader. Nothing waits for it to arrive: a drone drops the packets of a proxy that it does not know yet,
-//! and TCP sends them again.
+//! The list is derived only from replicated state, so all controllers agree on it. Delivery is asynchronous:
+//! a drone drops packets from a proxy that it does not know yet, and TCP retransmits them.
 
 mod directory;
 mod feed;

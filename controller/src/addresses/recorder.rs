@@ -14,9 +14,9 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// Time between two comparisons with the state, unless a proxy connects.
+/// How often the addresses are reconciled with the state. A new proxy also triggers it.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two checks whether there is anything to record yet.
+/// How often to check whether the cluster has its first drone or proxy.
 const UNUSED_INTERVAL: Duration = Duration::from_millis(500);
 /// A connected proxy is reported again once its record is this old.
 const REFRESH_MS: u64 = PROXY_ADDRESSES_MARGIN_MS / 4;
@@ -33,7 +33,7 @@ pub async fn keep_recording(store: Store, proposer: Proposer, proxies: Connected
     }
 }
 
-/// A cluster that serves only locks has no use for addresses.
+/// Returns true once a drone or proxy has connected. A cluster with only locks needs no addresses.
 fn is_needed(store: &Store, proxies: &ConnectedProxies) -> Result<bool, StateError> {
     let view = store.local().view;
     Ok(view.progress()?.last_drone_id > 0 || !proxies.sightings().is_empty())
@@ -51,7 +51,7 @@ async fn record(
     Ok(())
 }
 
-/// `None` if the state is up to date, or this controller is no member.
+/// Returns the command that updates the addresses, or `None` if they are current or this is no member.
 fn due_command(store: &Store, sightings: &[ProxySighting]) -> Result<Option<Command>, StateError> {
     let controller = store.id();
     let Some(member) = store.status().members.into_iter().find(|member| member.id == controller) else {

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// For a proposal, and for a linearizable read.
+/// Timeout of proposals and linearizable reads.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 struct LocalNode {
@@ -84,8 +84,8 @@ impl RaftNode for LocalNode {
     }
 }
 
-/// A socket's events go to the runtime that has accepted it, so another replica's request would first wake
-/// the Raft thread. The channel still works if this fails.
+/// Re-registers the socket of `channel` with `runtime`, so that its traffic does not wake the Raft thread,
+/// which accepted it. The channel still works if this fails.
 fn move_to_runtime(channel: &mut Stream<TcpStream>, runtime: &Handle) -> io::Result<()> {
     let socket = match channel {
         Stream::Plain(socket) => socket,

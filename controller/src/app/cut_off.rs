@@ -1,26 +1,24 @@
 //! Detects that this controller has lost the majority, for all requests that wait for a state change.
 //!
-//! Such a request is woken by what this replica applies. On a replica that is cut off nothing would ever wake it, and its client
-//! would take the silence for "no change".
+//! Applied entries wake such requests. A partitioned replica applies none, so without this check its clients
+//! would mistake the silence for "no change".
 
 use holdfast_raft_store::Store;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Pause between two checks. There are none while no request waits.
+/// Interval between checks for a majority. They run only while a request waits.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How long no leader may be known. An ordinary election is shorter.
+/// Time without a leader after which this controller counts as cut off. Elections are shorter.
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
 
-/// Clones share the check.
 #[derive(Debug, Clone, Default)]
 pub struct CutOff(watch::Sender<()>);
 
 impl CutOff {
-    /// Resolves when a check fails.
+    /// Resolves when a check finds that this controller has lost the majority.
     pub async fn noticed(&self) {
-        // `self` holds a sender, so this cannot fail.
         let _ = self.0.subscribe().changed().await;
     }
 

@@ -1,4 +1,4 @@
-//! What every request and session shares.
+//! The state shared by all requests and sessions.
 
 mod copies;
 mod cut_off;
@@ -50,25 +50,25 @@ use tokio_util::task::TaskTracker;
 /// How long a proposal may take before its request fails with `NoLeader` or `OutcomeUnknown`. After half of
 /// this time in a full lane, it fails with `Overloaded`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// Lists of backends that are compared with the state at once. When all drones connect again, a thread for each would leave no
-/// time to the one that applies entries.
+/// Maximum concurrent comparisons of a drone's backend list with the state. Without a limit, a mass reconnect
+/// would starve the thread that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
 /// Most concurrent proposals of backends' alarm changes. Connects share the lane, and queue behind them.
 const ALARM_CHANGES_MAX: usize = 64;
-/// Most readers of output that a client may have on one drone, which has 16 for all.
+/// Maximum log readers per client and drone. A drone allows 16 in total.
 const LOG_READERS_MAX: usize = 4;
-/// Most lists of saves or holders that a client may wait for. Each reads from a store, or searches the events of all keys.
+/// Maximum concurrent history requests per client. Each reads a store or scans all keys' events.
 const HISTORY_READERS_MAX: usize = 16;
-/// Most watches with renewals that a client may have. Each can cost tens of thousands of events a second.
+/// Maximum watches with renewals per client. Each can cost tens of thousands of events a second.
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for TCP connects to all addresses of another controller together.
+/// Total timeout of a TCP connect to another controller, across all its addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two checks for URLs whose names are due for a lookup.
+/// How often the DNS cache is refreshed for the URLs of other members and of `--forward-auth`.
 const LOOK_AHEAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shared by all requests and sessions. Cloning it is cheap.
+/// A cheap, cloneable handle to [`AppState`].
 #[derive(Clone)]
 pub struct App(Arc<AppState>);
 
@@ -81,10 +81,10 @@ pub struct AppState {
     pub proposals: Proposals,
     /// The built-in store for files.
     pub copies: Arc<BuiltInStore>,
-    /// The take-over of that store which this controller has begun, until a request has got its result.
+    /// The take-over of the built-in store started here. Kept until a request collects its result.
     pub take_over: Mutex<Option<TakeOverTask<()>>>,
     pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,
-    /// Drones that may take a backend.
+    /// Cache of the drones that can accept a backend.
     pub drones: Arc<DroneCache>,
     pub sessions: LiveSessions,
     pub clocks: DroneClocks,
@@ -100,26 +100,23 @@ pub struct AppState {
     pub failed_visits: SharedFailedVisits,
     pub machine_reports: MachineReports,
     pub names: watch::Receiver<ClusterNames>,
-    /// Asks other controllers.
+    /// HTTP client for requests to other controllers.
     pub http: reqwest::Client,
     /// Cancelled when this controller stops: streams, waiting requests and sessions end.
     pub stopping: CancellationToken,
-    /// Background tasks and sessions.
     pub tasks: TaskTracker,
     pub open: OpenRequests,
-    /// Connects, acquisitions and wakes in progress, of each client.
+    /// Per-client limit on connects, acquisitions and wakes in progress.
     pub connects: ClientLimit,
-    /// Status streams of each client.
     pub status_streams: ClientLimit,
-    /// Watches of each client.
     pub key_watches: ClientLimit,
-    /// Those of them that show renewals.
+    /// Per-client limit on key watches that include renewals.
     pub renewal_watches: ClientLimit,
-    /// Readers of output of each client on each drone.
+    /// Limit on log readers per client and drone.
     pub log_readers: ClientLimit,
-    /// Requests of each client for the history of a key's files or holders.
+    /// Per-client limit on requests for the history of a key's files or holders.
     pub history_readers: ClientLimit,
-    /// Programs that wait for keys.
+    /// Queues of the programs that wait for locks.
     pub turns: Turns,
     pub list_comparisons: Arc<Semaphore>,
     pub alarm_changes: Semaphore,
@@ -127,11 +124,11 @@ pub struct AppState {
     cluster: OnceLock<ClusterRecord>,
 }
 
-/// The task keeps running between the requests that wait for it.
+/// A background task of a store take-over. It outlives the requests that poll it.
 #[derive(Clone)]
 pub struct TakeOverTask<T> {
     pub handle: tokio::task::AbortHandle,
-    /// For people.
+    /// Human-readable progress message.
     pub progress: Arc<Mutex<String>>,
     pub result: Shared<BoxFuture<'static, Result<T, Failure>>>,
 }
@@ -153,14 +150,14 @@ pub enum Consistency {
     Local,
 }
 
-/// A client for other controllers, or for the service of `--forward-auth`.
+/// Builds an HTTP client for other controllers or the `--forward-auth` service.
 pub fn http_client(
     tls: Option<&ClientTls>,
     connect_timeout: Duration,
     timeout: Option<Duration>,
 ) -> reqwest::Client {
     let tls = tls.cloned().unwrap_or_else(ClientTls::without_cas);
-    // A redirection is no permission, and no variable of the environment may send a request elsewhere.
+    // Ignore redirects and proxy variables: only the configured URL may authorise a request.
     let mut client =
         holdfast_resolver::http::client(&tls, connect_timeout).redirect(Policy::none()).no_proxy();
     if let Some(timeout) = timeout {
@@ -179,7 +176,7 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
-/// Machines can report to this controller only while it has a leader, since it must check their tokens.
+/// Restarts the wait for machines' reports after each outage. Checking their tokens needs a leader.
 async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReports) {
     let mut is_expecting = false;
     loop {
@@ -202,7 +199,7 @@ pub fn spawn_until(
 }
 
 impl App {
-    /// Starts the shared tasks, for a listener with this many `connections`. They end when `stopping` is cancelled.
+    /// Starts the background tasks, which run until `stopping`. `connections` is the listener's limit.
     pub fn start(
         store: Store,
         settings: Settings,
@@ -317,7 +314,7 @@ impl App {
         })))
     }
 
-    /// Name of a controller in handshakes and cluster states.
+    /// Returns a controller's name as shown in handshakes and cluster states.
     pub fn controller_name(id: u64) -> String {
         format!("controller-{id}")
     }
@@ -332,19 +329,19 @@ impl App {
 
     pub async fn read(&self, consistency: Consistency) -> Result<ReadPoint, Failure> {
         match consistency {
-            // Boxed, or every request that might read would be as large, and copy that much.
+            // Box the future, or it would bloat the future of every request handler that may read.
             Consistency::Linearizable => Ok(Box::pin(self.store.linearizable(READ_DEADLINE)).await?),
             Consistency::Local => Ok(self.store.local()),
         }
     }
 
-    /// A linearizable read after a change. Fails with `OutcomeUnknown`, since `NoLeader` means "not done".
+    /// Reads linearizably after a write. Fails with `OutcomeUnknown`, since `NoLeader` means "not done".
     pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
         let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
         self.read(Consistency::Linearizable).await.map_err(unknown)
     }
 
-    /// A recent list of the drones that may take a backend.
+    /// Returns the cached list of drones that can accept a backend.
     pub async fn drone_list(&self) -> Result<Arc<DroneList>, StateError> {
         self.drones.get(|| TimedView::of(self.store.local())).await
     }
@@ -357,13 +354,13 @@ impl App {
 
     /// Resolves when this controller is found to have lost the majority.
     ///
-    /// Do not end status streams with it: a browser's `EventSource` gives up for good when its reconnection is refused, so
-    /// they must outlast an outage. Clients that know other controllers move on by themselves.
+    /// Do not use this to end status streams: a browser's `EventSource` gives up for good if its reconnect is
+    /// refused. Other clients fail over by themselves.
     pub async fn cut_off(&self) {
         self.cut_off.noticed().await;
     }
 
-    /// Resolves with the refusal for a waiting request once this controller can no longer serve it.
+    /// Resolves with an error for a waiting request when this controller stops or loses the majority.
     pub async fn interrupted(&self) -> Failure {
         tokio::select! {
             () = self.stopping.cancelled() => Failure::stopping(),
@@ -374,7 +371,7 @@ impl App {
         }
     }
 
-    /// A linearizable read that waits indefinitely for a leader. Fails only if this replica has stopped.
+    /// Reads linearizably, waiting indefinitely for a leader. Fails only if this replica has stopped.
     pub async fn read_when_possible(&self) -> Result<ReadPoint, ReadError> {
         loop {
             match self.store.linearizable(READ_DEADLINE).await {
@@ -384,8 +381,7 @@ impl App {
         }
     }
 
-    /// The cluster's record for a key that asks for this ttl. The longest ttl may have been raised since
-    /// [`Self::cluster`] was read.
+    /// Returns the cluster record, rereading it if `ttl_ms` exceeds the cached ceiling, which can be raised.
     pub async fn cluster_for(&self, ttl_ms: Option<u64>) -> Result<Cow<'_, ClusterRecord>, Failure> {
         let is_enough = |cluster: &ClusterRecord| ttl_ms.is_none_or(|ms| ms <= cluster.ceiling_ms());
         let first = self.cluster().await?;
@@ -399,15 +395,15 @@ impl App {
         Ok(latest.map_or(Cow::Borrowed(first), Cow::Owned))
     }
 
-    /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection
-    /// tokens. For the longest ttl, see [`Self::cluster_for`].
+    /// Returns the cached cluster record: lease durations and the key that encrypts connection tokens. Its
+    /// ttl ceiling may be stale; see [`Self::cluster_for`].
     pub async fn cluster(&self) -> Result<&ClusterRecord, Failure> {
         if let Some(cluster) = self.cluster.get() {
             return Ok(cluster);
         }
         let mut cluster = self.store.local().view.cluster()?;
         if cluster.is_none() {
-            // The leader's answer can be ahead of what this replica has applied.
+            // This replica may lag behind the leader, so catch up and read again.
             cluster = self.read(Consistency::Linearizable).await?.view.cluster()?;
         }
         let cluster =

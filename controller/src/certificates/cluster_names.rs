@@ -1,4 +1,4 @@
-//! The leader's loop that keeps the ordered names in step with the cluster's domain and its settings.
+//! The leader's loop that reconciles the names to order certificates for with the cluster's domains.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// For each domain that the cluster serves, the host of its connects and the wildcard of its key URLs.
+/// Returns the names that need certificates: each domain's host for connects and wildcard for key URLs.
 pub fn wanted(app: &App) -> BTreeSet<String> {
     let names = app.names.borrow().clone();
     let dns_name = |authority: String| Some(host_name(&authority)).filter(|host| is_host_name(host));

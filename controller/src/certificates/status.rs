@@ -1,4 +1,4 @@
-//! What listings and the health check show of a certificate.
+//! Computes a certificate's status for listings and the health check.
 
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
 use holdfast_state::certificates::{CertificateReads, TlsName, TlsSettings, Validity, covering_wildcard};
@@ -16,7 +16,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(Self { view, settings: view.tls_settings()?, now_ms: view.tls_time_ms(cluster_time_ms)? })
     }
 
-    /// `None` if the name is retired, or if an operator's wildcard is served for it.
+    /// Returns the status of `name`, or `None` if it is retired or an operator's wildcard covers it.
     pub fn info(&self, name: &str, record: &TlsName) -> Result<Option<CertificateInfo>, StateError> {
         let own = self.describe(name, CertificateSource::Own, record.own);
         if own.state == CertificateState::Valid {
@@ -60,7 +60,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
             {
                 let planned_ms = issued.map_or(0, |issued| issued.renew_at_ms).max(indexed_at_ms);
                 own.next_attempt_at = Some(planned_ms.max(succession_ms));
-                // Until a successor is needed, its failure does not concern this name.
+                // Report the successor's failure only once the successor is due.
                 if let Some(failure) = progress.failure
                     && succession_ms <= self.now_ms
                 {
@@ -73,13 +73,13 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(own)
     }
 
-    /// The certificate that proxies serve for a host name, or else the one that it waits for.
+    /// Returns the certificate that proxies serve for `host`, or else the pending certificate.
     pub fn covering(&self, host: &str) -> Result<Option<CertificateInfo>, StateError> {
         let mut found = Vec::new();
         for name in [host, &covering_wildcard(host)] {
             match self.view.tls_name(name)? {
                 Some(record) => found.extend(self.info(name, &record)?),
-                // Ordering was turned on a moment ago.
+                // Ordering was just enabled, so the name has no record yet.
                 None if self.view.is_ordered(&self.settings, name)? => {
                     found.push(self.describe(name, CertificateSource::Acme, None));
                 }

@@ -1,4 +1,4 @@
-//! Has drones download a version of a template's code before any key is stopped for it.
+//! Prefetches a template's new code to drones before a rollout stops any key.
 
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
@@ -8,10 +8,10 @@ use holdfast_api::code::{Code, CodeFetch, CodeJob, CodeReply};
 use holdfast_state::backends::DroneRecord;
 use std::time::Duration;
 
-/// How long a drone may take to report how far it is.
+/// How long a drone may take to report its download progress.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Begins or polls the download on each of these drones, which must mount code.
+/// Starts or polls the download of `code` on each of `drones`, which must support mounting code.
 pub async fn fetch(app: &App, code: &Code, drones: Vec<DroneRecord>) -> CodeFetch {
     let jobs = drones.into_iter().map(|drone| async move {
         let job = RelayedJob::new(&drone, CodeJob::Fetch(code.clone()), REPLY_TIMEOUT);

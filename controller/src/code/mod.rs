@@ -1,4 +1,4 @@
-//! Templates' code, as far as a controller deals with it. `files/code.rs` in `holdfast-state` has the rules.
+//! The controller's handling of templates' code. The rules are in `files/code.rs` of `holdfast-state`.
 
 pub mod fetch;
 pub mod relay;
@@ -12,14 +12,14 @@ use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_state::entry::Outcome;
 use holdfast_state::files::{CodeAction, FilesAction, FilesCommand};
 
-/// The refusal of a write by an upload that is over.
+/// Returns the error for a write by an upload that was superseded or has expired.
 pub fn fenced() -> Failure {
     let why = "this upload of the code is over: another one for this template has begun, the template was \
                deleted, its store has changed, or it has taken more than 6 hours; try again";
     Failure::new(ApiErrorKind::NotHolder, why)
 }
 
-/// Returns the record afterwards, and the index of the entry.
+/// Proposes `action` for a template's code. Returns the updated record and the entry's log index.
 pub async fn propose(
     app: &App,
     template: &str,
@@ -36,7 +36,7 @@ pub async fn propose(
     }
 }
 
-/// As [`Failure::files_unavailable`], whose message speaks of a key.
+/// Like [`Failure::files_unavailable`], but with a message about a template's code.
 pub fn unavailable(cause: &str) -> Failure {
     let message = format!("the store for the template's code is unavailable: {cause}");
     Failure { message, ..Failure::files_unavailable(cause) }

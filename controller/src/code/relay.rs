@@ -1,5 +1,4 @@
-//! Reads and writes the objects of a template's code through a drone, since controllers never contact a
-//! bucket or a shared directory.
+//! Relays reads and writes of a template's code through a drone, since controllers cannot access the store.
 
 use super::unavailable;
 use crate::app::App;
@@ -16,12 +15,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The slowest link between a drone and its store that a write waits for.
+/// The slowest drone-to-store throughput that a write's timeout allows for.
 const STORE_BYTES_PER_SECOND_MIN: u64 = 128 << 10;
-/// Bounds the memory of a listing, whatever a drone sends.
+/// Maximum pages in a listing, so that a faulty drone cannot exhaust this controller's memory.
 const LISTING_PAGES_MAX: usize = 64;
 
-/// The way to the objects of one template's code.
 pub struct CodeRelay {
     app: App,
     template: String,
@@ -33,7 +31,7 @@ fn wrong_reply() -> FilesFailure {
 }
 
 impl CodeRelay {
-    /// `drones` are the [`crate::files::status::store_drones`].
+    /// Creates a relay through `drones`, which come from [`crate::files::status::store_drones`].
     pub fn new(
         app: &App,
         template: &str,
@@ -47,17 +45,17 @@ impl CodeRelay {
         Ok(Self { app: app.clone(), template: template.to_owned(), drones })
     }
 
-    /// As much of the range as the object has, and the object's size. `None` if there is no such object.
+    /// Returns the bytes of `object` within `range` and its total size, or `None` if it does not exist.
     pub async fn get(&self, object: &str, range: Range<u64>) -> Result<Option<(Vec<u8>, u64)>, Failure> {
         self.with_any_drone(|drone| self.get_from(drone, object, range.clone())).await
     }
 
-    /// Succeeds once the object is durable. It must not be empty.
+    /// Writes `object`, and returns once it is durable. `bytes` must not be empty.
     pub async fn put(&self, object: &str, bytes: &[u8]) -> Result<(), Failure> {
         self.with_any_drone(|drone| self.put_through(drone, object, bytes)).await
     }
 
-    /// The sizes of all objects by their names.
+    /// Returns the size of every object, by name.
     pub async fn list(&self) -> Result<BTreeMap<String, u64>, Failure> {
         self.with_any_drone(|drone| self.list_from(drone)).await
     }
@@ -115,7 +113,7 @@ impl CodeRelay {
         Err(FilesFailure::Failed(format!("the object has more than {CODE_OBJECT_BYTES_MAX} bytes")))
     }
 
-    /// Begins again if the drone's session ends meanwhile, as it does when the drone follows the leader.
+    /// Uploads `object` through `drone`. Retries once if its session ends, as after a change of leader.
     async fn put_through(&self, drone: DroneRecord, object: &str, bytes: &[u8]) -> Result<(), FilesFailure> {
         match self.put_pieces(&drone, object, bytes).await {
             Err(failure) if is_cut_off::<CodeJob>(&failure) => self.put_pieces(&drone, object, bytes).await,

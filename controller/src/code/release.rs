@@ -1,5 +1,5 @@
-//! Unpins the code that no version and no backend needs, and has a drone delete a template's code once
-//! nothing of it is pinned. `apply` decides again, so a proposal that comes late does no harm.
+//! Garbage-collects templates' code: unpins code that no version or backend needs, and deletes it through a
+//! drone once nothing is pinned. `apply` rechecks, so a late proposal is harmless.
 
 use super::propose;
 use crate::app::App;
@@ -14,7 +14,6 @@ use holdfast_state::files::{CodeAction, CodeReads, FileReads};
 use holdfast_tables::{StateError, row_keys};
 use std::time::Duration;
 
-/// Time between two scans of the records.
 const POLL: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
 
@@ -26,7 +25,7 @@ struct UnneededCode {
     epoch: u64,
 }
 
-/// Runs while this controller leads.
+/// Periodically releases unused code while this controller is the leader.
 pub async fn release_code(app: App) {
     while app.until_leader().await {
         let local = app.store.local();
@@ -48,7 +47,7 @@ pub async fn release_code(app: App) {
 fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), StateError> {
     let ReadPoint { view, now_ms, .. } = point;
     let mut start = row_keys::pair(CODE_NAMESPACE, "");
-    // No UTF-8 has this byte.
+    // The byte 0xff never occurs in UTF-8, so this bound is above every name.
     let end = [start.as_slice(), &[0xff]].concat();
     let mut found = Vec::new();
     loop {
@@ -69,7 +68,7 @@ fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), State
 
 async fn release(app: &App, code: &UnneededCode, drones: &Drones) -> Result<(), Failure> {
     let UnneededCode { template, store, epoch } = code;
-    // Without a drone nothing could be deleted, and each attempt would cost an entry.
+    // Skip the proposal if no drone could delete the code, since each attempt costs a log entry.
     let Ok(drones) = StoreDrones::of(app, store, drones.clone()) else { return Ok(()) };
     let (record, index) = propose(app, template, (store.as_str(), *epoch), CodeAction::Release).await?;
     if record.checkpoints.pause.is_some_and(|pause| pause.token == index) {

@@ -1,4 +1,4 @@
-//! What a connect does for a key with files.
+//! The steps of a connect that are specific to a key with files.
 
 use super::Plan;
 use crate::app::App;
@@ -39,7 +39,7 @@ pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<()
     Ok(())
 }
 
-/// The `files` with which the holder was started. `is_new`: this very request has started it.
+/// Returns the `files` setting of the holder's backend. `is_new` is true if this request started it.
 pub(super) async fn of_holder(
     app: &App,
     plan: &Plan,
@@ -51,7 +51,7 @@ pub(super) async fn of_holder(
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;
-    // A follower gets the response before it applies the entry. Only clusters with files wait for that.
+    // A follower may not have applied the entry yet. Wait for it only if the cluster uses files.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
         let applied = app.store.wait_applied(holder.token, APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;

@@ -7,13 +7,12 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, BackendRecord};
 
-/// The backend that holds the key of a connect.
 pub(super) struct FoundBackend {
     pub(super) backend_id: String,
     pub(super) backend: BackendRecord,
 }
 
-/// A linearizable read, unless this replica's own state suggests that the connect will acquire the key.
+/// Reads linearizably, or returns `None` if the local state suggests that the connect will acquire the key.
 pub(super) async fn read_unless_free(
     app: &App,
     plan: &Plan,
@@ -21,15 +20,15 @@ pub(super) async fn read_unless_free(
 ) -> Result<Option<ReadPoint>, Failure> {
     let local = app.store.local();
     let is_free = plan.spawn.is_some()
-        // Joining a read costs less than looking the key up twice.
+        // Joining the batch's read costs less than looking the key up twice.
         && !shared.is_some_and(SharedRead::has_begun)
         && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
-        // A client that repeats its request all the time costs no log entries.
+        // During the key's back-off, read instead of proposing, so that retries cost no log entries.
         && local.view.backs_off(&plan.key, local.now_ms)?.is_none();
     if is_free { Ok(None) } else { shared_read::read(app, shared).await.map(Some) }
 }
 
-/// `None` if the key is free. Fails if its holder is not one that this connect may get.
+/// Returns the key's backend, or `None` if the key is free. Fails if the holder does not match the request.
 pub(super) fn find(plan: &Plan, point: &ReadPoint) -> Result<Option<FoundBackend>, Failure> {
     let Some(record) = point.view.held_key(&plan.key, point.now_ms)? else { return Ok(None) };
     let template = plan.template.as_ref().map(|template| template.name.as_str());

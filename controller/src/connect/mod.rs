@@ -8,8 +8,8 @@
 //!                          └──Leaving──▶ wait until the key is freed, then begin again
 //! ```
 //!
-//! This replica's own state, which may lag, only chooses the cheaper of the two ways. Answers come from the outcome of
-//! the proposal or from a linearizable read.
+//! The local state may be stale, so it only chooses between reading and proposing. Every response comes from
+//! a proposal's outcome or a linearizable read.
 
 mod files;
 mod held;
@@ -51,39 +51,36 @@ use template::PlannedTemplate;
 use tokio::time::Instant;
 use visitor::{Issued, Visitor};
 
-/// Longest executable, in bytes of the JSON that is kept and sent. That can be longer than the JSON of the request:
-/// `1e15` becomes `1000000000000000.0`.
+/// Maximum size of an executable as re-serialized JSON, which can grow: `1e15` becomes `1000000000000000.0`.
 const EXECUTABLE_BYTES_MAX: usize = 256 * 1024;
 /// Most bytes of a spawn message besides its executable. The other fields take a few KiB, even escaped.
 const SPAWN_EXTRA_BYTES_MAX: usize = 32 * 1024;
-/// Most levels of objects and lists in an executable. JSON readers stop at 127, and the spawn message that carries it
-/// to the drone has some levels more than the request that brought it here.
+/// Maximum JSON nesting of an executable. Parsers stop at 127, and the spawn message adds some levels.
 const EXECUTABLE_DEPTH_MAX: usize = 100;
 const _: () = assert!(EXECUTABLE_BYTES_MAX + SPAWN_EXTRA_BYTES_MAX < DRONE_MESSAGE_BYTES_MAX);
-/// How often another backend id is generated after one turned out to be used.
+/// Maximum retries after a generated backend id collides with an existing id.
 const ID_TRIES_MAX: u32 = 3;
 
-/// A checked request, with the defaults filled in.
+/// A validated connect request, with defaults filled in.
 #[derive(Debug)]
 struct Plan {
     key: KeyConfig,
-    /// Whether the key's name was generated here.
     key_is_generated: bool,
-    /// Whether the names that the caller chooses must leave other namespaces alone.
+    /// Whether the caller is confined to one namespace, so its chosen names must not affect others.
     is_confined: bool,
-    /// A call of a batch fails with [`Failure::would_wait`] where another connect waits.
+    /// Whether the connect is part of a batch, where it returns [`Failure::would_wait`] instead of waiting.
     is_in_batch: bool,
     spawn: Option<PlannedSpawn>,
     template: Option<PlannedTemplate>,
     key_url_ttl_ms: Option<u64>,
-    /// The ttl that `spawn` gives a new backend's key, unless that is the cluster's timeline.
+    /// The ttl of a newly acquired key, or `None` for the cluster's default.
     own_ttl_ms: Option<u64>,
     visitor: Visitor,
     wait: Duration,
     received_at: Instant,
 }
 
-/// A checked `spawn_config`, with its cluster.
+/// A validated `spawn_config`, with its cluster resolved.
 #[derive(Debug)]
 pub struct PlannedSpawn {
     pub config: SpawnConfig,
@@ -113,7 +110,7 @@ impl PlannedSpawn {
         Ok(Self { config, cluster, options, launch: OnceLock::new() })
     }
 
-    /// The executable and its options, as a drone gets them.
+    /// Returns the executable and its options in the form that is sent to a drone.
     pub fn launch(&self) -> &Launch {
         self.launch.get_or_init(|| Launch::new(self.config.executable.clone(), self.options.clone()))
     }
@@ -173,7 +170,7 @@ impl Plan {
         Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
     }
 
-    /// Whether a backend that it starts would have files.
+    /// Returns true if a backend started by this connect would have files.
     fn may_have_files(&self) -> bool {
         let of_template = self.template.as_ref().map(|from| from.record.template.launch.options());
         let options = self.spawn.as_ref().map(|spawn| &spawn.options).or(of_template);
@@ -184,7 +181,7 @@ impl Plan {
         Starter::Connect { is_generated: self.key_is_generated }
     }
 
-    /// Reads the current version of the template that the request names.
+    /// Loads the current version of template `name` into the plan.
     fn read_template(&mut self, app: &App, point: ReadPoint, name: String) -> Result<ReadPoint, Failure> {
         let template = PlannedTemplate::read(app, &point, name, &self.key)?;
         self.key_url_ttl_ms.map_or(Ok(()), |ttl_ms| template.check(&self.key, &self.visitor, ttl_ms))?;
@@ -192,7 +189,7 @@ impl Plan {
         Ok(point)
     }
 
-    /// What an earlier request with this `Idempotency-Key` has recorded.
+    /// Returns the recorded result of an earlier request with the same `Idempotency-Key`.
     fn recorded(
         &self,
         point: &ReadPoint,
@@ -204,7 +201,7 @@ impl Plan {
     }
 }
 
-/// Refuses an executable that a drone could not read.
+/// Rejects an executable that is too large or too deeply nested for a drone to parse.
 fn check_executable(executable: &Value) -> Result<(), Failure> {
     const FIELD: &str = "spawn_config.executable";
     if is_deeper(executable, EXECUTABLE_DEPTH_MAX) {
@@ -220,7 +217,7 @@ fn check_executable(executable: &Value) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether `value` has more than `levels` levels. Recursion ends with them.
+/// Returns true if `value` is nested deeper than `levels`, which also bounds the recursion.
 fn is_deeper(value: &Value, levels: usize) -> bool {
     let inner = |value: &Value| is_deeper(value, levels - 1);
     match value {
@@ -230,12 +227,10 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// The moment of a decision. Tokens are issued as of it, so a later revocation voids them.
+/// The time and log index of a decision. Tokens carry them, so that a later revocation voids the tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AsOf {
-    /// Cluster time, in milliseconds.
     pub now_ms: u64,
-    /// The log index that the decision is based on.
     pub index: u64,
 }
 
@@ -245,13 +240,13 @@ impl AsOf {
     }
 }
 
-/// Where a connect stands after it has read the key or proposed to acquire it.
+/// The state of a connect after it has read the key or proposed to acquire it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectState {
     Done {
         holder: Box<Holder>,
         spawned: bool,
-        /// The key's ttl, unless it has the cluster's timeline.
+        /// The key's ttl, or `None` for the cluster's default.
         own_ttl_ms: Option<u64>,
         as_of: AsOf,
         replayed: bool,
@@ -260,7 +255,7 @@ pub enum ConnectState {
     Leaving(Box<Holder>),
 }
 
-/// What the outcome of a proposal or of a read means for a connect.
+/// Converts the outcome of a proposal or a read into the connect's next state.
 pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<ConnectState, Failure> {
     let done = |holder, spawned, own_ttl_ms| ConnectState::Done {
         holder: Box::new(holder),
@@ -278,7 +273,7 @@ pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<ConnectStat
     }
 }
 
-/// The response that this state gives, which may be a refusal. `None` if the key can be acquired.
+/// Decides the connect from the state at `point`. Returns `None` if the key can be acquired.
 fn decide(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure> {
     let found = match &plan.template {
         None => point.view.find_backend(&plan.key, point.now_ms)?,
@@ -292,17 +287,16 @@ fn decide(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failur
     found.map(|outcome| step(outcome, AsOf::read_at(point), false)).transpose()
 }
 
-/// What a connect needs to know about its caller.
 pub struct Requester<'a> {
-    /// The only namespace that it may use, if there is one. A generated key is made in it.
+    /// The only namespace that the caller may use, if any. A generated key is created in it.
     pub confined_to: Option<&'a str>,
-    /// The digest of its access token.
+    /// The digest of the caller's access token.
     pub issuer: Option<&'a str>,
-    /// Set for a call of a batch.
+    /// The batch's shared read, if the connect is part of a batch.
     pub batch: Option<&'a SharedRead>,
 }
 
-/// A backend that is going away, and the subscriptions that tell when its key may be free.
+/// A terminating backend, and the subscriptions that signal when its key may be free.
 struct LeavingBackend {
     id: String,
     key_changes: Subscription,
@@ -331,14 +325,14 @@ pub async fn connect(
     let mut may_restart_idle = !plan.key_is_generated;
     let mut waiting_for: Option<LeavingBackend> = None;
     loop {
-        // A later round must see the changes since the first, so it needs a new read.
+        // Only the first iteration may use the batch's shared read. Later ones need fresh state.
         let shared = batch.take();
         let point = match template_name.clone() {
             Some(name) => Some(plan.read_template(app, shared_read::read(app, shared).await?, name)?),
             None if idempotency.is_none() => held::read_unless_free(app, &plan, shared).await?,
             None => None,
         };
-        // An earlier request with this Idempotency-Key may have an answer, which only `apply` finds.
+        // With an Idempotency-Key, always propose: only `apply` replays an earlier request's result.
         let point = point.filter(|_| idempotency.is_none());
         let (step, files) = if let Some(point) = &point
             && let Some(FoundBackend { backend_id, mut backend }) = held::find(&plan, point)?
@@ -375,7 +369,7 @@ pub async fn connect(
                 body.files = files;
                 if let Some(template) = plan.template {
                     if let Some(ttl_ms) = plan.key_url_ttl_ms {
-                        // A replay has the key that was generated for the first attempt.
+                        // Use the response's key: a replay returns the key generated by the first attempt.
                         let key = &body.key;
                         let secret = body.secret_token.clone().unwrap_or_default();
                         let url = template.key_url(
@@ -396,8 +390,8 @@ pub async fn connect(
                 Some(leaving) if leaving.id == holder.backend_id => {
                     Box::pin(wait(app, leaving, deadline, &holder)).await?;
                 }
-                // The subscriptions must begin before the read that finds the key held, so there is one more
-                // attempt. A drone can also turn out to have a backend that seemed lost.
+                // Subscribe, then loop once more before waiting, so that no change since the read is missed.
+                // Also watch the backend, because a drone may turn out to still have it.
                 _ => {
                     plan.check_may_wait()?;
                     waiting_for = Some(LeavingBackend {
@@ -444,8 +438,8 @@ fn still_held(holder: &Holder) -> Failure {
     )
 }
 
-/// Acquires a key that seems free. `point` is the read that has found it free, if there was one. Also returns the `files` of
-/// the key's backend.
+/// Acquires a key that seems free, and also returns its backend's `files` setting. `point` is the read, if
+/// any, that found the key free.
 async fn acquire(
     app: &App,
     plan: &Plan,
@@ -453,7 +447,7 @@ async fn acquire(
     idempotency: Option<&Idempotency>,
     deadline: Instant,
 ) -> Result<(ConnectState, Option<FilesConfig>), Failure> {
-    // A proposal would use up the Idempotency-Key for a request that is then refused.
+    // Reject before proposing, so that a refused request does not consume its Idempotency-Key.
     if let (Some(idempotency), Err(refusal)) = (idempotency, plan.visitor.check_static())
         && would_record_static(plan, &app.store.local(), idempotency)?
         && would_record_static(plan, &app.read(Consistency::Linearizable).await?, idempotency)?
@@ -482,7 +476,7 @@ async fn acquire(
     Ok((step, files))
 }
 
-/// Whether a proposal would find a backend with a static token, and be the first under its `Idempotency-Key`.
+/// Returns true if proposing would record a backend with a static token under an unused `Idempotency-Key`.
 fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
     let is_static = matches!(decide(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
     Ok(is_static && plan.recorded(point, idempotency)?.is_none())
@@ -501,9 +495,9 @@ async fn propose(
     let mut is_refused = false;
     loop {
         if placed.is_err() || is_refused {
-            // A newer list of drones takes up to a tenth of a second.
+            // Refreshing the drone list can take 100 ms, which a batched call must not wait for.
             plan.check_may_wait()?;
-            // This replica may lag behind, so read the present state before giving up.
+            // This replica may lag, so read linearizably before giving up.
             let point = app.read(Consistency::Linearizable).await?;
             if idempotency.is_none()
                 && let Some(step) = decide(plan, &point)?
@@ -513,12 +507,12 @@ async fn propose(
             let own_term = (refusals > 0).then_some(point.term);
             let present = app.drones.newer_than(Instant::now(), TimedView::of(point)).await?;
             placed = plan.place(app, &present, own_term)?;
-            // After a quick change of leader `apply` also takes drones that were heard of before it. Only a second refusal shows
-            // that it does not.
+            // After a quick change of leader, `apply` still accepts heartbeats from the previous term. Rule
+            // out those drones only after a second refusal.
             if placed.is_err() && refusals == 1 {
                 placed = plan.place(app, &present, None)?;
             }
-            // Without a drone, a proposal could only find the recorded answer of an earlier request.
+            // Without a drone, propose only to find a recorded result of the Idempotency-Key. Otherwise wait.
             if let Err(shortage) = &placed
                 && (idempotency.is_none() || refusals > 0)
             {
@@ -529,7 +523,7 @@ async fn propose(
         let answer = app.propose(command, idempotency.cloned()).await?;
         is_refused = answer.outcome == Outcome::Refused(Refusal::NoDrone);
         match answer.outcome {
-            // The drones' sessions are new, or their heartbeats predate a long time without a leader.
+            // Retry a `NoDrone` refusal: the sessions may be new, or the heartbeats predate an outage.
             _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
             }
@@ -550,13 +544,13 @@ async fn propose(
     }
 }
 
-/// The log index of a replayed request's first attempt. Tokens date from it, so a retry undoes no revocation.
+/// Returns the log index of a replayed request's first attempt, so that a retry cannot undo a revocation.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let point = app.read_back().await?;
     Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))
 }
 
-/// Waits until a drone can take the backend. Refuses at the deadline, or as soon as no drone is expected to.
+/// Waits until a drone can take the backend. Fails at `deadline`, or once no suitable drone is connecting.
 async fn wait_for_drone(
     app: &App,
     plan: &Plan,
@@ -567,7 +561,7 @@ async fn wait_for_drone(
     let _slot = app.open.waiting_connects.take()?;
     let mut interrupted = std::pin::pin!(app.interrupted());
     while shortage == Shortage::Connecting && Instant::now() < deadline {
-        // All that wait share one reading of this replica's state, ten times a second.
+        // All waiting connects share one refresh of the drone list, at most every 100 ms.
         let drones = tokio::select! {
             biased;
             failure = &mut interrupted => return Err(failure),
@@ -614,7 +608,6 @@ fn respond(
     }
 }
 
-/// The URL at which a proxy serves a backend.
 fn url(cluster: &str, subdomain: Option<&str>, token: &str) -> String {
     format!("{}/{token}/", connect_origin(cluster, subdomain))
 }

@@ -1,4 +1,4 @@
-//! The drones that a connect proposes, and the command that names them.
+//! Chooses the candidate drones for a connect, and builds its command.
 
 use super::{Plan, PlannedSpawn};
 use crate::app::App;
@@ -13,7 +13,7 @@ use holdfast_tables::StateError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// A connect with less of its wait left starts a key at its crowded home, rather than risk a refusal.
+/// With less wait time left than this, a connect starts its key at a crowded home instead of moving it.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.
@@ -25,14 +25,15 @@ pub(super) struct Placement {
     pub(super) trial_version: Option<u64>,
 }
 
-/// The first word of the command, or else the image.
+/// Returns the first word of the executable's command, or else its image.
 fn program(executable: &Value) -> String {
     let name = executable["command"][0].as_str().or_else(|| executable["image"].as_str()).unwrap_or_default();
     name[..name.floor_char_boundary(PROGRAM_BYTES_MAX)].to_owned()
 }
 
 impl Plan {
-    /// See [`crate::drones::schedule::SuitableDrones::pick_present`]. Only a start needs a drone.
+    /// Picks candidate drones for a new backend. See
+    /// [`crate::drones::schedule::SuitableDrones::pick_present`].
     pub(super) fn place(
         &self,
         app: &App,
@@ -74,7 +75,7 @@ impl Plan {
         Ok(candidates.map(|candidates| Placement { candidates, ..placement }))
     }
 
-    /// The command, with fresh random parts.
+    /// Builds the `Acquire` or `Start` command, with newly generated ids and secrets.
     pub(super) fn acquire(&self, placement: Placement) -> Command {
         let Placement { candidates, program, memory_bytes, trial_version } = placement;
         let key = self.key.clone();

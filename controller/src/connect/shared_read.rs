@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, Shared};
 use holdfast_raft_store::ReadPoint;
 use std::sync::OnceLock;
 
-/// Begins when the first connect needs it. By then the whole batch has arrived, so the read is linearizable for each call.
+/// A lazy read. It starts after the whole batch has arrived, so it is linearizable for every call.
 #[derive(Default)]
 pub struct SharedRead(OnceLock<Shared<BoxFuture<'static, Result<ReadPoint, Failure>>>>);
 
@@ -17,7 +17,6 @@ impl SharedRead {
     }
 }
 
-/// Returns the `shared` read if there is one, or else makes a linearizable read.
 pub(super) async fn read(app: &App, shared: Option<&SharedRead>) -> Result<ReadPoint, Failure> {
     let Some(SharedRead(shared)) = shared else { return app.read(Consistency::Linearizable).await };
     let begin = || {

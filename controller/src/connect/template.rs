@@ -19,12 +19,12 @@ const AUTH_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The version that was read last, with the key domain of new URLs. Apply reads it again.
+    /// The template as last read, with the key domain for new URLs. `apply` reads it again.
     pub(super) record: TemplateRecord,
 }
 
 impl PlannedTemplate {
-    /// Reads the current version, if the template exists for this key. `point` is a linearizable read.
+    /// Reads the current version of template `name` for `key`. `point` must be a linearizable read.
     pub(super) fn read(app: &App, point: &ReadPoint, name: String, key: &KeyConfig) -> Result<Self, Failure> {
         let found = point.view.template_in(&key.namespace, &name)?;
         let mut record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
@@ -34,7 +34,7 @@ impl PlannedTemplate {
         Ok(Self { name, record })
     }
 
-    /// Refuses a key URL that cannot be issued, before anything is started for it.
+    /// Checks that a key URL can be issued, before a backend is started for it.
     pub(super) fn check(&self, key: &KeyConfig, visitor: &Visitor, ttl_ms: u64) -> Result<(), Failure> {
         let as_of = AsOf { now_ms: u64::MAX, index: u64::MAX };
         self.key_url(&[0; 32], key, visitor, ids::secret(), ttl_ms, as_of).map(drop)

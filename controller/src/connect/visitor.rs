@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 /// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds some.
 const AUTH_DEPTH_MAX: usize = 100;
 
-/// What a connect's token holds besides its backend.
+/// The user data and options that go into a connection token.
 #[derive(Debug)]
 pub(super) struct Visitor {
     pub(super) user: Option<String>,
@@ -24,14 +24,14 @@ pub(super) struct Visitor {
     pub(super) issuer: Option<String>,
 }
 
-/// The token of a connect. A static one has neither secret nor expiry.
+/// An issued connection token. A static token has neither secret nor expiry.
 pub(super) struct Issued {
     pub(super) token: String,
     pub(super) secret: Option<String>,
     pub(super) expires_at_ms: Option<u64>,
 }
 
-/// Refuses a user that no token can name.
+/// Validates a user name for a token.
 pub fn check_user(user: &str) -> Result<(), Failure> {
     check_text("user", user, USER_BYTES_MAX)?;
     if user.trim() != user {
@@ -61,7 +61,7 @@ impl Visitor {
         Ok(())
     }
 
-    /// Refuses what a static token cannot carry.
+    /// Rejects `user`, `auth` and `token_ttl_ms`, which a static token cannot carry.
     pub(super) fn check_static(&self) -> Result<(), Failure> {
         let given = [
             ("user", self.user.as_ref().is_some_and(|user| !user.is_empty())),
@@ -76,7 +76,7 @@ impl Visitor {
             .map_or(Ok(()), |(field, _)| Err(Failure::invalid(field, problem)))
     }
 
-    /// `holder` holds the key at `as_of`.
+    /// Issues a connection token for the backend of `holder`, or returns its static token.
     pub(super) fn issue_token(
         &self,
         key: &[u8; 32],

@@ -15,7 +15,7 @@ use utoipa::openapi::Type;
 
 const FRAME: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
-/// One script: each part uses what the earlier ones declare.
+/// The console's script. Order matters: each part uses the declarations of earlier parts.
 const SCRIPT: &str = concat!(
     include_str!("elements.js"),
     include_str!("text.js"),
@@ -39,8 +39,8 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
         .replace("<script></script>", &format!("<script type=\"module\">{SCRIPT}</script>"))
 });
 
-/// Allows the page's own style and script by their hashes, and requests to this controller. The browser
-/// refuses to parse any text as HTML, so neither a name nor a backend's output can become markup.
+/// The content security policy. It allows only the page's own style and script, and requests to this
+/// controller. It forbids parsing text as HTML, so names and backends' output cannot inject markup.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
     format!(
@@ -68,7 +68,7 @@ pub async fn page() -> Response {
     headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    // After an upgrade the page must be that of the new controller.
+    // Disable caching, so that browsers load the new page after an upgrade.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     (headers, Html(PAGE.as_str())).into_response()
 }

@@ -8,20 +8,19 @@ use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// By the session that sent them, and by backend.
+/// Metrics by session and backend id.
 type Figures = HashMap<String, HashMap<String, BackendMetrics>>;
 
-/// The last figures of each backend. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct BackendUsage(Arc<Mutex<Figures>>);
 
 impl BackendUsage {
-    /// `session` is that of the backend's drone: what other drones say of it does not count.
+    /// Returns the metrics of `backend`, as reported by `session`, which must be its own drone's.
     pub fn of(&self, session: &str, backend: &str) -> Option<BackendMetrics> {
         self.0.lock().get(session)?.get(backend).cloned()
     }
 
-    /// The part of one session, whose figures are forgotten with it.
+    /// Returns a handle for the metrics of `session`. Dropping the handle removes them.
     pub fn enter(&self, session: &str) -> SessionUsage {
         SessionUsage { all: self.clone(), session: session.to_owned() }
     }
@@ -34,7 +33,7 @@ pub struct SessionUsage {
 }
 
 impl SessionUsage {
-    /// Keeps a drone's message, unless it is not understood; for at most [`BACKENDS_LISTED_MAX`] backends.
+    /// Stores a backend's metrics. Ignores invalid ones, and backends beyond [`BACKENDS_LISTED_MAX`].
     pub fn record(&self, metrics: Value) {
         let Ok(metrics) = serde_json::from_value::<BackendMetrics>(metrics) else { return };
         let id = &metrics.backend_id;
@@ -48,7 +47,6 @@ impl SessionUsage {
         }
     }
 
-    /// The backend has ended.
     pub fn forget(&self, backend: &str) {
         if let Some(own) = self.all.0.lock().get_mut(&self.session) {
             own.remove(backend);

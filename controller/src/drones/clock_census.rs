@@ -9,7 +9,7 @@ use holdfast_state::backends::{Demand, DroneReads, DroneRecord};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeMap;
 
-/// How a drone's clock runs, compared with its controller's.
+/// A drone's clock rate relative to its controller's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pace {
     Tolerable,
@@ -17,7 +17,7 @@ enum Pace {
     Slow,
 }
 
-/// Returns the measured error of a drone's clock in millionths, and its class. `None` until it is measured.
+/// Returns a drone's clock error in ppm and its class, or `None` if it is not measured yet.
 fn measurement(drone: &DroneRecord) -> Option<(i64, Pace)> {
     let ppm = i64::from(drone.heartbeat?.clock_error_ppm?);
     let pace = match ppm {
@@ -28,7 +28,7 @@ fn measurement(drone: &DroneRecord) -> Option<(i64, Pace)> {
     Some((ppm, pace))
 }
 
-/// The measured drones of one controller.
+/// Counts of one controller's drones by clock rate.
 #[derive(Debug, Clone, Copy, Default)]
 struct Tally {
     tolerable: usize,
@@ -43,7 +43,7 @@ pub struct SuspectController {
     /// How many of the `measured` drones are off.
     pub off: usize,
     pub measured: usize,
-    /// Whether those drones seem fast, so that the controller would be slow.
+    /// Whether the drones seem fast, which means that the controller is slow.
     pub are_fast: bool,
 }
 
@@ -52,7 +52,7 @@ pub struct SuspectController {
 pub struct ClockCensus(BTreeMap<u64, SuspectController>);
 
 impl ClockCensus {
-    /// Counts the drones that are measured and not silent at `now_ms` (cluster time).
+    /// Finds the suspect controllers from the drones that are measured and not silent at `now_ms`.
     pub fn of<'a>(drones: impl IntoIterator<Item = &'a DroneRecord>, now_ms: u64, demand: &Demand) -> Self {
         let mut tallies = BTreeMap::<u64, Tally>::new();
         for drone in drones.into_iter().filter(|drone| !demand.is_silent(drone, now_ms)) {
@@ -64,7 +64,7 @@ impl ClockCensus {
                 Pace::Slow => tally.slow += 1,
             }
         }
-        // A single drone is no evidence against its controller. It is spared only if no drone is known to be sound.
+        // One drone that is off makes its controller suspect only if no drone anywhere is within tolerance.
         let off_min = if tallies.values().any(|tally| tally.tolerable > 0) { 2 } else { 1 };
         let suspects = tallies.into_iter().filter_map(|(member, Tally { tolerable, fast, slow })| {
             let off = fast.max(slow);
@@ -75,7 +75,7 @@ impl ClockCensus {
         Self(suspects.collect())
     }
 
-    /// Reads the records of all drones that were heard from recently.
+    /// Takes a census of all drones with a recent heartbeat.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let Some(demand) = view.demand()? else { return Ok(Self::default()) };
         let mut drones = Vec::new();
@@ -88,7 +88,7 @@ impl ClockCensus {
         self.0.values()
     }
 
-    /// Returns the error of a drone's clock in millionths, if the drone must get no new key because of it.
+    /// Returns a drone's clock error in ppm if it disqualifies the drone from getting new keys.
     pub fn fault_ppm(&self, drone: &DroneRecord) -> Option<i64> {
         let (ppm, pace) = measurement(drone).filter(|(_, pace)| *pace != Pace::Tolerable)?;
         let suspect = self.0.get(&drone.session.controller);

@@ -1,6 +1,5 @@
-//! The drones that have just closed their sockets, at whichever controller. The log tells every replica, and the state has no
-//! record of it: this only decides which drones a connect prefers, and lets a drone's successor have its name, until missing
-//! heartbeats say the same.
+//! Tracks drones that just closed their socket at any controller, from log effects that are not stored. Until
+//! heartbeats time out, this steers placement and lets a drone's successor take its name.
 
 use holdfast_state::entry::Wakeup;
 use parking_lot::Mutex;
@@ -8,15 +7,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a drone is remembered at least.
+/// How long a closed session is remembered.
 const KEPT: Duration = Duration::from_secs(15);
 
-/// Since when each is known to be away. Clones share them.
+/// The time at which each drone's session closed, by drone id.
 #[derive(Debug, Clone, Default)]
 pub struct ClosedSessions(Arc<Mutex<HashMap<i32, Instant>>>);
 
 impl ClosedSessions {
-    /// Takes notice of applied entries.
+    /// Updates the set from the effects of applied entries.
     pub fn follow(&self, effects: &[Wakeup]) {
         for effect in effects {
             match effect {

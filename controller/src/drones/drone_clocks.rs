@@ -1,8 +1,8 @@
-//! How fast the drones' clocks run, measured by this controller's clock.
+//! Measures the rate of drones' clocks against this controller's clock.
 //!
-//! Exclusion rests on clock *rates* that differ by no more than the tolerance ρ. Each heartbeat carries the drone's
-//! clock. The offset between the two clocks grows by the difference of their rates. A delayed heartbeat shows a lower
-//! offset, so only the largest offset within some seconds counts.
+//! Mutual exclusion requires clock *rates* within the tolerance ρ. Each heartbeat carries the drone's clock,
+//! and the offset between the two clocks grows by the difference of their rates. Network delay lowers the
+//! offset, so only the largest offset in each bucket counts.
 //!
 //! ```text
 //!   offset │            ·        x  largest of its bucket
@@ -21,21 +21,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Of the heartbeats within this time, in milliseconds, only the least delayed one counts.
+/// Width of a bucket. Only the least delayed heartbeat in each bucket counts.
 const BUCKET_MS: i64 = 2_000;
-/// Buckets that are remembered; the error is measured over half a minute.
+/// Number of buckets kept, so that the rate is measured over half a minute.
 const BUCKETS_MAX: usize = 16;
 /// Shortest span over which a rate is measured.
 const SPAN_MS_MIN: i64 = 8_000;
-/// ρ, in millionths.
+/// The tolerance ρ for clock rates, in parts per million.
 pub const TOLERANCE_PPM: i64 = CLOCK_RATE_TOLERANCE_PERCENT.cast_signed() * 10_000;
-/// Error of the measurement itself, in millionths.
+/// Uncertainty of the measured clock rate, in ppm.
 const MEASURED_PPM_MARGIN: i64 = 10_000;
-/// Beyond this error, in millionths, a clock certainly runs at a rate that leases do not allow for.
+/// The error, in ppm, beyond which a clock's rate is certainly unsafe for leases.
 pub const FAULT_PPM: i64 = TOLERANCE_PPM + MEASURED_PPM_MARGIN;
-/// Largest error that is shown. A larger one means that the clock was set, not that it runs fast.
+/// Upper bound on the reported error. A larger one means that the clock was set.
 const SHOWN_PPM_MAX: i64 = 10_000_000;
-/// Most drones whose error is shown: those with the largest errors.
+/// Maximum number of drones whose clock error is exported. The largest errors are chosen.
 pub const SHOWN_MAX: usize = 50;
 
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +46,7 @@ struct Bucket {
     at_ms: i64,
 }
 
-/// The measurement of one session.
+/// Estimates the clock drift of one session's drone.
 #[derive(Debug, Default)]
 pub struct Drift {
     buckets: VecDeque<Bucket>,
@@ -54,8 +54,8 @@ pub struct Drift {
 }
 
 impl Drift {
-    /// Takes the drone's clock, `local_ms`, as a heartbeat brought it at `mine_ms` of this controller's clock. Returns
-    /// the error of the drone's rate in millionths, positive for fast, whenever there is a new measurement.
+    /// Records that the drone's clock read `local_ms` at `mine_ms` of this controller's clock. When a bucket
+    /// completes, returns the drone's rate error in ppm, positive if it is fast.
     pub fn heartbeat(&mut self, local_ms: i64, mine_ms: i64) -> Option<i64> {
         let offset_ms = local_ms.saturating_sub(mine_ms);
         if let Some(bucket) = self.buckets.back_mut()
@@ -75,8 +75,8 @@ impl Drift {
         measured
     }
 
-    /// Returns the flattest of the slopes of the complete buckets, of their first half and of their second half. A wrong rate
-    /// shows in all three, whereas a link that has become slower or a clock that was set tilts only one half.
+    /// Returns the flattest of three slopes: over all buckets, the first half and the second half. A wrong
+    /// rate shows in all three, whereas a slower link or a clock step tilts only one half.
     fn slope(&self) -> Option<i64> {
         let first = self.buckets.front()?;
         let middle = self.buckets.get(self.buckets.len() / 2)?;
@@ -104,12 +104,12 @@ struct Rows {
     faults: u64,
 }
 
-/// The clocks of all drones that have a session here. Clones share them.
+/// The clock errors of all drones connected to this controller.
 #[derive(Debug, Clone, Default)]
 pub struct DroneClocks(Arc<Mutex<Rows>>);
 
 impl DroneClocks {
-    /// Begins to measure the clock of a session's drone, until the result is dropped.
+    /// Starts measuring the clock of a session's drone. Dropping the result stops it.
     pub fn enter(&self, session: &str, drone: &str) -> DroneClock {
         DroneClock {
             all: self.clone(),
@@ -120,12 +120,12 @@ impl DroneClocks {
         }
     }
 
-    /// The drones with the largest errors, in ppm, and how often an error beyond ρ was found.
+    /// Returns the drones with the largest clock errors in ppm, and the count of errors beyond ρ.
     pub fn worst(&self) -> (Vec<(String, i64)>, u64) {
         let rows = self.0.lock();
         let mut all: Vec<_> = rows.sessions.values().map(|row| (row.drone.clone(), row.ppm)).collect();
         all.sort_by_key(|(_, ppm)| std::cmp::Reverse(ppm.abs()));
-        // An older session of a drone may not have ended yet.
+        // Deduplicate by drone, since its previous session may still be open.
         let mut seen = BTreeSet::new();
         all.retain(|(drone, _)| seen.insert(drone.clone()));
         all.truncate(SHOWN_MAX);
@@ -143,12 +143,11 @@ pub struct DroneClock {
 }
 
 impl DroneClock {
-    /// The last measured error of the clock's rate, in millionths.
     pub fn error_ppm(&self) -> Option<i32> {
         self.drift.ppm.and_then(|ppm| i32::try_from(ppm).ok())
     }
 
-    /// Takes the drone's clock as a heartbeat brought it at `heard`.
+    /// Records the drone's clock reading `local_ms`, from a heartbeat received at `heard`.
     pub fn heartbeat(&mut self, local_ms: i64, heard: Instant) {
         let mine_ms = heard.saturating_duration_since(self.began).as_millis();
         let mine_ms = i64::try_from(mine_ms).unwrap_or(i64::MAX);

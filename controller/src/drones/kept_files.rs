@@ -1,4 +1,4 @@
-//! Free kept keys with files. Those that wait for a lost drone must not block starts or reserve room.
+//! Filters kept keys with files, so that keys waiting for a lost drone neither block starts nor reserve room.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
@@ -10,7 +10,6 @@ use holdfast_tables::{ReadState, StateError, View, row_keys};
 /// Most keys of one template that one call examines.
 const EXAMINED_MAX: usize = 1024;
 
-/// The kept keys of a template that has files.
 pub struct KeptFiles<'a, R: ReadState> {
     view: &'a View<R>,
     name: &'a str,
@@ -20,7 +19,7 @@ pub struct KeptFiles<'a, R: ReadState> {
 }
 
 impl<'a, R: ReadState> KeptFiles<'a, R> {
-    /// `None` if the template has no files.
+    /// Returns `None` if the template has no files.
     pub fn of(
         view: &'a View<R>,
         name: &'a str,
@@ -36,7 +35,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         }))
     }
 
-    /// Whether the key's files allow a start on a drone whose store `is_offered`. Cheaper than placement.
+    /// Returns true if the key's files allow a start in a store that `is_offered`. Cheaper than placement.
     fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
         let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
             return Ok(true);
@@ -55,8 +54,8 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()
     }
 
-    /// As [`View::due_keys`], without the keys that wait for their files. Successive calls with the same `cursor` go round all
-    /// due keys, so those that cannot be placed do not stay in front of the others.
+    /// Like [`View::due_keys`], but skips keys that wait for their files. Successive calls rotate through the
+    /// due keys by `cursor`, so keys that cannot be placed do not starve the others.
     pub fn next_due(
         &self,
         queue: StartQueue,

@@ -1,4 +1,4 @@
-//! What an executable and its options need of a drone's program and settings.
+//! The features that a drone must have to run an executable with its options.
 
 use super::shortage::Shortage;
 use holdfast_api::drone::MOUNT_BASE_LABEL;
@@ -6,7 +6,7 @@ use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::offer::BackendKind;
 use holdfast_state::backends::{DroneRecord, Launch};
 
-/// Only proposers check these needs. The default suits every drone.
+/// The drone features that a launch needs. Checked only before proposing. The default suits every drone.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LaunchNeeds {
     kind: Option<BackendKind>,
@@ -25,7 +25,7 @@ impl LaunchNeeds {
         Self { kind: launch.kind(), has_mount: launch.has_mount(), has_options }
     }
 
-    /// The first of the needs that `drone` does not meet.
+    /// Returns the first need that `drone` does not meet.
     pub fn lack(self, drone: &DroneRecord) -> Option<Shortage> {
         if !drone.offer.may_run(self.kind) {
             return self.kind.map(Shortage::Runtime);
@@ -37,8 +37,7 @@ impl LaunchNeeds {
     }
 }
 
-/// Whether a drone may have a `--mount-base`. Plane's drones do not report theirs, and neither does a drone
-/// that has no room for another label.
+/// Returns true if `drone` has a `--mount-base`, or cannot report one (Plane's, or at the label limit).
 pub fn may_mount(drone: &DroneRecord) -> bool {
     let labels = &drone.offer.labels;
     labels.contains_key(MOUNT_BASE_LABEL) || labels.len() >= LABELS_MAX || drone.is_plane()

@@ -20,15 +20,15 @@ use tokio::sync::{mpsc, oneshot};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drone's new session waits for the end of its old one.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-/// Requests to one session that can wait.
+/// Capacity of a session's request queue.
 const REQUESTS_MAX: usize = 16;
 
-/// Answered when the drone is heard of.
+/// A liveness probe, which is completed when the drone next sends anything.
 type Probe = oneshot::Sender<()>;
 
 #[derive(Debug)]
 pub enum WantedText {
-    /// A backend's output and, with `follow`, what comes until it has ended.
+    /// A backend's output. With `follow`, it is streamed until the backend terminates.
     Output {
         backend: String,
         follow: bool,
@@ -36,13 +36,11 @@ pub enum WantedText {
     Other(Box<TextSource>),
 }
 
-/// A request for lines of text from a drone.
 #[derive(Debug)]
 pub struct LogsWanted {
     pub text: WantedText,
-    /// How many of the last lines.
+    /// Number of most recent lines to send.
     pub tail: usize,
-    /// Gets the answers of the drone.
     pub to: mpsc::Sender<LogLines>,
 }
 
@@ -53,7 +51,7 @@ pub enum SessionRequest {
     Files(FilesJob, oneshot::Sender<JobResult>),
     Exec(ExecQuery, oneshot::Sender<ExecResult>),
     Code(CodeJob, oneshot::Sender<CodeResult>),
-    /// Its drone has connected again.
+    /// End the session, because its drone has reconnected.
     End,
 }
 
@@ -63,12 +61,12 @@ enum Incoming {
     Other(Box<SessionRequest>),
 }
 
-/// The sessions by their names. Clones share them.
+/// The request queues of this controller's drone sessions, by session id.
 #[derive(Debug, Clone, Default)]
 pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Incoming>>>>);
 
 impl LiveSessions {
-    /// Adds a session, until the result is dropped.
+    /// Registers a session until the result is dropped.
     pub fn enter(&self, session: &str) -> LiveSession {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         self.0.lock().insert(session.to_owned(), sender);
@@ -81,20 +79,20 @@ impl LiveSessions {
         }
     }
 
-    /// Whether the session is here and its drone may be alive: it answers a ping, or the queue is full.
+    /// Returns true if `session` is on this controller and its drone answers a ping, or its queue is full.
     pub async fn answers(&self, session: &str) -> bool {
         let Some(sender) = self.0.lock().get(session).cloned() else { return false };
         let (probe, answer) = oneshot::channel();
         match sender.try_send(Incoming::Probe(probe)) {
             Ok(()) => {}
-            // A queue full of log requests says nothing about the drone. The new connection retries.
+            // A full queue says nothing about the drone, so assume that it is alive. The caller retries.
             Err(TrySendError::Full(_)) => return true,
             Err(TrySendError::Closed(_)) => return false,
         }
         matches!(tokio::time::timeout(PROBE_TIMEOUT, answer).await, Ok(Ok(())))
     }
 
-    /// Asks that session for a backend's output. False if it is none of this controller, or too busy.
+    /// Requests lines of text from `session`. Returns false if it is not on this controller or is too busy.
     pub fn read_logs(&self, session: &str, wanted: LogsWanted) -> bool {
         let sender = self.0.lock().get(session).cloned();
         sender.is_some_and(|sender| {
@@ -102,7 +100,7 @@ impl LiveSessions {
         })
     }
 
-    /// Sends a job to the session's drone. `None` if it was not sent, because the session is not here.
+    /// Sends a job to the session's drone. Returns `None` if the session is not on this controller.
     pub async fn begin_job(&self, session: &str, job: SessionRequest) -> Option<()> {
         let sender = self.0.lock().get(session).cloned()?;
         sender.send(Incoming::Other(Box::new(job))).await.ok()
@@ -116,7 +114,7 @@ impl LiveSessions {
     }
 }
 
-/// One session's side.
+/// A session's receiving end of its request queue.
 #[derive(Debug)]
 pub struct LiveSession {
     all: LiveSessions,
@@ -127,21 +125,18 @@ pub struct LiveSession {
 }
 
 impl LiveSession {
-    /// The drone has sent something.
+    /// Notes that the drone sent a message, and completes all pending probes.
     pub fn hear(&mut self) {
         self.heard = Instant::now();
         for probe in self.unanswered.drain(..) {
-            // The connection that asked may have given up.
             let _ = probe.send(());
         }
     }
 
-    /// When the drone last sent something.
     pub fn heard(&self) -> Instant {
         self.heard
     }
 
-    /// Waits for a request from outside.
     pub async fn next_request(&mut self) -> SessionRequest {
         match self.requests.recv().await {
             Some(Incoming::Other(request)) => *request,
@@ -150,7 +145,7 @@ impl LiveSession {
                 self.unanswered.push(probe);
                 SessionRequest::Ping
             }
-            // The sender is removed only when this is dropped.
+            // Unreachable: the sender is removed only when `self` is dropped.
             None => std::future::pending().await,
         }
     }

@@ -1,4 +1,4 @@
-//! What this controller knows of drones beyond the replicated state, and how it chooses among them.
+//! This controller's in-memory state about drones, and the placement of backends on them.
 
 pub mod backend_usage;
 pub mod clock_census;

@@ -8,13 +8,13 @@ use holdfast_state::backends::{DroneReads, Presence};
 use holdfast_state::drones::RegisterDrone;
 use holdfast_tables::{ReadState, StateError, View};
 
-/// The reason for the refusal. It fits a close frame.
+/// The reason for refusing a drone whose name is taken. Short enough for a close frame.
 pub const OWNED_ELSEWHERE: &str = "its backends are in another data directory: give this drone another --name, or wait until their keys expire";
 
-/// Whether the name's drone has another data directory, with a backend that it could still renew.
+/// Returns true if the name belongs to another data directory that has a renewable backend.
 ///
-/// Such backends end when their keys expire or the drone is declared lost, so a replacement does not wait forever. One that
-/// was never reported does not count, since it may be on no disk.
+/// Such backends end when their keys expire or the drone is declared lost, so a replacement does not wait
+/// forever. A backend that was never reported does not count, since it may be on no disk.
 pub fn is_owned_elsewhere<R: ReadState>(
     view: &View<R>,
     register: &RegisterDrone,

@@ -1,9 +1,8 @@
-//! The one way in which a job reaches a drone, whichever controller has its session.
+//! Sends jobs to drones, relaying them through whichever controller has the drone's session.
 //!
 //! Jobs use the peer connections, which are authenticated in every access mode, so they need no credentials.
 //!
-//! A drone follows the leader without waiting for its jobs, since a busy one always has some. So a job that
-//! loses its session is sent again in the next one.
+//! A drone reconnects to a new leader without finishing its jobs, so they are resent in its next session.
 
 use super::live_sessions::{LiveSessions, SessionRequest};
 use crate::fleet::failed_visits::{self, SharedFailedVisits};
@@ -24,30 +23,29 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time for the other controller to report that its drone has not responded.
+/// Extra timeout for a relayed job, so that the relaying controller can report the drone's timeout.
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
-/// Most sessions that one job is sent to, in case it is the job that ends them.
+/// Maximum sessions that one job is sent to, in case the job itself makes them fail.
 const SESSIONS_MAX: usize = 3;
 /// How long a job that has lost its session waits for the drone's next one.
 const NEXT_SESSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same if the session had ended before. The drone is probably gone then, unless this replica lags.
+/// How long a job waits for a new session if the recorded one had already ended. Covers replica lag.
 const REPLICA_LAG_TIMEOUT: Duration = Duration::from_millis(300);
 const SESSION_POLL: Duration = Duration::from_millis(20);
 
-/// Other controllers, also released ones, send this text, and [`is_cut_off`] compares it.
+/// Part of the protocol between controllers: [`is_cut_off`] compares this text, so do not change it.
 const SESSION_ENDED: &str = "its session has ended";
 const RELAY_FAILED: &str = "the controller that has its session does not respond";
 
-/// What a drone can be asked to do.
 pub trait DroneJob: Bulk + Clone + Serialize + DeserializeOwned {
     type Done: Bulk + Serialize + DeserializeOwned;
     type Failure: PartialEq + Serialize + DeserializeOwned;
-    /// Makes the failure of a job whose outcome is unknown.
+    /// Builds the error for a job whose outcome is unknown.
     const FAILED: fn(String) -> Self::Failure;
 
     fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest;
 
-    /// Whether to send it again although the drone may have done it, or still be at it.
+    /// Returns true if the job is safe to resend, although the drone may have run it or still be running it.
     fn is_repeatable(&self) -> bool;
 }
 
@@ -60,7 +58,7 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// A job that replaces files has a lock's token, under which the log accepts only one save.
+    /// Safe to resend: a job that replaces files has a lock's token, under which only one save commits.
     fn is_repeatable(&self) -> bool {
         true
     }
@@ -75,7 +73,7 @@ impl DroneJob for ExecQuery {
         SessionRequest::Exec(self, to)
     }
 
-    /// A start would run the command twice, and clients repeat the other queries themselves.
+    /// Never resent: a start would run the command twice, and clients retry the other queries.
     fn is_repeatable(&self) -> bool {
         false
     }
@@ -90,7 +88,7 @@ impl DroneJob for CodeJob {
         SessionRequest::Code(self, to)
     }
 
-    /// A drone refuses a piece that it already has, so an upload must begin again.
+    /// A `Put` is not resent: the drone refuses a duplicate piece, so the upload must restart.
     fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Put(_))
     }
@@ -99,7 +97,7 @@ impl DroneJob for CodeJob {
 /// A job with its destination. Controllers exchange it, and its result, as JSON or in [`bulk`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob<J = FilesJob> {
-    /// Only the sender needs it.
+    /// Identifies the drone across sessions. Only the sender needs it.
     #[serde(skip)]
     drone: DroneProcess,
     /// The member that has the drone's session.
@@ -109,7 +107,7 @@ pub struct RelayedJob<J = FilesJob> {
     timeout_ms: u64,
 }
 
-/// What stays the same from one session of a drone to the next.
+/// The identity of a drone's process, which stays the same across its sessions.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct DroneProcess {
     cluster: String,
@@ -138,7 +136,7 @@ impl<J: DroneJob> RelayedJob<J> {
         }
     }
 
-    /// `None` if the drone has certainly not got the job, because its session has ended.
+    /// Runs the job on its drone. Returns `None` if it was never delivered, because the session has ended.
     pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         let deadline = Instant::now() + self.timeout();
         let mut last = None;
@@ -173,14 +171,14 @@ impl<J: DroneJob> RelayedJob<J> {
         result.unwrap_or_else(|| failed::<J>(RELAY_FAILED))
     }
 
-    /// The drone's present record, unless it has restarted or is gone.
+    /// Returns the drone's current record, or `None` if it has restarted or is gone.
     fn latest_record(&self, store: &Store) -> Option<DroneRecord> {
         let DroneProcess { cluster, name, incarnation } = &self.drone;
         let (_, drone) = store.local().view.drone_by_name(cluster, name).ok()??;
         (drone.incarnation == *incarnation).then_some(drone)
     }
 
-    /// A request may have chosen the drone minutes ago, and drones follow the leader.
+    /// Readdresses the job to the drone's current session, since the drone may have reconnected.
     fn for_latest_session(&self, store: &Store, timeout: Duration) -> Self {
         match self.latest_record(store) {
             Some(drone) => Self::new(&drone, self.job.clone(), timeout),
@@ -188,7 +186,7 @@ impl<J: DroneJob> RelayedJob<J> {
         }
     }
 
-    /// Returns whether the drone has opened another session in time.
+    /// Waits for the drone to open a session other than `ended`. Returns false on timeout or a restart.
     async fn wait_for_session_after(&self, store: &Store, ended: &str, until: Instant) -> bool {
         while Instant::now() < until {
             match self.latest_record(store).map(|drone| drone.session.id != ended) {
@@ -215,7 +213,7 @@ impl<J: DroneJob> RelayedJob<J> {
     }
 }
 
-/// Passes the jobs and surveys of other controllers to these sessions, and their waits for locks to `waits`.
+/// Serves the jobs and surveys that other controllers relay here. `waits` handles their waits for locks.
 pub fn serve(
     store: &Store,
     sessions: LiveSessions,
@@ -259,7 +257,7 @@ pub fn serve(
     });
 }
 
-/// Whether a job has failed only because the way to its drone has broken. The drone may have done it.
+/// Returns true if a job failed only because its connection broke. The drone may still have run it.
 pub fn is_cut_off<J: DroneJob>(failure: &J::Failure) -> bool {
     [SESSION_ENDED, RELAY_FAILED].into_iter().any(|why| *failure == J::FAILED(why.to_owned()))
 }

@@ -9,19 +9,19 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// Whether a drone can be full.
+    /// Returns true if the drone limits its number of backends or its memory.
     pub fn is_limited(drone: &DroneRecord) -> bool {
         drone.offer.max_backends.is_some() || drone.scheduling().condition.limits_memory
     }
 
-    /// Whether the drone can take one more backend with this memory limit, beside the reserved ones.
+    /// Returns true if the drone fits one more backend of `bytes` of memory, besides the reserved ones.
     pub fn leaves_room(&self, drone: &DroneRecord, bytes: u64) -> bool {
         let scheduling = drone.scheduling();
         drone.offer.has_room(drone.backend_count + self.backends)
             && (!scheduling.condition.limits_memory || scheduling.has_memory_for(bytes, self.bytes))
     }
 
-    /// Reserves room for up to `wanted` backends with this memory limit, and returns for how many.
+    /// Reserves room for up to `wanted` backends of `bytes` each, and returns how many fit.
     pub fn add(&mut self, drone: &DroneRecord, bytes: u64, wanted: usize) -> usize {
         let mut added = 0;
         while added < wanted && self.leaves_room(drone, bytes) {

@@ -1,7 +1,7 @@
 //! Finds the ports of an IP address that proxies may still route to.
 //!
-//! A proxy cannot ask a backend who it is, so a port must not go to a new backend while a route to its last one is in use. A
-//! drone remembers its own ports, but not those of the machine, name or data directory that had its address before.
+//! A proxy cannot verify a backend's identity, so a port must not be reused while a route to it may exist. A
+//! drone remembers its own ports, but not those of an earlier drone at the same address.
 
 use holdfast_api::drone::RoutedPorts;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
@@ -9,12 +9,12 @@ use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Most backends at the address that are read. One machine runs fewer.
+/// Maximum live backends read for one address. No machine runs that many.
 const LIVE_MAX: usize = 32_768;
-/// Most terminated backends that are read, the latest of the whole cluster.
+/// Maximum recently terminated backends read, across the whole cluster.
 const TERMINATED_MAX: usize = 4096;
 
-/// Reads every drone and one backend of each, so it must not run on a thread of the async runtime.
+/// Returns the ports of `ip` that may still be routed to. Scans all drones, so call it on a blocking thread.
 pub fn routed_ports<R: ReadState>(
     view: &View<R>,
     ip: IpAddr,
@@ -22,7 +22,7 @@ pub fn routed_ports<R: ReadState>(
 ) -> Result<RoutedPorts, StateError> {
     let Some(cluster) = view.cluster()? else { return Ok(RoutedPorts::default()) };
     let (mut ports, mut longest_ttl_ms) = (BTreeSet::new(), 0);
-    // Returns whether the backend is at the address, if it has reported one.
+    // Adds a backend's port if it is at `ip`. Returns whether it is, or `None` without an address.
     let mut add = |backend: &BackendRecord| {
         let address = backend.last_address()?;
         if address.ip() == ip {
@@ -41,7 +41,7 @@ pub fn routed_ports<R: ReadState>(
             is_here != Some(false) && live < LIVE_MAX
         })?;
     }
-    // After the live ones, so that one which terminates meanwhile is not missed.
+    // Read terminated backends after live ones, so that none is missed by terminating in between.
     let mut window_ms = cluster.ceiling_ms();
     let terminated = loop {
         let terminated = view.terminated(now_ms.saturating_sub(window_ms), TERMINATED_MAX)?;

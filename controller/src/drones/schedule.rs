@@ -26,38 +26,37 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a list of drones is used before it is read again. Far below the age of a heartbeat at which a
-/// silent drone gets no more backends.
+/// Minimum time for which the drone list is cached. Far below the heartbeat timeout.
 const LIST_VALID: Duration = Duration::from_millis(100);
 /// A long list is cached this long per drone, so that reading it takes a constant share of a core.
 const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
-/// But no longer than this, so that a new drone soon gets backends.
+/// Maximum time for which the drone list is cached, so that a new drone soon gets backends.
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
-/// Drones that a pick draws at random. It walks the list only if too few of them are good.
+/// Size of the random sample for a pick. The whole list is scanned only if too few of these suit.
 const SAMPLE_DRONES: usize = 16;
-/// Most kept keys of one template for which room is set aside, which bounds the reading of a list.
+/// Maximum kept keys per template that get room reserved. Bounds the cost of reading the drone list.
 const RESERVED_PER_TEMPLATE_MAX: usize = 4096;
 
-/// The drones that were heard of lately, by (cluster, pool).
+/// The drones with a recent heartbeat, by (cluster, pool).
 #[derive(Debug, Clone, Default)]
 pub struct DroneList {
     pools: HashMap<(String, String), Pool>,
-    /// What a key with the cluster's timeline demands; `None` before the cluster is formed.
+    /// The requirements on a drone for the default ttl. `None` before the cluster is formed.
     demand: Option<Demand>,
-    /// Cluster time at which it was read.
+    /// Cluster time at which the list was read.
     now_ms: u64,
     clocks: ClockCensus,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Pool {
-    /// Those that could take a backend, or may soon.
+    /// Drones that can take a backend, or are still connecting.
     drones: Vec<Arc<ListedDrone>>,
-    /// The same drones, by name and value of each of their labels.
+    /// An index of `drones` by label name and value.
     by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
-    /// Those that are full, draining or stopping, or have a wrong clock.
+    /// Drones that are full, draining or stopping, or have a wrong clock.
     closed: Vec<DroneRecord>,
-    /// By drone.
+    /// Room reserved for kept keys, by drone id.
     reserved: HashMap<i32, Reserved>,
 }
 
@@ -65,7 +64,7 @@ struct Pool {
 struct ListedDrone {
     id: i32,
     record: DroneRecord,
-    /// Missing if it may only soon take a backend.
+    /// `None` while the drone is still connecting.
     fit: Option<Fit>,
 }
 
@@ -77,27 +76,26 @@ pub struct SuitableDrones<'a> {
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
-    /// The drone that had the key's files last, as the state has it now. It replaces its entry in the list, which may be older
-    /// than the decision that the key can start nowhere else.
+    /// The drone that last had the key's files, freshly read. It overrides its possibly stale list entry.
     home: Option<ListedDrone>,
 }
 
-/// Tells which drones are away at the moment of a pick, which is later than their list was read.
+/// Tells which drones are absent at the time of a pick, which is later than the cached list.
 pub struct DronePresence<F> {
-    /// Cluster time, by which a drone counts as silent.
+    /// The current cluster time.
     pub now_ms: u64,
-    /// Whether the drone with this id has closed its socket.
+    /// Returns whether the drone with this id has closed its socket.
     pub has_closed: F,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Fit {
-    /// Term in which its last heartbeat was recorded.
+    /// Raft term in which the drone's last heartbeat was recorded.
     heartbeat_term: u64,
-    /// Its age when the list was read.
+    /// Age of the last heartbeat when the list was read.
     heartbeat_age_ms: u64,
-    /// When its second heartbeat in a row is missing, in cluster time. That time, the list and the record of a heartbeat all
-    /// lag, so the drone is passed over before it has missed the third.
+    /// Cluster time at which the drone will have missed two heartbeats. Despite lag, it is then skipped
+    /// before it misses a third.
     silent_at_ms: u64,
 }
 
@@ -111,7 +109,7 @@ impl Fit {
     }
 }
 
-/// One start, and what it asks of its drone.
+/// The requirements of one backend start on its drone.
 pub struct WantedStart<'a> {
     pub key: &'a KeyConfig,
     pub cluster: &'a str,
@@ -120,12 +118,12 @@ pub struct WantedStart<'a> {
     pub launch: &'a Launch,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
-    /// Whether it may wait briefly for a save, so that its key can leave a crowded drone.
+    /// Whether the start may wait briefly for a save, so that its key can leave a crowded drone.
     pub may_wait: bool,
 }
 
 impl DroneList {
-    /// The drones to propose for a start. Adds the key's files to `need`, and then calls `pick_present`.
+    /// Returns the drones to propose for a start, taking the key's files into account.
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
@@ -205,8 +203,8 @@ impl DroneList {
         {
             return pool.closed.push(record);
         }
-        // Without a fit it is connecting: its list of backends or its first heartbeat is still missing. After a change of leader
-        // that can be so for all drones at once.
+        // A drone without a `fit` is connecting: its backend list or first heartbeat is missing. After a
+        // change of leader, this can apply to all drones at once.
         let drone = Arc::new(ListedDrone { id, record, fit });
         for label in drone.record.offer.labels.clone() {
             pool.by_label.entry(label).or_default().push(Arc::clone(&drone));
@@ -218,20 +216,20 @@ impl DroneList {
         &self.clocks
     }
 
-    /// How long it is used while its drones take backends. A refusal has a newer one read.
+    /// Returns how long this list may be cached. A refused start forces an earlier refresh.
     fn valid_for(&self) -> Duration {
         let drones: usize = self.pools.values().map(|pool| pool.drones.len()).sum();
         let drones = u32::try_from(drones).unwrap_or(u32::MAX);
         LIST_VALID_PER_DRONE.saturating_mul(drones).clamp(LIST_VALID, LIST_VALID_MAX)
     }
 
-    /// The drones that have all of these labels, and can take a key with this ttl of its own.
+    /// Selects the drones that have all `labels` and support `own_ttl_ms`.
     pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
         let launch = LaunchNeeds::default();
         SuitableDrones { list: self, labels, launch, own_ttl_ms, need: None, is_kept: false, home: None }
     }
 
-    /// Reads only recently seen drones, so dead ones cost nothing. An unformed cluster has no eligible ones.
+    /// Reads the list from the state. Visits only drones with a recent heartbeat, so dead ones cost nothing.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut list = Self { demand: view.demand()?, now_ms, ..Self::default() };
         if let Some(demand) = list.demand {
@@ -262,7 +260,7 @@ impl DroneList {
                 drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
             let code_store = view.code_store(&template.launch)?;
             let drones = drones.filter(|drone| drone.record.can_fetch_code(code_store.as_deref()));
-            // The keys would not go to a drone that has a problem.
+            // Reserve nothing on a drone with a problem, since the keys would not be placed there.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
                 drones.filter(|drone| files.is_none() || drone.record.scheduling().condition.files.is_some());
@@ -285,7 +283,7 @@ impl DroneList {
 }
 
 impl<'a> SuitableDrones<'a> {
-    /// Ranks them for one start. Unless its key is kept, it leaves room for the kept keys that wait.
+    /// Ranks the drones by `need`. Unless `is_kept`, room reserved for kept keys is off limits.
     #[must_use]
     pub fn needing(self, need: &'a Need, is_kept: bool) -> Self {
         Self { need: Some(need), is_kept, ..self }
@@ -295,7 +293,7 @@ impl<'a> SuitableDrones<'a> {
         self.list.pools.get(&(cluster.to_owned(), pool.to_owned()))
     }
 
-    /// The shortest list that has all of them in this cluster and pool.
+    /// Returns the smallest indexed list that contains all suitable drones of `cluster` and `pool`.
     fn among(&self, cluster: &str, pool: &str) -> &'a [Arc<ListedDrone>] {
         let Some(pool) = self.pool(cluster, pool) else { return &[] };
         let with = |(name, value): (&String, &String)| {
@@ -304,7 +302,7 @@ impl<'a> SuitableDrones<'a> {
         self.labels.iter().map(with).min_by_key(|drones| drones.len()).unwrap_or(&pool.drones)
     }
 
-    /// What a drone lacks, however much room it has.
+    /// Returns a required feature that the drone lacks, regardless of its free capacity.
     fn lack(&self, record: &DroneRecord) -> Option<Shortage> {
         if !record.offer.has(self.labels) {
             return Some(Shortage::Labels);
@@ -326,7 +324,7 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
-    /// The rank of a drone of `pool`, or why it does not suit.
+    /// Returns the drone's rank, or the reason why it is unsuitable.
     fn rank(
         &self,
         pool: Option<&Pool>,
@@ -349,7 +347,7 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
-    /// Whether a drone of `pool` is away, and its rank. `None` if it cannot be picked.
+    /// Returns the drone's sort key (whether it is absent, then its rank), or `None` if it cannot be picked.
     fn order(
         &self,
         pool: Option<&Pool>,
@@ -365,15 +363,13 @@ impl<'a> SuitableDrones<'a> {
         Some((presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id), rank))
     }
 
-    /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool, of the best rank that any has. With `own_term` it
-    /// picks only those whose last heartbeat was recorded since that term began: after a long time without a leader `apply`
-    /// accepts no others.
+    /// Picks up to [`CANDIDATES_MAX`] drones of the best available rank. With `own_term`, requires a
+    /// heartbeat in that term or later, as `apply` does after a long time without a leader.
     pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl RngExt) -> Vec<i32> {
         self.pick_present(cluster, pool, own_term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }
 
-    /// The same, but drones that are silent or have closed their sockets are picked only if there are no others: they
-    /// may be back in a moment.
+    /// Like [`Self::pick`], but uses silent or disconnected drones only as a last resort.
     pub fn pick_present(
         &self,
         cluster: &str,
@@ -403,7 +399,7 @@ impl<'a> SuitableDrones<'a> {
         usable.sample(rng, CANDIDATES_MAX).map(|(_, id)| *id).collect()
     }
 
-    /// Why no drone of that cluster and pool can be picked: the reason of the one that comes closest.
+    /// Returns why no drone can be picked, judged by the drone that comes closest to fitting.
     pub fn shortage(&self, cluster: &str, pool: &str) -> Shortage {
         let Some(pool) = self.pool(cluster, pool) else { return Shortage::NoDrone };
         let open =

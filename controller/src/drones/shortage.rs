@@ -1,11 +1,9 @@
-//! Why no drone can take a backend.
-
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::offer::BackendKind;
 use holdfast_state::entry::Refusal;
 
-/// Ordered by how close a drone comes to fitting. The text completes "no drone can take the backend: ".
+/// The reason why no drone can take a backend, ordered by how close a drone comes to fitting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Shortage {
     #[error("no drone of its cluster and pool is connected")]
@@ -47,13 +45,10 @@ pub enum Shortage {
     Reserved,
     #[error("the suitable drones are still connecting")]
     Connecting,
-    /// As in [`Refusal::FilesUnavailable`]. No drone was considered.
     #[error("{cause}")]
     Files { cause: String, is_brief: bool },
-    /// As [`Refusal::FilesNotAsked`]. No drone was considered.
     #[error("{}", Refusal::FilesNotAsked)]
     FilesNotAsked,
-    /// As [`Refusal::ForeignFiles`]. No drone was considered.
     #[error("{}", Refusal::ForeignFiles)]
     ForeignFiles,
 }

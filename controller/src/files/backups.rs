@@ -1,4 +1,4 @@
-//! Records what becomes of backups. [`crate::health::backups`] judges that.
+//! Records the results of backups, which [`crate::health::backups`] evaluates.
 
 use crate::app::App;
 use crate::error::Failure;

@@ -1,4 +1,4 @@
-//! Who may use a key's checkpoints, and how changes to them are proposed.
+//! Authorises and proposes changes to a key's checkpoints.
 
 use super::confirmed;
 use crate::app::{App, Consistency};
@@ -35,7 +35,7 @@ pub fn check_template<R: ReadState>(
     Err(Failure::new(ApiErrorKind::Forbidden, why))
 }
 
-/// The same for the template that last had the key's files, so that a caller cannot choose the template.
+/// Runs [`check_template`] on the template that last used the key's files, which the caller cannot choose.
 pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
     if is_admin(caller) {
         return Ok(());
@@ -45,13 +45,13 @@ pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result
     check_template(&view, caller, key, template.as_deref())
 }
 
-/// The key's record, by a linearizable read.
+/// Reads the record of the key's files linearizably.
 pub async fn record_of(app: &App, key: &KeyConfig) -> Result<FilesRecord, Failure> {
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     record.ok_or_else(|| Failure::not_found("the key has no files"))
 }
 
-/// Returns the record afterwards.
+/// Proposes a checkpoint `action`, and returns the updated record.
 pub async fn propose(
     app: &App,
     key: &KeyConfig,

@@ -1,4 +1,4 @@
-//! Which of a key's saves a request means.
+//! Resolves a request's `save`, `checkpoint` or `at` field to one of a key's saves.
 
 use super::checkpoints::record_of;
 use super::jobs::StoreDrones;
@@ -15,12 +15,11 @@ pub enum SaveChoice {
     Last,
     Id(SaveId),
     Named(String),
-    /// In milliseconds since 1970.
+    /// The newest save at this Unix time, in milliseconds.
     At(u64),
 }
 
 impl SaveChoice {
-    /// Reads the fields `save`, `checkpoint` and `at` of a request.
     pub fn of(save: Option<SaveId>, checkpoint: Option<String>, at: Option<String>) -> Result<Self, Failure> {
         match (save, checkpoint, at) {
             (None, None, None) => Ok(Self::Last),
@@ -37,7 +36,7 @@ impl SaveChoice {
         }
     }
 
-    /// The id of a save that can be restored now; `None` for the last one.
+    /// Returns the id of the chosen save, or `None` for [`Self::Last`]. Fails if the save does not exist.
     pub async fn find(
         &self,
         app: &App,
@@ -75,7 +74,7 @@ pub fn no_such_name(name: &str) -> Failure {
     Failure::not_found(format!("the key has no save named {name}; `holdfast files show` lists the names"))
 }
 
-/// The newest save made by that time. Compares ids, since a restore has the `as_of_ms` of its old content.
+/// Returns the newest save made by `at_ms`. Compares ids, since a restore keeps its old `as_of_ms`.
 fn last_by(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)

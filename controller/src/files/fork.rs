@@ -1,6 +1,6 @@
 //! Copies a save to a key that has no files, under a lock on that key.
 //!
-//! Controllers link the built-in store's objects, and a drone copies any other's. This controller commits.
+//! The built-in store links the objects; in other stores, a drone copies them. This controller commits.
 
 use super::checkpoints::propose;
 use super::jobs::StoreDrones;
@@ -17,7 +17,7 @@ use holdfast_state::files::{CheckpointAction, FileReads};
 pub struct Fork {
     pub from: KeyConfig,
     pub save: SaveId,
-    /// That of the source's files, which the target inherits.
+    /// The template of the source's files, which the target inherits.
     pub template: Option<String>,
     pub to: KeyConfig,
     pub store: String,
@@ -30,7 +30,7 @@ fn has_files() -> Failure {
     Failure::new(ApiErrorKind::ChangeUnsafe, why)
 }
 
-/// The record of a target whose files were deleted, or `None` if it never had any.
+/// Fails if key `to` has files. Returns its record if its files were deleted.
 pub async fn empty_target(app: &App, to: &KeyConfig) -> Result<Option<FilesRecord>, Failure> {
     match app.read(Consistency::Linearizable).await?.view.files(to)? {
         Some(record) if !record.is_deleted() => Err(has_files()),

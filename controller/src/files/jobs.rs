@@ -1,4 +1,4 @@
-//! Has a drone read or write a store for an operator.
+//! Runs operators' store jobs on drones.
 
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
@@ -16,20 +16,20 @@ use std::cmp::Reverse;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request waits for jobs, whichever drones do them.
+/// Total timeout of a job, across all drones that are tried.
 pub const JOBS_DEADLINE: Duration = Duration::from_secs(15);
 /// How long a drone may take before the job is given to another, if there is one.
 const DRONE_DEADLINE: Duration = Duration::from_secs(6);
-/// Both limits for a fork, which copies every object.
+/// Timeout of a fork, both per drone and in total. A fork copies every object.
 const FORK_DEADLINE: Duration = Duration::from_millis(SAVE_TIMEOUT_MS_MAX);
-/// Most drones that one request asks. If so many fail, the store is at fault.
+/// Maximum drones tried per request. If that many fail, the store is at fault.
 const DRONES_MAX: usize = 3;
 
 /// The drones that can do a job in a store, the best first.
 pub struct StoreDrones(Vec<DroneRecord>);
 
 impl StoreDrones {
-    /// `drones` are the [`super::status::store_drones`].
+    /// Selects and ranks the `drones` that use `store`. They come from [`super::status::store_drones`].
     pub fn of(app: &App, store: &str, mut drones: Vec<(i32, DroneRecord)>) -> Result<Self, Failure> {
         drones.retain(|(_, drone)| drone.scheduling().condition.files_store() == Some(store));
         if drones.is_empty() {
@@ -53,13 +53,12 @@ impl StoreDrones {
         Ok(Self(drones.into_iter().map(|(_, drone)| drone).collect()))
     }
 
-    /// Keeps those that can read the saves of this key.
+    /// Keeps only the drones that can read the saves of `key`.
     pub fn reading(self, app: &App, key: &KeyConfig) -> Result<Self, Failure> {
         let format = app.store.local().view.files(key)?.map_or(SaveFormat::V1, |record| record.format);
         self.reading_format(format)
     }
 
-    /// Keeps those that can read saves of this format.
     pub fn reading_format(mut self, format: SaveFormat) -> Result<Self, Failure> {
         self.0.retain(|drone| drone.scheduling().condition.files_format() >= format);
         if self.0.is_empty() {
@@ -70,7 +69,7 @@ impl StoreDrones {
         Ok(self)
     }
 
-    /// Those that one request tries, in order.
+    /// Returns the drones that one request tries, in order.
     pub fn best(&self) -> &[DroneRecord] {
         &self.0[..self.0.len().min(DRONES_MAX)]
     }
@@ -83,8 +82,7 @@ impl StoreDrones {
         self.0.iter().for_each(|drone| suggest(app, drone, job.clone()));
     }
 
-    /// Gives the job to one drone after another, until one has a result. If the job writes and any drone has
-    /// failed at it or not responded, the error is `OutcomeUnknown`.
+    /// Tries `job` on each drone in turn. Fails with `OutcomeUnknown` if a write may have taken effect.
     pub async fn run(&self, app: &App, job: &FilesJob) -> Result<Vec<Save>, Failure> {
         let (for_all, for_each) = match job {
             FilesJob::Fork { .. } => (FORK_DEADLINE, FORK_DEADLINE),
@@ -126,7 +124,7 @@ impl StoreDrones {
     }
 }
 
-/// Sends a job whose result nobody waits for.
+/// Sends `job` to `drone` without waiting for the result.
 pub fn suggest(app: &App, drone: &DroneRecord, job: FilesJob) {
     let app = app.clone();
     let job = RelayedJob::new(drone, job, DRONE_DEADLINE);

@@ -13,7 +13,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
 use holdfast_tables::{StateError, View};
 
-/// Returns for each key why it has not moved, if so.
+/// Moves each key to the target store. Returns, per key, `None` or the reason why it was not moved.
 pub async fn move_files(app: &App, request: &MoveFiles) -> Result<Vec<Option<String>>, Failure> {
     own_target(app, request).await?;
     let moves = request.keys.iter().map(|key| move_key(app, request, key));

@@ -1,5 +1,3 @@
-//! The list of drones that all requests of a controller share.
-
 use super::{DroneList, LIST_VALID};
 use holdfast_raft_store::{ReadPoint, StateHandle};
 use holdfast_tables::{ReadState, StateError, View};
@@ -11,13 +9,12 @@ use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
 struct CachedList {
-    /// When the read began.
     at: Instant,
     valid_for: Duration,
     list: Arc<DroneList>,
 }
 
-/// A state from which a list can be read, with its cluster time.
+/// A view of the state with its cluster time.
 pub struct TimedView<R: ReadState> {
     view: View<R>,
     now_ms: u64,
@@ -29,7 +26,7 @@ impl TimedView<StateHandle> {
     }
 }
 
-/// The last list. It is read on demand, at most once per [`LIST_VALID`], and off the request threads.
+/// Caches the drone list. It is refreshed on demand, on a blocking thread, at most once per [`LIST_VALID`].
 #[derive(Debug, Default)]
 pub struct DroneCache {
     known: RwLock<Option<CachedList>>,
@@ -42,10 +39,9 @@ impl DroneCache {
         self.known.read().clone()
     }
 
-    /// A list that is [still valid](DroneList::valid_for), or a stale one while another request refreshes it.
+    /// Returns a list that is [still valid](DroneList::valid_for), or a stale one during a refresh.
     ///
-    /// A long list is read ahead in the last quarter of that time. Otherwise one connect would wait for each read, which takes
-    /// milliseconds with a thousand drones.
+    /// A long list is refreshed in the background shortly before it expires, so that no connect waits for it.
     pub async fn get<R: ReadState + Send + 'static>(
         self: &Arc<Self>,
         state: impl FnOnce() -> TimedView<R>,
@@ -59,7 +55,7 @@ impl DroneCache {
                 Ok(reading) if valid(&known) => {
                     let cache = self.clone();
                     let state = state();
-                    // After an error the list expires, and the request that reads then gets the error.
+                    // If this refresh fails, the list expires and the next request gets the error.
                     tokio::spawn(async move { cache.read(&reading, state).await });
                     return Ok(known.list);
                 }
@@ -69,14 +65,13 @@ impl DroneCache {
             None => self.reading.clone().lock_owned().await,
         };
         match self.known() {
-            // Another request has just read it.
+            // Another request refreshed the list while this one waited for the lock.
             Some(known) if valid(&known) => Ok(known.list),
             _ => self.read(&reading, state()).await,
         }
     }
 
-    /// A list that was read after `asked`: by another request, or from `state`.
-    /// It waits until a list may be read again, so that requests for which there is no drone don't read one each.
+    /// Returns a list read after `asked`. Refreshes are rate-limited, so concurrent callers share one.
     pub async fn newer_than<R: ReadState + Send + 'static>(
         &self,
         asked: Instant,

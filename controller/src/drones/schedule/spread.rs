@@ -13,16 +13,14 @@ use holdfast_tables::{ReadState, StateError, View};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-/// A home is crowded if it has one and a half times the average backends of the other drones, and so many
-/// more.
+/// A home is crowded at 1.5 times the other drones' average backend count, plus this margin.
 const CROWDED_MARGIN: u64 = 4;
-/// A key with more stays, because its visitor would wait too long for the download.
+/// A key with more bytes of files stays at home, since the download would delay its start too long.
 const MOVED_BYTES_MAX: u64 = 1 << 30;
 /// How long after a backend's end the next start waits for its final save. A key that is always restarted at
 /// once could otherwise never leave.
 const SAVE_WAIT_MS: u64 = 3_000;
 
-/// Whether a key can leave a crowded home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mobility {
     Leaves,
@@ -53,7 +51,7 @@ impl Mobility {
     }
 }
 
-/// What the start would need with its files saved. `None` if it should not risk a move.
+/// Returns `need` as it would be once the files are saved, or `None` if moving the key is risky.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;
@@ -62,8 +60,7 @@ fn need_once_saved(need: &Need) -> Option<Need> {
     is_routine.then_some(need)
 }
 
-/// Takes the ids and backends of other drones. Returns some with at most their average if the home is
-/// crowded.
+/// If the home is crowded, returns drones with at most the average load. `others` is (id, backend count).
 fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
     let drones = others.len() as u64;
     let total: u64 = others.iter().map(|(_, backends)| backends).sum();
@@ -75,7 +72,7 @@ fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
 }
 
 impl SuitableDrones<'_> {
-    /// Drones that suit the start as well as its home but for the download, and have far fewer backends.
+    /// Returns drones with far fewer backends than `home` that rank as well, apart from the download.
     pub(super) fn emptier_than(
         &self,
         home: &ListedDrone,
