@@ -26,30 +26,28 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Most candidates for a reply, besides running keys. Choosing among many keeps unsavable keys from blocking
-/// the others.
+/// Maximum candidate keys to sample a reply from. Sampling keeps unsavable keys from starving others.
 const CHOICE_MAX: usize = 4096;
 /// How long this replica may take to apply an entry that it has proposed.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a small save waits for the replicas. It holds one of the session's few query slots meanwhile.
+/// How long a small save waits for the replicas, while it holds one of the session's query slots.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
-/// Scans that run at once, for all drones together.
+/// Limits the concurrent state scans of all drones' queries.
 static SCANS: Semaphore = Semaphore::const_new(2);
 
-/// The drone of a session.
 #[derive(Clone)]
 pub struct QueryingDrone {
     pub app: App,
     pub drone_id: i32,
     pub data_id: String,
     pub store: String,
-    /// Its session has an administrator's rights.
+    /// Whether the drone's session has administrator rights.
     pub is_admin: bool,
     /// The drone has a job in progress that [calls for](calls_for) the query.
     pub has_job: bool,
 }
 
-/// Whether a query is part of an administrator's job.
+/// Returns true if `query` is a step of the administrator's `job`.
 pub fn calls_for(job: &FilesJob, query: &FilesQuery) -> bool {
     let (asked, token, kind) = match job {
         FilesJob::TakeOver {} => return matches!(query, FilesQuery::Own { .. }),
@@ -108,7 +106,7 @@ impl QueryingDrone {
         self.with_store(verdict, keys).await.map_err(failed)
     }
 
-    /// Any drone may claim a store that no cluster has had. A later epoch is a take-over.
+    /// Claims the store in `epoch`. Any drone may claim epoch 1; a later epoch needs a take-over job.
     async fn own(&self, epoch: u64) -> Result<(), FilesFailure> {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
         if point.view.owned_files_store(&self.store).map_err(failed)?.is_some_and(|it| it.epoch == epoch) {
@@ -122,15 +120,14 @@ impl QueryingDrone {
         self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await
     }
 
-    /// The result of a change that is not to be proposed.
+    /// Checks that this drone may make `change`. If not, returns the verdict to reply with.
     async fn refusal(
         &self,
         key: &KeyConfig,
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // A machine that was down during a move has the old store for a moment, and a new key would be left
-        // behind there.
+        // A machine that missed a move briefly still has the old store. Keep new keys out of that store.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {
@@ -138,7 +135,7 @@ impl QueryingDrone {
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
         }
-        // After a take-over, any drone could otherwise make itself the home of a template's code.
+        // Drones must not open a template's code, or after a take-over any of them could become its home.
         if key.namespace == CODE_NAMESPACE
             && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
         {
@@ -171,7 +168,7 @@ impl QueryingDrone {
     }
 
     async fn with_store(&self, verdict: Verdict, mut keys: Vec<KeyFiles>) -> Result<FilesReply, Failure> {
-        // A drone could give another's data id in its handshake, and so pass for the home.
+        // Hide other drones' data ids, with which this drone could impersonate a key's home.
         let homes = keys.iter_mut().filter_map(|it| it.record.home.as_mut());
         homes.filter(|home| home.data_id != self.data_id).for_each(|home| home.data_id.clear());
         let cluster_id = self.app.cluster().await?.cluster_id.clone();
@@ -226,7 +223,7 @@ impl QueryingDrone {
         }
     }
 
-    /// Waits until this replica has the entry.
+    /// Waits until this replica has applied the entry of `answer`.
     async fn apply(&self, answer: &Answer) -> Result<(), FilesFailure> {
         self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)
     }
@@ -260,7 +257,7 @@ impl QueryingDrone {
                 "a key goes on without the unsaved files of a lost drone"
             );
         }
-        // The reply's epoch comes from this replica. A start waits for it only if it may be out of date.
+        // The reply's epoch is read from this replica, so wait for the entry if that epoch may be stale.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if *verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(&answer).await?;
@@ -268,8 +265,8 @@ impl QueryingDrone {
         Ok((*verdict, FilesRecord::clone(record)))
     }
 
-    /// Has the replicas store a small save, and commits it with their confirmations. Anything unusual yields
-    /// [`Verdict::Wait`], and the drone then learns the reason from an upload and a commit of their own.
+    /// Stores a small save on the replicas and commits it. Returns [`Verdict::Wait`] on any problem, so that
+    /// the drone falls back to a separate upload and commit, which report the cause.
     async fn commit(&self, small: SmallSave) -> Result<(Verdict, FilesRecord), FilesFailure> {
         let SmallSave { key, parent, save, manifest, .. } = small;
         let epoch = save.id.generation.epoch;
@@ -297,7 +294,7 @@ impl QueryingDrone {
         }
     }
 
-    /// Reads this replica's state on a thread that may wait for a disk.
+    /// Runs `read` on the local state, on a blocking thread.
     async fn scan<T: Send + 'static>(
         &self,
         read: fn(&Self, &ReadPoint) -> Result<T, StateError>,
@@ -348,7 +345,7 @@ impl QueryingDrone {
 
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
         let mut found = awaited_drones(&point.view, &self.store)?;
-        // The caller's condition may not be recorded yet.
+        // Add the querying drone, whose store may not be recorded yet.
         found.insert(self.data_id.clone());
         Ok(found.into_iter().collect())
     }

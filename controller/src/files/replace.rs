@@ -1,4 +1,4 @@
-//! An operator replaces a key's files, under a lock whose token outdates every working copy.
+//! Replaces a key's files for an operator, under a lock whose token invalidates every working copy.
 
 use super::confirmed;
 use super::jobs::{StoreDrones, suggest};
@@ -18,11 +18,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long the release of a lock is repeated. After that the lock expires.
+/// How long releasing a lock is retried before it is left to expire.
 const UNLOCK_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a request waits for a backend that is ending, or for another request's lock.
 const END_DEADLINE: Duration = Duration::from_secs(12);
-/// How often it checks meanwhile.
 const END_POLL: Duration = Duration::from_millis(100);
 
 fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
@@ -33,7 +32,7 @@ fn lock(key: &KeyConfig, token: u64) -> LockToken {
     LockToken { namespace: key.namespace.clone(), name: key.name.clone(), token }
 }
 
-/// Waits while the key is held by a backend that is ending. After [`END_DEADLINE`] the caller finds it held.
+/// Waits, for at most [`END_DEADLINE`], while the key is held by a terminating backend.
 pub async fn wait_for_end(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let deadline = Instant::now() + END_DEADLINE;
@@ -48,13 +47,13 @@ async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let held = point.view.key(&key.namespace, &key.name)?;
     let Some(held) = held.filter(|held| held.expires_at_ms > point.now_ms) else { return Ok(false) };
     let KeyHolder::Backend { id, .. } = &held.holder else { return Ok(false) };
-    // The save of a backend that has exited can be committed before its end is.
+    // A committed final save also means that the backend has exited, even if that is not recorded yet.
     let is_saved = point.view.files(key)?.is_some_and(|it| !it.is_open && it.generation.token == held.token);
     Ok(is_saved || point.view.backend(id)?.is_some_and(|backend| backend.is_ending()))
 }
 
-/// Runs `step` again whenever it has met the lock of another request that replaces or deletes the key's
-/// files. Such a request outlives its client, so an operator who repeats an interrupted command meets it.
+/// Retries `step` while another files request has the key's lock. Such a request outlives its client, so an
+/// operator who repeats an interrupted command runs into it.
 pub async fn retry_while_locked<T, F: Future<Output = Result<T, Failure>>>(
     app: &App,
     key: &KeyConfig,
@@ -80,7 +79,7 @@ pub async fn retry_while_locked<T, F: Future<Output = Result<T, Failure>>>(
     }
 }
 
-/// `None` also if the lease has expired.
+/// Returns the key's holder, or `None` if the key is free or its lease has expired.
 pub fn holder(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KeyHolder>, Failure> {
     let held = point.view.key(&key.namespace, &key.name)?;
     Ok(held.filter(|held| held.expires_at_ms > point.now_ms).map(|held| held.holder))
@@ -90,7 +89,7 @@ pub fn is_files_lock(holder: &KeyHolder) -> bool {
     matches!(holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)
 }
 
-/// Locks the key, and returns the token and its timeline.
+/// Locks the key, and returns the lock's fencing token and lease durations.
 pub async fn reserve(
     app: &App,
     key: &KeyConfig,
@@ -127,14 +126,14 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
     }
 }
 
-/// Tells the home drone to delete or set aside its outdated working copy. Otherwise it finds out later.
+/// Notifies the home drone that its working copy is stale. Best effort: it would also find out later.
 pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, &drone, FilesJob::Look { key: key.clone() });
     }
 }
 
-/// Renews a lock until `work` is done, and then releases it.
+/// Renews the lock while `work` runs, and then releases it.
 pub(super) async fn while_locked<T>(
     app: &App,
     key: &KeyConfig,
@@ -144,7 +143,7 @@ pub(super) async fn while_locked<T>(
     let renewals = async {
         loop {
             sleep(Duration::from_millis(lease.renew_ms)).await;
-            // If the lock is lost, the log refuses the save.
+            // Ignore a failed renewal: if the lock is lost, the save's commit is refused.
             let _ = app.propose(Command::RenewLock(lock(key, token)), None).await;
         }
     };
@@ -156,7 +155,7 @@ pub(super) async fn while_locked<T>(
     done
 }
 
-/// Drops a failure if the head is a save under this token, since only a response was lost then.
+/// Turns a failure into success if a save under `token` was committed, since only the response was lost.
 pub(super) async fn unless_committed(
     app: &App,
     key: &KeyConfig,
@@ -171,7 +170,7 @@ pub(super) async fn unless_committed(
     }
 }
 
-/// Has a drone restore or delete the files. `job` gets the token of the lock.
+/// Runs a restore or delete job on a drone, under a lock. `job` receives the lock's token.
 pub async fn by_drone(
     app: &App,
     key: &KeyConfig,
@@ -186,13 +185,13 @@ pub async fn by_drone(
     unless_committed(app, key, token, done.map(drop)).await?;
     tell_home(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
-        // Any of them may have a cache, or a working copy that is set aside.
+        // Notify all drones of the store: any of them may have a cache or a set-aside working copy.
         store_drones.suggest_to_all(app, &FilesJob::Look { key: key.clone() });
     }
     Ok(())
 }
 
-/// Makes a save that the operator has written the head, and releases the lock.
+/// Commits a save that the operator uploaded as the new head, and releases the lock.
 pub async fn commit(
     app: &App,
     key: &KeyConfig,
@@ -223,8 +222,8 @@ pub async fn commit(
     }
 }
 
-/// Lets these drones bring unsaved files from before a take-over that did not know them, and gives up the
-/// awaited data directories that no drone has any more.
+/// Adds the data ids in `awaited` to the drones that may bring unsaved files from before a take-over. Drops
+/// previously awaited ids that belong to no drone.
 pub async fn await_files(
     app: &App,
     store: &str,

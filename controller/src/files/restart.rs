@@ -30,14 +30,14 @@ const STOP_DEADLINE: Duration = Duration::from_secs(300);
 const STOP_POLL: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_millis(RESTORE_PAUSE_MS / 5);
 
-/// What the key's state calls for.
+/// The next step in stopping a key for a restore.
 enum StopStep {
     Terminate(String),
     Wait,
     Restore,
 }
 
-/// `store` is the URL of the key's store, with its epoch.
+/// Stops the key's backend and restores the chosen save. `store` is the store's URL and epoch.
 pub async fn restore_running(
     app: &App,
     caller: &Caller,
@@ -46,12 +46,12 @@ pub async fn restore_running(
     drones: &StoreDrones,
     choice: &SaveChoice,
 ) -> Result<(), Failure> {
-    // A mistyped name must not cost the key its backend.
+    // Resolve the save first, so that a mistyped name does not stop the backend.
     choice.find(app, key, drones).await?;
     let (token, paused) = pause(app, key, store).await?;
     let restore = async {
         stop(app, caller, key, Some(token)).await?;
-        // The backend's last saves may have displaced the one that was found for a time.
+        // Resolve the save again: the backend's final saves may have changed the result.
         let save = choice.find(app, key, drones).await?;
         drones.run(app, &FilesJob::Restore { key: key.clone(), token, save }).await.map(drop)
     };
@@ -64,8 +64,8 @@ pub async fn restore_running(
     Ok(())
 }
 
-/// Stops the key's backend and locks the key, for a caller that uploads the save. The lock replaces the
-/// pause, and expires unless the caller renews it. Returns its token and timeline.
+/// Stops the key's backend and locks the key, for a caller that uploads the save. Returns the lock's token
+/// and lease durations. The caller must renew the lock.
 pub async fn reserve_running(
     app: &App,
     caller: &Caller,
@@ -76,7 +76,7 @@ pub async fn reserve_running(
     let (url, epoch) = store;
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     if record.is_none_or(|record| record.store != url) {
-        // There is no record to hold a pause.
+        // A pause is stored in the key's files record, which does not exist in this store.
         stop_for_caller(app, caller, key, None, hung_up).await?;
         return reserve(app, key, url, epoch).await;
     }
@@ -90,7 +90,7 @@ pub async fn reserve_running(
     locked
 }
 
-/// Returns the pause's token, and the key's record.
+/// Pauses the key's starts. Returns the pause's token and the key's record.
 async fn pause(app: &App, key: &KeyConfig, store: (&str, u64)) -> Result<(u64, FilesRecord), Failure> {
     let record = propose(app, key, store, CheckpointAction::Pause).await?;
     let token = record.checkpoints.pause.as_ref().map(|pause| pause.token);
@@ -107,7 +107,7 @@ async fn while_paused<T>(
     let renewals = async {
         loop {
             sleep(RENEW_INTERVAL).await;
-            // If the pause has ended, the log refuses what relies on it.
+            // Ignore a failed renewal: if the pause has ended, commands that need it are refused.
             let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
         }
     };
@@ -118,11 +118,11 @@ async fn while_paused<T>(
 }
 
 async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
-    // If this fails, the pause expires.
+    // Ignore a failure, since the pause expires anyway.
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
-/// A lock for a caller that is gone would only keep the key down until it expires.
+/// Runs [`stop`], but aborts if the caller hangs up, since an unused lock would keep the key down.
 async fn stop_for_caller(
     app: &App,
     caller: &Caller,
@@ -141,8 +141,7 @@ fn not_restored(why: &str) -> Failure {
     Failure::new(ApiErrorKind::ChangeUnsafe, format!("nothing was restored: {why}"))
 }
 
-/// Terminates the key's backend, and waits until the key is free and its files are saved. `token` is that of
-/// the pause.
+/// Terminates the key's backend, and waits until the key is free and saved. `token` is the pause's.
 async fn stop(app: &App, caller: &Caller, key: &KeyConfig, token: Option<u64>) -> Result<(), Failure> {
     let deadline = Instant::now() + STOP_DEADLINE;
     let mut terminated = None;
@@ -176,7 +175,7 @@ fn next_step(
     let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > *now_ms);
     match held.map(|held| held.holder) {
         Some(KeyHolder::Backend { id, .. }) => {
-            // It may be of another template than the last one that had the files.
+            // Check access again: the backend's template may differ from the last one that had the files.
             let backend = view.backend(&id)?;
             check_template(view, caller, key, backend.as_ref().and_then(|backend| backend.template_name()))?;
             Ok(StopStep::Terminate(id))

@@ -4,8 +4,7 @@ use crate::error::Failure;
 use holdfast_api::files_record::EXCLUDE_FIELD;
 use ignore::gitignore::GitignoreBuilder;
 
-/// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name.
-/// `FilesConfig::check` must have bounded them.
+/// Rejects `exclude` patterns that are invalid or likely mistakes. Call `FilesConfig::check` first.
 pub fn check_patterns(patterns: &[String]) -> Result<(), Failure> {
     let mut builder = GitignoreBuilder::new("");
     builder.allow_unclosed_class(false);
@@ -27,7 +26,7 @@ pub fn check_patterns(patterns: &[String]) -> Result<(), Failure> {
         .map_err(|error| Failure::invalid(EXCLUDE_FIELD, format!("cannot be compiled: {error}")))
 }
 
-/// The parser accepts all of these, as Git does in a file.
+/// Describes the mistake in a pattern that is valid gitignore syntax but probably unintended.
 fn likely_mistake(pattern: &str) -> Option<&'static str> {
     let path = pattern.strip_prefix('!').unwrap_or(pattern);
     if path.trim_matches('/').trim().is_empty() {

@@ -1,4 +1,4 @@
-//! What the state says about keys' files and their stores, for people.
+//! Computes the status of keys' files and their stores, for listings, health checks and metrics.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo, FilesVersion};
@@ -14,12 +14,12 @@ use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most open records that the verdict or a scrape reads, and most unsaved keys counted per drone.
+/// Maximum open records read by a health check or scrape, and maximum unsaved keys counted per drone.
 const COUNTED_MAX: usize = 50_000;
-/// What to do about a drone that is short of inotify watches.
+/// Advice for a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
 
-/// The token that holds a key, or else that of the restore that is due for it.
+/// Returns the fencing token of the key's holder, or else of a restore that is due for the key.
 pub fn held_by<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -32,7 +32,7 @@ pub fn held_by<R: ReadState>(
     }
 }
 
-/// The state of an open record's home, by the last backend's ttl. `None` while that backend holds the key.
+/// Returns the state of an open record's home drone, or `None` while its backend still holds the key.
 fn ended_at<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -76,8 +76,7 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // After a take-over the record is the backup's until the key's next start, and the built-in store may
-    // have later saves.
+    // After a take-over, the built-in store may have newer saves than the record until the key's next start.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
@@ -107,7 +106,7 @@ pub fn info<R: ReadState>(
     })
 }
 
-/// Says so if the files are many enough to be watched, and their home is short of watches.
+/// Returns a warning if the files are large enough to be watched but their home lacks inotify watches.
 fn scanned_in_stops<R: ReadState>(
     view: &View<R>,
     record: &FilesRecord,
@@ -133,14 +132,14 @@ pub fn not_owned(store: &str) -> String {
     format!("this cluster does not own the store {store}; see `holdfast files take-over`")
 }
 
-/// For a store of which the cluster has no record. Its first drone claims it a moment after it has registered.
+/// Returns the message for a store that no drone has claimed yet.
 pub fn not_claimed(store: &str) -> String {
     format!(
         "no drone has opened the store {store} yet; try again, or see `holdfast cluster status` if this lasts"
     )
 }
 
-/// Why a free key's files would prevent a start with its last backend's settings, in its home's pool.
+/// Returns why the key's files would block a start with its last backend's settings, if they would.
 pub fn why_unavailable<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -180,9 +179,8 @@ pub fn each_with_save_problem<R: ReadState>(
     Ok(())
 }
 
-/// For a key that [`each_with_save_problem`] has found: whether saves were failing, or it cannot start
-/// without its lost home. Any other key has every write that was acknowledged after a save, and goes on from
-/// there.
+/// Returns true if a key from [`each_with_save_problem`] has failing saves or cannot start without its lost
+/// home. Any other key can resume from its last save.
 pub fn needs_operator<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -192,8 +190,7 @@ pub fn needs_operator<R: ReadState>(
     Ok(record.save_problem.is_some() || why_unavailable(view, key, now_ms)?.is_some())
 }
 
-/// How many keys a drone has still to save, besides those of its backends. A drain does not wait for files that are gone: those
-/// that it reports missing, and all once it is declared lost.
+/// Counts the drone's unsaved keys that are not running. Lost files are excluded, so a drain skips them.
 pub fn unsaved_on<R: ReadState>(
     view: &View<R>,
     (id, drone): (i32, &DroneRecord),
@@ -216,7 +213,7 @@ pub fn unsaved_on<R: ReadState>(
     Ok((count > 0 || drone.scheduling().condition.files.is_some()).then_some(count))
 }
 
-/// The drones with a store that are heard from, by id.
+/// Returns the drones that offer a store and have a recent heartbeat, with their ids.
 pub fn store_drones<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -224,7 +221,7 @@ pub fn store_drones<R: ReadState>(
     let mut found = Vec::new();
     let Some(demand) = view.demand()? else { return Ok(found) };
     view.each_drone_heard(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
-        // A drone that came with a backup has no session.
+        // A drone restored from a backup has no session.
         let is_heard = !drone.session.id.is_empty() && !demand.is_silent(&drone, now_ms);
         if is_heard && drone.scheduling().condition.files.is_some() {
             found.push((id, drone));
@@ -233,8 +230,8 @@ pub fn store_drones<R: ReadState>(
     Ok(found)
 }
 
-/// The data ids of all drones on record that offer the store, connected or not, unless they were declared
-/// lost. A take-over waits for them. It leaves room for one more.
+/// Returns the data ids that a take-over waits for: all drones of `store` that are not declared lost. Leaves
+/// room for one more id within the limit.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_drone_heard(0, |_, drone| {
@@ -251,7 +248,7 @@ pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTree
     Ok(found)
 }
 
-/// The stores that are on record or offered by one of these [`store_drones`], in the order of their URLs.
+/// Lists, by URL, the stores that are on record or offered by one of `drones` (see [`store_drones`]).
 pub fn stores<R: ReadState>(
     view: &View<R>,
     drones: &[(i32, DroneRecord)],

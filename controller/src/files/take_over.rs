@@ -24,17 +24,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long one request waits. The take-over goes on after it.
+/// How long one request waits for the take-over, which continues in the background.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a plan waits for one drone, whose disk may hang. The next plan waits for the same uploads again.
+/// How long a plan waits for one drone's uploads, in case its disk hangs.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Begins the take-over unless it is running here. Fails with `ChangeInProgress` if it outlasts the request.
+/// Starts or joins the take-over. Fails with `ChangeInProgress` if it outlasts the request.
 pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
     begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
 }
 
-/// Gathers each key's newest save, and says what a take-over would lose. Poll it like [`take_over`].
+/// Gathers each key's newest save, and reports the losses of a take-over. Poll it like [`take_over`].
 pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
     begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
 }
@@ -51,7 +51,7 @@ async fn begin_or_join<T: Clone + Send + Sync + 'static>(
         let result = task.map(|result| result.ok().flatten().unwrap_or_else(|| Err(Failure::stopping())));
         TakeOverTask { handle, progress, result: result.boxed().shared() }
     };
-    // A result that no request has waited for may be from before other machines came back.
+    // Discard a finished task's result, which may predate the return of other machines.
     slot.lock().take_if(|task| task.handle.is_finished());
     let task = slot.lock().get_or_insert_with(begin).clone();
     timeout(REQUEST_DEADLINE, task.result).await.unwrap_or_else(|_| {
@@ -74,7 +74,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(plan);
     }
     let mut problems = Vec::new();
-    // One at a time, since two drones with working copies of one save would give their uploads the same id.
+    // Ask one drone at a time, since two working copies of one save would upload under the same id.
     for (_, drone) in &drones {
         *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
         problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
@@ -100,7 +100,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     let view = app.read(Consistency::Linearizable).await?.view;
     let epoch = match claimed {
         Ok(epoch) => epoch,
-        // Another controller was asked too, and has finished first.
+        // Another controller ran the take-over concurrently, and finished first.
         Err(_) if view.owned_files_store(CLUSTER_STORE)?.is_some() => return Ok(()),
         Err(TakeOverError::WouldLose(why)) => return Err(Failure::new(ApiErrorKind::ChangeUnsafe, why)),
         Err(TakeOverError::Failed(error)) => return Err(Failure::files_unavailable(error.to_string())),
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// For a store that the cluster owns. An interrupted move may have claimed a later epoch than the log has.
+/// Records the store's epoch if it exceeds `recorded`, which happens after an interrupted move.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

@@ -1,5 +1,5 @@
-//! Has a drone restore the files of a key whose new version never became ready. The state says when that is due,
-//! and `apply` checks it again, so a job that comes late or twice does no harm.
+//! Rolls back the files of a key whose new version never became ready, by a restore job on a drone. `apply`
+//! rechecks that the rollback is due, so a late or duplicate job is harmless.
 
 use super::jobs::StoreDrones;
 use super::replace::tell_home;
@@ -15,14 +15,13 @@ use holdfast_tables::StateError;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Time between two polls of the state.
 const POLL: Duration = Duration::from_millis(200);
-/// Pause after a restore that has failed.
+/// Delay after a failed restore.
 const RETRY: Duration = Duration::from_secs(2);
 
 type Drones = Vec<(i32, DroneRecord)>;
 
-/// Restores what is due while this controller leads.
+/// Runs the rollbacks that are due while this controller is the leader.
 pub async fn undo_trials(app: App) {
     let mut next_row = Vec::new();
     while app.until_leader().await {
@@ -43,7 +42,7 @@ pub async fn undo_trials(app: App) {
     }
 }
 
-/// Also returns the row at which the next pass starts.
+/// Returns a page of due rollbacks, the drones with a store, and the start of the next page.
 fn read_due(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     start: &[u8],
@@ -55,7 +54,7 @@ fn read_due(
 
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     let DueUndo { key, save, store, .. } = undo;
-    // Not a failure: a later poll finds the drone once it connects, and other undos need not pause.
+    // Skip without a delay if the store has no drone yet. A later poll retries.
     if !drones.iter().any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store)) {
         return;
     }

@@ -1,7 +1,7 @@
 //! Tells a proxy whether a backend's writes are saved, so that it may acknowledge them.
 //!
-//! This replica's own state is enough, however far it lags. A yes comes either from a record that says [`Writes::Saved`], which is
-//! final, or from a drone that has committed a save, which the log has fenced.
+//! The local state suffices even if it lags. A "yes" comes from a record that says [`Writes::Saved`], which
+//! is final, or from a drone that has committed a save, which the log has fenced.
 
 use super::status::held_by;
 use crate::app::App;
@@ -19,12 +19,11 @@ use holdfast_tables::StateError;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How often a waiting request polls the record and the home's session. A held key's commits wake no one.
+/// How often a waiting request polls the state, since a held key's commits send no wakeup.
 const POLL: Duration = Duration::from_millis(50);
-/// Pauses after jobs that have failed.
 const BACKOFF: Backoff = Backoff::from_ms(10, 500);
 
-/// What the state asks a waiting request to do.
+/// The next step of a request that waits for a save.
 #[derive(Debug, PartialEq)]
 enum NextMove {
     Respond { saved: bool },
@@ -32,18 +31,18 @@ enum NextMove {
     Wait,
 }
 
-/// Absent if the backend has no files.
+/// Returns the backend's save mode, or `None` if it has no files.
 pub fn save_mode(backend: &BackendRecord) -> Option<SaveMode> {
     Some(backend.start.as_ref()?.files.as_ref()?.save)
 }
 
-/// The `save_token` of this backend's routes.
+/// Returns the `save_token` for the backend's routes, if its responses can wait for saves.
 pub fn save_token(backend: &BackendRecord) -> Option<u64> {
     matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token)
 }
 
-/// Whether a committed save has all that the backend has written so far. False if that is not known within the request's timeout.
-/// `cluster` is that of the proxy.
+/// Waits until all of the backend's writes so far are in a committed save. Returns false on timeout or loss.
+/// `cluster` is the proxy's cluster.
 pub async fn are_saved(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, Failure> {
     let within = Duration::from_millis(request.timeout_ms.min(SAVE_TIMEOUT_MS_MAX));
     timeout(within, wait(app, cluster, request)).await.unwrap_or(Ok(false))
@@ -79,7 +78,7 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
             sleep(backoff.next_pause()).await;
             false
         };
-        // The drone may never respond, while the key goes on elsewhere or the drone connects again.
+        // Abandon the job if the state changes, as when the key moves or the drone reconnects.
         let outdated = async {
             loop {
                 sleep(POLL).await;
@@ -110,7 +109,8 @@ fn next_move(
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
-        // The record says so only when the key is started again, and the client should not wait for that.
+        // The key is released and its home is gone. Fail early: the record shows the loss only at the next
+        // start.
         Writes::AtHome { token }
             if held_by(&view, key, now_ms)? != Some(token)
                 && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>

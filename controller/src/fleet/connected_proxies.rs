@@ -16,21 +16,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// How often the list is recorded again while it stays the same.
+/// How often an unchanged list of proxies is recorded again, so that it does not expire.
 const RECORD_EVERY: Duration = Duration::from_millis(PROXIES_KEEP_MS / 3);
-/// Most problems that are kept of a proxy's report on certificates.
+/// Maximum problems kept from a proxy's certificate report.
 const PROBLEMS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub struct ProxyCertificates {
-    /// Whether it takes the cluster's certificates. Plane's proxies and those without TLS do not.
+    /// Whether the proxy receives the cluster's certificates. Plane's proxies and plain HTTP ones do not.
     pub is_fed: bool,
     pub report: Option<CertificateReport>,
-    /// When the update was sent that it has not acknowledged yet.
+    /// When the still unacknowledged certificate update was sent.
     pub behind_since: Option<Instant>,
 }
 
-/// Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct ConnectedProxies(Arc<ProxyRegistry>);
 
@@ -44,16 +43,16 @@ struct ProxyRegistry {
 
 #[derive(Debug, Default)]
 struct List {
-    /// By the number of the session: a proxy can have two for a moment.
+    /// The proxies by session number. A proxy can briefly have two sessions.
     sessions: BTreeMap<u64, (ConnectedProxy, ProxySighting)>,
-    /// The last report of each session.
+    /// The delivery failures that each session last reported.
     undelivered: BTreeMap<u64, Vec<DeliveryFailure>>,
     certificates: BTreeMap<u64, watch::Receiver<ProxyCertificates>>,
     last_session: u64,
 }
 
 impl ConnectedProxies {
-    /// Adds a proxy, until the result is dropped.
+    /// Registers a proxy until the result is dropped.
     pub fn enter(&self, proxy: ConnectedProxy, sighting: ProxySighting) -> Entry {
         let mut list = self.0.list.lock();
         list.last_session += 1;
@@ -70,7 +69,7 @@ impl ConnectedProxies {
         self.0.list.lock().sessions.values().map(|(_, sighting)| sighting.clone()).collect()
     }
 
-    /// What the proxies have failed to deliver, each with its proxy.
+    /// Returns each proxy that reports delivery failures, with those failures.
     pub fn undelivered(&self) -> Vec<(ConnectedProxy, Vec<DeliveryFailure>)> {
         let list = self.0.list.lock();
         let reports = list.undelivered.iter().filter(|(_, failures)| !failures.is_empty());
@@ -83,7 +82,7 @@ impl ConnectedProxies {
         &self.0.visited
     }
 
-    /// Each proxy as of its newest session.
+    /// Returns the certificate status of each proxy, from its newest session.
     pub fn certificates(&self) -> Vec<(ConnectedProxy, ProxyCertificates)> {
         let list = self.0.list.lock();
         let mut newest = BTreeMap::new();
@@ -106,14 +105,13 @@ impl ConnectedProxies {
         proxies
     }
 
-    /// Records the list whenever it changes, and now and then, as long as there is a proxy.
+    /// Records the list of proxies in the log when it changes, and periodically while it is not empty.
     pub async fn record(self, controller: u64, proposer: Proposer) {
         let mut recorded = Vec::new();
         loop {
             if recorded.is_empty() {
                 self.0.changed.notified().await;
             } else {
-                // Without a change the list is due again.
                 let _ = tokio::time::timeout(RECORD_EVERY, self.0.changed.notified()).await;
             }
             let proxies = self.proxies();
@@ -129,7 +127,7 @@ impl ConnectedProxies {
     }
 }
 
-/// The session of a proxy in the list.
+/// A proxy session's registration. Dropping it removes the session from the list.
 #[derive(Debug)]
 pub struct Entry {
     all: ConnectedProxies,
@@ -144,7 +142,7 @@ impl Entry {
         self.all.0.list.lock().undelivered.insert(self.session, failures);
     }
 
-    /// A report also acknowledges the last update.
+    /// Stores the proxy's certificate report, which also acknowledges the last update.
     pub fn set_certificate_report(&self, mut report: CertificateReport) {
         report.problems.truncate(PROBLEMS_MAX);
         report.problems.iter_mut().for_each(|problem| *problem = printable(problem));

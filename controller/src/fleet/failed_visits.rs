@@ -16,7 +16,7 @@ pub type SharedFailedVisits = Arc<Mutex<FailedVisits>>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct FailedVisits {
     pub keys: Vec<FailingKey>,
-    /// By the name of the template, which is empty for keys without one.
+    /// Visit counts by template name, which is empty for keys without a template.
     pub templates: BTreeMap<String, TemplateVisits>,
     /// Paths on which both visitors' requests and the proxy's own test fail.
     pub blocked: Vec<BlockedPath>,
@@ -26,14 +26,14 @@ pub struct FailedVisits {
     pub leader_clock: Option<LeaderClockRate>,
 }
 
-/// Which certificates the visitors of one proxy get.
+/// The certificate status of one proxy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ProxyTls {
     pub cluster: String,
     pub name: String,
-    /// Whether it takes the cluster's certificates. Plane's proxy does not, nor does one without TLS.
+    /// Whether the proxy receives the cluster's certificates. Plane's proxies and plain HTTP ones do not.
     pub is_fed: bool,
-    /// Whether it has left an update of them unconfirmed for long.
+    /// Whether the proxy's acknowledgement of a certificate update is overdue.
     pub is_behind: bool,
     pub report: Option<CertificateReport>,
 }
@@ -44,24 +44,24 @@ pub struct FailingKey {
     pub name: String,
     pub fault: KeyFault,
     pub template: Option<String>,
-    /// In human-readable form, with the drone if there is one.
+    /// Human-readable cause, which names the drone if there is one.
     pub cause: String,
 }
 
-/// How far a key gets.
+/// The stage at which a key fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum KeyFault {
-    /// No drone gets it, which is not its program's fault.
+    /// No drone can take the key.
     Unplaced,
-    /// Its drone cannot run its program, for example because that is missing.
+    /// The drone cannot run the key's program, for example because it is missing.
     NotRun,
-    /// Its program does not become ready. No visitor has reached that backend.
+    /// The program never becomes ready.
     NotReady,
-    /// Its program became ready, and then crashes, hangs or cannot be reached.
+    /// The program became ready, but then crashed, hung or became unreachable.
     NotServing,
 }
 
-/// How many keys of a template have recently had requests. The names in JSON are those that 0.7 requires.
+/// Counts of a template's recently visited keys. The JSON names are required by release 0.7.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TemplateVisits {
     #[serde(rename = "known")]

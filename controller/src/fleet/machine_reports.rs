@@ -5,24 +5,24 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Time between two reports of a machine, in milliseconds.
+/// Minimum time between two reports of a machine.
 const REPORT_MS_MIN: u64 = 3_000;
-/// The same for each machine of a large cluster, so that a controller gets about 30 reports a second at most.
+/// Report interval per machine in the cluster, which caps the total at about 30 reports a second.
 const REPORT_MS_PER_MACHINE: u64 = 30;
-/// A machine is silent when it has missed three reports, and this many more milliseconds have passed.
+/// Grace period after three missed reports, before a machine counts as silent.
 const SILENCE_SLACK_MS: u64 = 5_000;
 
-/// The last report of each machine to this controller. Times are cluster times. Clones share them.
+/// Each machine's last report to this controller. Times are cluster times.
 #[derive(Debug, Clone, Default)]
 pub struct MachineReports(Arc<Mutex<Received>>);
 
 #[derive(Debug, Default)]
 struct Received {
-    /// By the digest of the machine's token.
+    /// The time and content of each report, by the digest of the machine's token.
     reports: HashMap<String, (u64, MachineReport)>,
     /// Since when this controller has been able to receive reports.
     since_ms: Option<u64>,
-    /// As of the last survey.
+    /// Number of machines at the last survey.
     machines: usize,
 }
 
@@ -37,28 +37,28 @@ impl Received {
 }
 
 impl MachineReports {
-    /// Called once this controller has caught up with the cluster, and again after each pause of writes.
+    /// Starts expecting reports. Called after this controller catches up, and after each pause of writes.
     pub fn begin(&self, now_ms: u64) {
         self.0.lock().since_ms = Some(now_ms);
     }
 
-    /// The number of machines decides how often each reports.
+    /// Sets the number of machines, which determines the report interval.
     pub fn set_machines(&self, count: usize) {
         self.0.lock().machines = count;
     }
 
-    /// Returns when the next report is due, in milliseconds.
+    /// Stores a machine's report, and returns the milliseconds until its next one is due.
     pub fn receive(&self, digest: String, report: MachineReport, now_ms: u64) -> u64 {
         let mut received = self.0.lock();
         if received.reports.insert(digest, (now_ms, report)).is_none() {
-            // Machines that have left do not pile up, even if no one asks for a survey.
+            // Prune old reports, so that machines that have left do not accumulate.
             let forgotten_ms = now_ms.saturating_sub(100 * received.silence_ms_max());
             received.reports.retain(|_, (at_ms, _)| *at_ms >= forgotten_ms);
         }
         received.interval_ms()
     }
 
-    /// The machine's report if it is recent, and whether one is overdue.
+    /// Returns the machine's report if it is recent, and whether a report is overdue.
     pub fn of(&self, digest: &str, now_ms: u64) -> (Option<MachineReport>, bool) {
         let received = self.0.lock();
         let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > received.silence_ms_max();

@@ -1,4 +1,4 @@
-//! What this controller learns from the proxies and machines that connect to it.
+//! This controller's in-memory state about the proxies and machines that connect to it.
 
 pub mod connected_proxies;
 pub mod failed_visits;

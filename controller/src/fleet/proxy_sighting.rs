@@ -7,17 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 
 const HTTPS_PORT: u16 = 443;
 
-/// What is known of a proxy before its handshake.
+/// A proxy's identity and source address, known before its handshake.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyOrigin {
     pub cluster: String,
-    /// The digest of its access token.
     pub token: Option<String>,
-    /// The source address of its connection.
     pub from: Option<IpAddr>,
 }
 
-/// A connected proxy. Plane's reports neither `listen` nor `interfaces`.
+/// A connected proxy's addresses. Plane's proxy reports neither `listen` nor `interfaces`.
 #[derive(Debug, Clone, Default)]
 pub struct ProxySighting {
     pub origin: ProxyOrigin,
@@ -25,10 +23,10 @@ pub struct ProxySighting {
     pub interfaces: BTreeSet<IpAddr>,
 }
 
-/// The machine of this controller.
+/// The addresses of this controller's machine.
 pub struct OwnMachine {
     pub interfaces: BTreeSet<IpAddr>,
-    /// The address at which the other members reach it.
+    /// The address at which the other members reach this controller.
     pub advertised: Option<IpAddr>,
 }
 
@@ -55,7 +53,7 @@ impl ProxySighting {
         let port = listen.map(|listen| listen.port()).or(named_port).unwrap_or(HTTPS_PORT);
         let bound = listen.map(|listen| listen.ip()).filter(is_routable);
         let mut hosts = bound.map_or_else(|| machine.clone(), |address| [address].into());
-        // A private one may be a load balancer that serves the controllers' API at that port.
+        // Skip a private translated address: it may be a load balancer for the controllers' API.
         hosts.extend(translated.filter(|address| is_public(*address)));
         let listeners = hosts.into_iter().map(|host| SocketAddr::new(host, port)).collect();
         ProxyAddresses { cluster, token, machine, translated, listeners }

@@ -5,14 +5,13 @@ use holdfast_state::backends::BackendRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long a visit counts. Proxies report a failure for as long.
+/// How long a visit is remembered. Proxies report a failure for the same time.
 const KEEP_FOR: Duration = Duration::from_mins(5);
-/// The same for a visit to an older version than the newest visited one, so that it cannot hide a bad deploy.
+/// How long a visit to an outdated version is remembered. Short, so that it cannot hide a bad deploy.
 const KEEP_OUTDATED_FOR: Duration = Duration::from_secs(30);
-/// Most keys of one template. A count of served keys above the verdict's bound on failing keys changes nothing.
+/// Maximum keys tracked per template. More would not change the health verdict.
 const KEYS_MAX: usize = 256;
 
-/// A key's namespace and name.
 pub type KeyName = (String, String);
 
 #[derive(Debug)]
@@ -21,7 +20,7 @@ struct LastVisit {
     version: Option<u64>,
 }
 
-/// By the name of the template, which is empty for keys without one.
+/// The last visit to each key, by template name, which is empty for keys without a template.
 #[derive(Debug, Default)]
 pub struct VisitedKeys(BTreeMap<String, BTreeMap<KeyName, LastVisit>>);
 

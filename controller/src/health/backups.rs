@@ -7,9 +7,9 @@ use holdfast_state::files::BackupsRecord;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
-/// The hourly timer may miss one run.
+/// Age at which an hourly scheduled backup is overdue. It allows for one missed run.
 const SCHEDULED_AGE_MS_MAX: u64 = 3 * HOUR_MS;
-/// Any other target is taken to get a backup at least daily.
+/// Age at which an unscheduled backup is overdue, assuming at least one a day.
 const AGE_MS_MAX: u64 = 26 * HOUR_MS;
 
 pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
@@ -17,7 +17,7 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     for (url, target) in record.targets {
         let scheduled = record.scheduled.as_ref() == Some(&url);
         let age_ms_max = if scheduled { SCHEDULED_AGE_MS_MAX } else { AGE_MS_MAX };
-        // A clock that was far ahead must not keep a backup young.
+        // Use the absolute difference, so that a timestamp in the future cannot keep a backup fresh.
         let age_ms = now.wall_ms().abs_diff(target.since_wall_ms);
         all.push(BackupStatus {
             target: url,
@@ -32,8 +32,8 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     all
 }
 
-/// A single copy with `--keep 0`, or a mistyped target, yields only a note. So unless the machines' timers have
-/// the target, a failure is a problem only after an earlier success, and its age only if it keeps generations.
+/// Reports failed and overdue backups. An unscheduled target may be a one-off or a typo, so its failure is a
+/// problem only after a success, and its age only if it keeps generations.
 pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
     let mut problems = Vec::new();
     let mut notes = Vec::new();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A slower read is no sample. Over the shortest measured span, 8 s, delays thus cause an error of at most 4 %.
+/// Slower reads are discarded, which limits the error to 4 % over the shortest span of 8 s.
 const READ_MAX: Duration = Duration::from_millis(320);
 
 /// Measures the clock of one leader at a time.
@@ -23,7 +23,7 @@ struct LeaderDrift {
 }
 
 impl LeaderDrift {
-    /// Returns the rate in parts per million, once it is measured.
+    /// Adds a sample, and returns the leader's rate error in ppm once it is measured.
     fn read(&mut self, term: u64, cluster_ms: u64, own_ms: i64) -> Option<i64> {
         let (last_term, last_ms) = std::mem::replace(&mut self.last, (term, cluster_ms));
         // Cluster time stands still until the first write of a term, so a read counts only if it has moved.
@@ -58,7 +58,7 @@ pub async fn measure_leader(app: App) {
     }
 }
 
-/// Blames the leader if several followers have measured its clock, and all as wrong.
+/// Reports wrong clock rates. Blames the leader if several followers measure it, all as wrong.
 pub fn judge(rates: impl IntoIterator<Item = LeaderClockRate>) -> Health {
     let (mut wrong, tolerable): (Vec<_>, Vec<_>) = rates.into_iter().partition(|it| it.ppm.abs() > FAULT_PPM);
     wrong.sort();

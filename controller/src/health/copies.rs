@@ -6,12 +6,12 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_copies::shortfall;
 use std::collections::BTreeSet;
 
-/// `may_see_keys` says whether the keys with lost saves are named.
+/// Reports incomplete replicas and lost saves. Names the affected keys only if `may_see_keys`.
 pub fn judge(status: &FilesStatus, may_see_keys: bool) -> Health {
     let voters = status.controllers.iter().filter(|copy| copy.voter).count();
     let copies = format!("{} {}", status.copies, if status.copies == 1 { "copy" } else { "copies" });
     let mut problems = Vec::new();
-    // A learner's progress is in the finding about that member.
+    // Skip learners, whose progress is reported in the finding about that member.
     for copy in status.controllers.iter().filter(|copy| copy.voter && !copy.complete) {
         let is_failing = copy.problem.is_some() || copy.damaged_objects > 0;
         let kind = if is_failing { Kind::FilesCopyFailing } else { Kind::FilesCopyBehind };

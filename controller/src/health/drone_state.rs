@@ -1,4 +1,4 @@
-//! The state of drones, as the verdict, the metrics, the listings and the warnings about templates name it.
+//! Classifies drones for the health verdict, metrics, listings and template warnings.
 
 use crate::drones::clock_census::ClockCensus;
 use crate::drones::launch_needs::may_mount;
@@ -9,18 +9,17 @@ use holdfast_state::files::FilesStoreRecord;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Drones that were silent for longer count only while they have backends, in milliseconds.
+/// How long a silent drone without backends stays listed.
 pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
-/// A drone has this long after it connects to claim a new store, in milliseconds.
+/// How long a drone has after connecting to claim a new store.
 pub const CLAIM_MS_MAX: u64 = 15_000;
 
 /// The stores for files that are on record, by URL.
 pub type KnownStores = [(String, FilesStoreRecord)];
 
-/// All results of [`drone_state`].
 pub const DRONE_STATES: [&str; 6] = ["ready", "silent", "draining", "failing", "full", "connecting"];
 
-/// What can be done with a drone now.
+/// Returns the drone's current state, one of [`DRONE_STATES`].
 pub fn drone_state(
     drone: &DroneRecord,
     now_ms: u64,
@@ -45,13 +44,13 @@ pub fn drone_state(
     }
 }
 
-/// Placement skips such a drone, so it does not count as ready, even though it is not yet silent.
+/// Returns true if the drone has missed three heartbeats. Placement skips it before it counts as silent.
 pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
 
-/// Whether the drone has yet to claim its new store, which refuses uploads until then. Placement ignores this, and a
-/// store that fails or hangs ends the wait, since keys without files need no store.
+/// Returns true if the drone is still claiming a new store, which refuses uploads until then. A store that
+/// fails or hangs ends this state, since keys without files do not need it.
 pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) -> bool {
     drone.scheduling().condition.files.as_ref().is_some_and(|files| {
         files.problem.is_none()
@@ -60,20 +59,20 @@ pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) 
     })
 }
 
-/// Whether a drone was drained, and has then disconnected without backends. A machine that leaves ends so:
-/// its drone loses its token before it can report that it stops.
+/// Returns true if a drained drone has disconnected without backends. A leaving machine's drone ends this
+/// way, since it loses its token before it can report that it is stopping.
 pub fn has_left(drone: &DroneRecord, now_ms: u64) -> bool {
     drone.draining && drone.backend_count == 0 && has_missed_heartbeats(drone, now_ms)
 }
 
-/// As [`drone_problem`], or else why those with files would not.
+/// Returns the [`drone_problem`], or else any problem with the drone's store.
 pub fn any_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> {
     let of_files = drone.scheduling().condition.files.as_ref().and_then(|files| files.problem.as_ref());
     drone_problem(drone, clocks)
         .or(of_files.map(|problem| format!("it cannot use its store for files: {problem}")))
 }
 
-/// Why backends would not work on a drone.
+/// Returns why backends would not work on the drone, if there is a reason.
 pub fn drone_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> {
     if let Some(ppm) = clocks.fault_ppm(drone) {
         let percent = ppm.abs() / 10_000;
@@ -92,7 +91,7 @@ pub fn drone_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String
         .or_else(|| drone.offers_only_loopback().then(|| loopback.to_owned()))
 }
 
-/// The workloads that a drone is demoted for.
+/// Describes the workloads for which the drone is demoted.
 pub fn demotions(drone: &DroneRecord) -> Vec<String> {
     let each = drone.scheduling().demotions.iter().map(|demotion| match demotion.namespace.as_str() {
         "" => demotion.workload.to_string(),
@@ -101,18 +100,18 @@ pub fn demotions(drone: &DroneRecord) -> Vec<String> {
     each.collect()
 }
 
-/// Names the storage behind a drone's `--mount-base`.
+/// Returns the identifier of the storage behind the drone's `--mount-base`.
 pub fn mount_base(drone: &DroneRecord) -> Option<&str> {
     drone.offer.labels.get(MOUNT_BASE_LABEL).map(String::as_str)
 }
 
-/// Whether a key may find other files on another of these drones, or one of them cannot use its base.
+/// Returns true if `drones` have different mount bases, or one's base is unusable.
 pub fn mount_bases_differ<'a>(drones: impl Iterator<Item = &'a DroneRecord>) -> bool {
     let bases: BTreeSet<_> = drones.filter(|drone| may_mount(drone)).map(mount_base).collect();
     bases.len() > 1 || bases.into_iter().flatten().any(|base| base.starts_with(MOUNT_BASE_UNKNOWN))
 }
 
-/// The drones that have backends or were seen recently, by id. One stopped on purpose is not missing.
+/// Returns the drones that have backends, or were seen recently and have not stopped on purpose.
 pub fn shown_drones<R: ReadState>(
     view: &View<R>,
     now_ms: u64,

@@ -1,4 +1,4 @@
-//! Reads from the replicated state what the verdict on drones, templates and kept keys needs.
+//! Reads the facts about drones, templates and kept keys that the health verdict needs.
 
 use super::NAMED_MAX;
 use super::drone_state::{CLAIM_MS_MAX, drone_state, shown_drones};
@@ -19,38 +19,38 @@ use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unprov
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many failures of a key in a row are no accident.
+/// Consecutive failures after which a key is reported.
 const FAILURES_MIN: u32 = 3;
-/// A kept key is down once it has been due to start for this long, in milliseconds.
+/// A kept key counts as down once its start is overdue by this long.
 const FREE_MS_MAX: u64 = 10_000;
-/// The same for a key that only its alarm keeps. Many alarms can be due at once, and their keys take turns.
+/// Like [`FREE_MS_MAX`], for a key started by its alarm. Longer, since many alarms can be due at once.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
-/// An alarm that is due for longer is noted, in milliseconds. Its backend may be doing long work.
+/// An alarm that stays due for longer gets a note. It is no problem: its backend may still be working.
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
-/// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
+/// A kept key counts as down once its backend has been starting or terminating for this long.
 const CHANGING_MS_MAX: u64 = 60_000;
 /// How long a failed trial is noted, unless another version is stored.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Most running backends whose versions are checked. Each drone has an equal share.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
-/// Most kept keys that are checked. Only alarms that are due can make them more.
+/// Maximum kept keys checked. Only due alarms can push the count beyond the limit on key rules.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
 pub struct Fleet {
     pub now_ms: u64,
-    /// Each with its [`drone_state`], by id.
+    /// The drones by id, each with its [`drone_state`].
     pub drones: BTreeMap<i32, (&'static str, DroneRecord)>,
     pub clocks: ClockCensus,
     pub templates: Vec<TemplateNeeds>,
     pub down: KeySample,
     pub crashing: KeySample,
-    /// Kept keys that are suspended.
+    /// Number of suspended kept keys.
     pub suspended: u64,
     /// Whether kept keys beyond [`CHECKED_KEYS_MAX`] were left out.
     pub has_unchecked_keys: bool,
-    /// What is left of the wait after a restore.
+    /// Time left in the quarantine after a restore.
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
     pub trials: Vec<(String, u64)>,
@@ -60,15 +60,15 @@ pub struct Fleet {
     pub failing_versions: Vec<FailedVersion>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
-    /// The URLs of stores in which the last save of some key is not empty.
+    /// The URLs of stores that contain data.
     pub filled_stores: Vec<String>,
     /// The names of drones that have not brought their unsaved files in time after a take-over.
     pub late_drones: Vec<String>,
-    /// How many further awaited data directories there are, which no drone has any more.
+    /// Number of awaited data directories that belong to no drone.
     pub replaced_homes: usize,
-    /// Keys whose home reports a problem, or that wait for a lost one.
+    /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
-    /// Keys whose home is lost, and that can start without it.
+    /// Keys whose home drone is lost, but that can start without it.
     pub homeless: KeySample,
     pub overdue_alarms: KeySample,
     /// By template: the keys that keep another version than the current one.
@@ -95,7 +95,7 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
     pub needs_isolation: bool,
     pub code_store: Option<String>,
-    /// A take-over has gone back to an earlier save than its code, or to none.
+    /// Whether a take-over rolled the store back to before the template's code was uploaded.
     pub has_lost_code: bool,
     pub kind: Option<BackendKind>,
 }
@@ -108,7 +108,7 @@ pub struct KeySample {
 }
 
 impl KeySample {
-    /// The examples, and how many are left out.
+    /// Joins the examples, followed by "and N more".
     pub fn listed(&self) -> String {
         let more = self.count - self.examples.len() as u64;
         self.examples.join(", ") + &if more > 0 { format!(", and {more} more") } else { String::new() }
@@ -222,7 +222,8 @@ impl Fleet {
         for ((name, version), keys) in running {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
-            // A deploy restarts no copy of the current version, and would withdraw a trial.
+            // Skip versions identical to the current one, and templates on trial, which a deploy would
+            // cancel.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {
@@ -340,12 +341,12 @@ impl Fleet {
         })
     }
 
-    /// Whether a key has been unable to start for long, although its alarm is due.
+    /// Returns true if a key's alarm has long been due, but the key has not started.
     fn is_overdue(&self, keep: &Keep) -> bool {
         keep.due.is_some_and(|due| self.now_ms.saturating_sub(due.at_ms) > ALARM_FREE_MS_MAX)
     }
 
-    /// Whether a kept key is not running, and a restart does not explain that.
+    /// Returns true if a kept key is not running, and a routine restart does not explain it.
     fn is_down(&self, keep: &Keep, last: Option<&BackendRecord>) -> bool {
         let age_ms = |at_ms: u64| self.now_ms.saturating_sub(at_ms);
         match (keep.due, last) {
@@ -357,7 +358,7 @@ impl Fleet {
                 let changed_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
                 last.never_ready() >= FAILURES_MIN || age_ms(changed_at_ms) > CHANGING_MS_MAX
             }
-            // A program holds it.
+            // A program holds the key as a lock.
             (None, _) => false,
         }
     }

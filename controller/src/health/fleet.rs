@@ -11,7 +11,6 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_state::backends::DroneRecord;
 use std::collections::BTreeMap;
 
-/// The drones of one pool, with their states.
 type Pool<'a> = Vec<&'a (&'static str, DroneRecord)>;
 
 pub fn judge(fleet: &Fleet) -> Health {
@@ -243,7 +242,8 @@ fn wrong_controller_clock(
     finding
 }
 
-/// Only a silent drone may be dead: declaring any other lost would give its keys second backends.
+/// Reports a failing or silent drone. Suggests `drones lost` only if it is silent, since declaring a live
+/// drone lost would give its keys second backends.
 fn unwell(state: &str, drone: &DroneRecord, fleet: &Fleet) -> Option<Finding> {
     let name = &drone.name;
     let backends = drone.backend_count;
@@ -279,7 +279,7 @@ fn none_ready(name: &str, pool: &Pool) -> Option<Finding> {
     })
 }
 
-/// The drones of a pool that have backends or may get some.
+/// Returns the drones of `pool` that have backends or may get some.
 fn in_use<'a>(pool: &[&'a (&'static str, DroneRecord)]) -> impl Iterator<Item = &'a DroneRecord> {
     let used = pool
         .iter()
@@ -310,7 +310,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     )
 }
 
-/// Only a note, since a move to another store needs both for a while.
+/// Notes that a pool's drones use different stores. That is no problem, since a move needs both.
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {
@@ -341,7 +341,7 @@ fn kept_keys_are(count: u64) -> String {
     if count == 1 { "1 kept key is".to_owned() } else { format!("{count} kept keys are") }
 }
 
-/// Why none of the drones of its pool can fetch a template's code.
+/// Reports a template whose code is lost, or that none of `drones` can fetch.
 fn unavailable_code(template: &TemplateNeeds, drones: &[&DroneRecord]) -> Option<Finding> {
     let store = template.code_store.as_deref()?;
     let name = &template.name;

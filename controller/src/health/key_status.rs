@@ -1,4 +1,4 @@
-//! Why a key is not running. Every place that tells an operator so gets its text from here.
+//! Explains to operators why a key is not running.
 
 use crate::drones::schedule::{DroneList, DronePresence};
 use crate::drones::shortage::Shortage;
@@ -16,7 +16,7 @@ use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use holdfast_state::templates;
 use holdfast_tables::{ReadState, StateError, View};
 
-/// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
+/// Returns a phrase that completes "the key is", or `None` for a lock or a ready backend on a live drone.
 pub fn why_not_running<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
@@ -34,7 +34,6 @@ pub fn why_not_running<R: ReadState>(
     Ok(why_not_ready(id, &backend, silent_ms, held.expires_at_ms - now_ms))
 }
 
-/// A pinned key as the API shows it.
 pub fn shown_pin(pinned: templates::PinnedKey) -> PinnedKey {
     let setback = pinned.setback;
     PinnedKey {
@@ -47,7 +46,7 @@ pub fn shown_pin(pinned: templates::PinnedKey) -> PinnedKey {
     }
 }
 
-/// How many of a key's last backends in a row were short-lived.
+/// Returns how many of the key's latest backends in a row were short-lived.
 pub fn crashes<R: ReadState>(view: &View<R>, now_ms: u64, key: &KeyConfig) -> Result<u32, StateError> {
     Ok(view.last_backend(key)?.map_or(0, |(_, last)| last.crashes(now_ms)))
 }

@@ -1,4 +1,4 @@
-//! Tells the key store alone from a cluster that runs backends, so that its users are shown only what it has.
+//! Detects a cluster that is used only for locks, so that its output can omit backends and drones.
 
 use super::drone_state::has_left;
 use holdfast_api::machine::MachineRole;
@@ -8,7 +8,7 @@ use holdfast_state::machines::MachineReads;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
 
-/// Bounds the work of a request. A cluster with this many records of drones is taken to run backends.
+/// Maximum drone records read. A cluster with this many is assumed to run backends.
 const DRONES_READ_MAX: usize = 32;
 
 /// Whether the state has templates, drones, saved files, or machines that run more than a controller.

@@ -1,4 +1,4 @@
-//! How the holders of a lock have ended, and whether an outage of the cluster explains that.
+//! Explains how a lock's past holders ended, and whether an outage of the cluster was the cause.
 
 use crate::reporting::write_pauses;
 use holdfast_api::LeaseConfig;
@@ -10,10 +10,10 @@ use holdfast_raft_store::PAUSE_MS_MIN;
 use holdfast_tables::WallClockRecord;
 use std::ops::Range;
 
-/// The precision of clock offsets and pauses, and the time between two sweeps, in milliseconds.
+/// Tolerance for the imprecision of clock offsets and pauses, and for the interval between expiry sweeps.
 const SLACK_MS: u64 = 1_000;
 
-/// One hold on a lock, in cluster time.
+/// One past holder of a lock. Times are cluster times.
 pub struct EndedLock<'a> {
     holder: &'a str,
     token: u64,
@@ -22,14 +22,14 @@ pub struct EndedLock<'a> {
     end: LockEnd,
 }
 
-/// The locks that end in `events`, which are of one key and newest first.
+/// Returns the lock holders that ended in `events`, which are one key's events, newest first.
 pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<'_>> {
     events.iter().filter_map(|event| {
         let (holder, ttl_ms, acquired_at_ms, end) = match &event.change {
             KeyChange::LockEnded { holder, ttl_ms, acquired_at_ms, end } => {
                 (holder, *ttl_ms, *acquired_at_ms, *end)
             }
-            // The end of a backend, or of a lock below format level 7. Only the acquisition tells which.
+            // This ends a backend, or a lock below format level 7. The acquisition event tells which.
             KeyChange::Released | KeyChange::Expired => {
                 let first = events.iter().rfind(|other| other.token == event.token)?;
                 let KeyChange::Acquired { holder: KeyHolder::Program { name, expiry_ms }, .. } =
@@ -48,9 +48,9 @@ pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<
 }
 
 impl EndedLock<'_> {
-    /// `lease` has the deadlines of this lock's ttl.
+    /// Describes this holder's end for the API. `lease` has the deadlines for its ttl.
     pub fn shown(&self, outages: &Outages, lease: &LeaseConfig) -> EndedHolder {
-        // A holder that renews on time outlasts a shorter outage.
+        // The longest outage that a holder survives if it renews on time.
         let survived_ms = lease.soft_terminate_ms.saturating_sub(lease.renew_ms);
         let (outage_ms, is_complete) = outages.before_end_of(self);
         let is_blamed = outage_ms > 0 && outage_ms + SLACK_MS >= survived_ms;
@@ -89,13 +89,13 @@ impl EndedLock<'_> {
 /// The times at which the cluster did not serve, in milliseconds since 1970.
 pub struct Outages {
     spans: Vec<Range<u64>>,
-    /// `spans` may lack earlier outages.
+    /// The time before which `spans` may be incomplete.
     complete_since_ms: u64,
     clock: WallClockRecord,
 }
 
 impl Outages {
-    /// `now` is when `list` was read.
+    /// Collects the outages from `list`, which was read at `now`.
     pub fn new(list: &LeaderChanges, clock: WallClockRecord, now: WallTime) -> Self {
         let ago = |age_ms: u64| now.wall_ms().saturating_sub(age_ms);
         let pauses = list.pauses.iter().map(|it| (it.ended_at, it.length_ms));
@@ -103,13 +103,14 @@ impl Outages {
         let elections = list.changes.iter().filter(|it| it.without_leader_ms < PAUSE_MS_MIN);
         let elections = elections.map(|it| (ago(it.age_ms), it.without_leader_ms));
         let spans = pauses.chain(elections).map(|(end, length)| end.saturating_sub(length)..end).collect();
-        // The oldest change is this controller's first contact with a leader, or follows changes that were dropped.
+        // The list is complete only since its oldest change, which is this controller's start or a
+        // truncation.
         let started_ms = ago(list.changes.last().map_or(0, |oldest| oldest.age_ms));
         let dropped_ms = list.pauses.get(write_pauses::KEPT_MAX - 1).map_or(0, |oldest| oldest.ended_at);
         Self { spans, complete_since_ms: started_ms.max(dropped_ms), clock }
     }
 
-    /// The total length of the outages that reach into the last ttl of `lock`, and whether all outages of that time are known.
+    /// Returns the total length of the outages during the last ttl of `lock`, and whether all are known.
     fn before_end_of(&self, lock: &EndedLock) -> (u64, bool) {
         let time_of_day = |ms| self.clock.time_at(ClusterTime::from_ms(ms)).map_or(ms, |time| time.wall_ms());
         let ended_ms = time_of_day(lock.held.end);

@@ -1,4 +1,4 @@
-//! Compares what each joined machine should run with what the cluster sees and the machine reports.
+//! Checks each joined machine's roles against the cluster's state and the machine's own report.
 
 use super::drone_state::{any_problem, drone_state};
 use crate::drones::clock_census::ClockCensus;
@@ -13,10 +13,9 @@ use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tables::{ReadState, StateError, View};
 use std::net::{IpAddr, SocketAddr};
 
-/// A machine has this long after it has joined to start its programs, in milliseconds.
+/// How long a machine has after joining to start its programs.
 const START_MS_MAX: u64 = 30_000;
 
-/// All that is known about machines at one moment.
 pub struct Survey<'a, R: ReadState> {
     pub view: &'a View<R>,
     pub now_ms: u64,
@@ -25,7 +24,7 @@ pub struct Survey<'a, R: ReadState> {
 }
 
 impl<R: ReadState> Survey<'_, R> {
-    /// Sorted by name.
+    /// Describes all machines, sorted by name.
     pub fn all(&self) -> Result<Vec<MachineInfo>, StateError> {
         let machines = self.view.machines()?;
         self.reports.set_machines(machines.len());
@@ -80,14 +79,14 @@ impl<R: ReadState> Survey<'_, R> {
     }
 }
 
-/// Whether this member is the machine's controller. Checks the role, since a machine chooses its own address.
+/// Returns true if `member` runs on `machine`. Also checks the role, since a machine picks its own address.
 pub fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
     let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
     machine.roles.contains(&MachineRole::Controller)
         && own.is_ok_and(|own| member.peer_addr.parse() == Ok(own))
 }
 
-/// A member that does not respond, and a drone that fails its checks, have findings of their own.
+/// Lists the machine's problems, except unreachable members and failing drones, which are reported elsewhere.
 fn problems(machine: &MachineInfo, is_silent: bool, now_ms: u64) -> Vec<String> {
     let is_settled = now_ms.saturating_sub(machine.joined_at) > START_MS_MAX;
     let has = |role| is_settled && machine.roles.contains(&role);

@@ -1,4 +1,4 @@
-//! Judges the controllers by what each of them sees.
+//! Judges the controllers' health by combining their views of the cluster.
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health, TWO_VOTERS};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
@@ -6,13 +6,13 @@ use holdfast_raft_store::{OWN_ADDRESS_PROBLEM, why_not_serving};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A follower that lacks this many log entries has a problem.
+/// Lag, in log entries, at which a follower is reported.
 const LAG_MAX: u64 = 10_000;
 
 pub struct Members {
-    /// The view of the controller that judges.
+    /// This controller's view of the cluster.
     pub own: ClusterInfo,
-    /// The views of the other members, as far as they were asked and have responded.
+    /// The views of the other members that responded.
     pub others: Vec<ClusterInfo>,
     /// Whether a controller leads, so that keys can be acquired and renewed.
     pub is_serving: bool,
@@ -41,7 +41,7 @@ impl Members {
         Health::new(problems, note.into_iter().chain(disks).chain(self.unraised_level()).collect())
     }
 
-    /// Names the command that finishes an upgrade, once every member supports a higher format level.
+    /// Returns a note to raise the format level, once every member supports a higher one.
     fn unraised_level(&self) -> Option<Finding> {
         let supported = |id: u64| self.seen_by(id, id).or(member_of(&self.own, id))?.format_level_max;
         let level = self.own.members.iter().map(|member| supported(member.id)).min()??;
@@ -63,7 +63,7 @@ impl Members {
         self.own.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
     }
 
-    /// What member `by` says of member `id`.
+    /// Returns member `id` as seen by member `by`.
     fn seen_by(&self, by: u64, id: u64) -> Option<&MemberInfo> {
         member_of(self.views().find(|view| view.answered_by == Some(by))?, id)
     }
@@ -77,7 +77,7 @@ impl Members {
         self.views().any(|view| reaches(view, id))
     }
 
-    /// Explains why cluster `by` goes on, and this one does not.
+    /// Returns the finding that this cluster is superseded by cluster `by`.
     fn superseded(&self, by: &str) -> Finding {
         let is_parent = self.own.restored_from.as_ref().is_some_and(|from| from.cluster_id == by);
         let mut others = self.views().flat_map(|view| &view.other_clusters);
@@ -95,7 +95,7 @@ impl Members {
 
     /// Names each cluster that a restore has left running beside this one.
     fn other_clusters(&self) -> Vec<Finding> {
-        // A machine that has just joined this cluster no longer runs its old controller.
+        // Skip addresses of current members: a machine that has joined has stopped its old controller.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
         let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
         for other in self.views().flat_map(|view| &view.other_clusters) {
@@ -131,14 +131,14 @@ impl Members {
         clusters.into_iter().map(finding).collect()
     }
 
-    /// Explains why this controller serves nothing although the cluster has a leader.
+    /// Returns a finding if the cluster has a leader, but a format level too old for this controller.
     fn old_level(&self) -> Option<Finding> {
         let level = self.views().map(|view| view.format_level).max()?;
         let is_old = self.own.leader.is_some() && self.own.cluster_id.is_some() && level < FORMAT_LEVEL_MIN;
         is_old.then(|| Finding::of(Kind::MemberProblem, why_not_serving(level)))
     }
 
-    /// Why no controller leads, and what to do.
+    /// Returns findings that explain why there is no leader, with advice.
     fn without_leader(&self) -> Vec<Finding> {
         let running: Vec<u64> = self.voters().filter(|id| self.is_running(*id)).collect();
         let moved: Vec<u64> =
@@ -177,7 +177,8 @@ impl Members {
         [Finding::of(Kind::NoLeader, summary).with_advice(advice)].into_iter().chain(reasons).collect()
     }
 
-    /// Without a leader no member can be replaced, and [`Self::without_leader`] names the silent ones.
+    /// Returns the problem of `member`, if any. Without a leader, [`Self::without_leader`] covers silent
+    /// members.
     fn problem(&self, member: &MemberInfo) -> Option<Finding> {
         let MemberInfo { id, ref peer_addr, .. } = *member;
         let moved = self.address_problem(id);
@@ -194,7 +195,7 @@ impl Members {
         }
         let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
-        // A controller that measures round trips has at least the one to itself.
+        // Ignore views without round trips: a controller that measures them has at least its own.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {
@@ -238,13 +239,13 @@ fn reaches(from: &ClusterInfo, id: u64) -> bool {
     from.round_trips.iter().any(|trip| trip.member == id)
 }
 
-/// `member 2`, or `members 2, 3`.
+/// Formats `ids` as `member 2` or `members 2, 3`.
 fn named(ids: &[u64]) -> String {
     let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
     format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
 }
 
-/// What to do if the controllers' states differ.
+/// Returns a finding with advice if the controllers' checksums differ.
 fn disagreement(of: &ChecksumAgreement) -> Option<Finding> {
     let index = of.index;
     let values = of

@@ -72,7 +72,7 @@ pub const PROBLEM_KINDS: [Kind; 34] = [
     Kind::DroppedMount,
 ];
 
-/// Joins the verdicts on parts of the cluster.
+/// Merges the verdicts on parts of the cluster, with the worst problems first.
 pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
     let mut problems = Vec::new();
     let mut notes = Vec::new();
@@ -80,7 +80,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // A superseded cluster takes the restored machines for dead, and its advice to remove them would mislead.
+    // Hide a superseded cluster's other problems: it would wrongly advise removing the restored machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))
@@ -92,7 +92,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
     Health::new(problems, notes)
 }
 
-/// The verdict on a fleet that could not be judged.
+/// Returns the verdict for a state that could not be read.
 pub fn unreadable(why: impl std::fmt::Display) -> Health {
     let message =
         format!("only the controllers are checked, because this controller cannot read its state ({why})");
@@ -102,7 +102,7 @@ pub fn unreadable(why: impl std::fmt::Display) -> Health {
     )
 }
 
-/// The first few of `all`, and how many are left out.
+/// Joins the first [`NAMED_MAX`] items of `all`, followed by "and N more".
 fn some_of(all: impl IntoIterator<Item = String>, separator: &str) -> String {
     let mut all = all.into_iter();
     let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).collect();
@@ -111,7 +111,7 @@ fn some_of(all: impl IntoIterator<Item = String>, separator: &str) -> String {
     named.join(separator)
 }
 
-/// Groups findings by kind, and replaces all but the first few of each by their number.
+/// Groups findings by kind, and replaces all but the first few of each kind by a count.
 fn first_of_each_kind(mut all: Vec<Finding>) -> Vec<Finding> {
     all.sort_by(|one, other| one.kind.cmp(&other.kind));
     let mut shown = Vec::new();

@@ -1,4 +1,4 @@
-//! Judges whether writes succeed, and notes when they did not.
+//! Reports failing writes and recent pauses of writes.
 
 use super::some_of;
 use holdfast_api::alarms::rfc3339;
@@ -7,12 +7,12 @@ use holdfast_api::http::WritePause;
 use holdfast_api::time::WallTime;
 use std::time::Duration;
 
-/// Writes fail once none has succeeded for this long. An idle cluster writes each second.
+/// Writes count as failing after this long without a success. Even an idle cluster writes each second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A pause is noted for three days, so that an operator finds that of Friday night on Monday.
 const PAUSE_NOTED_MS: u64 = 3 * holdfast_tables::DAY_MS;
 
-/// The problem of a cluster that has a leader, if the last write succeeded `silence` ago.
+/// Returns a problem if `silence`, the time since the last successful write, is too long.
 pub fn failure(silence: Duration) -> Option<Finding> {
     let seconds = silence.as_secs();
     let message = format!("no write has succeeded for {seconds} s, so no key can be acquired or renewed");
@@ -20,7 +20,7 @@ pub fn failure(silence: Duration) -> Option<Finding> {
     (silence >= SILENCE_MAX).then(|| Finding::of(Kind::WritesFailing, message).with_advice(advice))
 }
 
-/// Notes the recent ones of `pauses`, which are newest first.
+/// Returns a note that lists the recent `pauses`, which must be sorted newest first.
 pub fn history(pauses: &[WritePause], now: WallTime) -> Health {
     let recent =
         pauses.iter().filter(|pause| now.ms_since(WallTime::from_ms(pause.ended_at)) < PAUSE_NOTED_MS);

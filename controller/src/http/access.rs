@@ -1,4 +1,4 @@
-//! Who may use which path, and from which pages.
+//! Authorises requests by role and origin, and writes the audit log.
 //!
 //! Every listener goes through [`guard`], even while the controller waits for membership or disk space.
 
@@ -40,22 +40,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the service of `--forward-auth` may take to answer.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Header that tells that service which path is asked for.
+/// Header that passes the requested path to the `--forward-auth` service.
 const ORIGINAL_PATH: &str = "x-original-path";
 /// The paths below `/machine` that take a join token. Their bodies hold a secret.
 const JOIN_PATHS: [&str; 2] = ["/machine/join", "/machine/check"];
-/// Not audited, since every machine sends it every few seconds, and it changes nothing.
+/// The path of machines' status reports. Not audited, since they are frequent and change nothing.
 const REPORT_PATH: &str = "/machine/report";
-/// Most bytes of a method, path and query in the audit log. A key's longest name fits, also if it is percent-encoded.
+/// Maximum length of method, path and query in the audit log. Fits the longest percent-encoded key name.
 const TARGET_BYTES_MAX: usize = 8 * 1024;
-/// The outcome of a request that has no response.
+/// The audited outcome of a request that got no response.
 const UNKNOWN_OUTCOME: &str = "unknown: the connection ended before the response";
-/// Names a request in the audit log and in its answer.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// What decides about requests.
+/// The state of the authorisation middleware.
 struct Guard {
     paces: Paces,
     own: OwnOrigins,
@@ -64,12 +62,12 @@ struct Guard {
     protects_metrics: bool,
     audit: AuditLog,
     metrics: Metrics,
-    /// None while no replica runs.
+    /// `None` while no replica runs.
     app: Option<App>,
     cluster: Option<ClusterName>,
 }
 
-/// Who may use `/ctrl`.
+/// The access mode for `/ctrl`.
 enum Rule {
     Open,
     Owner,
@@ -78,7 +76,7 @@ enum Rule {
         url: reqwest::Url,
     },
     Tokens(Arc<KnownTokens>),
-    /// No replica runs here, so only the token in this file is known, and it can only form a cluster.
+    /// No replica runs yet. Only the token in this file is accepted, and only to form a cluster.
     Bootstrap(Option<PathBuf>),
 }
 
@@ -104,12 +102,12 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
         app: app.cloned(),
         cluster: app.and_then(ClusterName::of),
     };
-    // One layer for all of it: axum clones and boxes the layers below each one for every request.
+    // Use a single layer, since axum clones and boxes the inner layers for every request.
     let guard = Arc::new(guard);
     paths.layer(from_fn(move |request, next| admitted(guard.clone(), request, next)))
 }
 
-/// Lets pages of any origin read the answers of `/pub`, and everyone use all these paths.
+/// Adds pacing and CORS for `/pub` to `paths`, without any authorisation.
 pub fn open(paths: Router) -> Router {
     let paces = Arc::new(Paces::of_this_runtime());
     paths.layer(from_fn(move |request: Request, next: Next| {
@@ -172,7 +170,7 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
 }
 
 impl Guard {
-    /// Counts a response, and names the cluster in it.
+    /// Counts the response in the metrics, and adds the cluster id header.
     fn finish(&self, role: Option<AccessRole>, mut response: Response) -> Response {
         if let Some(cluster) = &self.cluster {
             cluster.add_to(&mut response);
@@ -182,7 +180,7 @@ impl Guard {
     }
 }
 
-/// An administrative request. It is recorded on drop, so even if the client disconnects early.
+/// An administrative request's audit entry. It is written on drop, even if the client disconnects.
 struct Audited {
     audit: AuditLog,
     caller: Caller,
@@ -211,14 +209,14 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        // Templates and keys' variables hold secrets, and an invalid request may have them anywhere.
+        // Omit bodies that may hold secrets: those of certain paths, and all invalid ones.
         let has_secrets = ["/ctrl/templates/", "/ctrl/key/env", "/ctrl/certificates"]
             .iter()
             .chain(&JOIN_PATHS)
             .any(|path| self.what.contains(path));
         let is_invalid = self.outcome == format!("{:?}", ApiErrorKind::InvalidRequest);
         let body = if has_secrets || is_invalid { None } else { self.body.0.get() };
-        // A refused query may have a token's secret in place of its name.
+        // Omit the query of a refused request: it may hold a token's secret in place of its name.
         let is_refused = !["ok", UNKNOWN_OUTCOME].contains(&self.outcome.as_str());
         let what = self.what.split_once('?').filter(|_| is_refused).map_or(&*self.what, |(path, _)| path);
         self.audit.record(&Act {
@@ -252,8 +250,8 @@ fn with_id(mut response: Response, request_id: &str) -> Response {
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         match self {
-            // There is no `kind`, because Plane responds with plain text, and its client recognises this
-            // status only if the body does not parse as one of its errors.
+            // Omit `kind`: Plane's client recognises a 401 only if the body does not parse as one of its
+            // errors.
             Self::Unauthorized(message) => {
                 let body =
                     json!({"id": ids::error_id(), "code": ApiErrorKind::Unauthorized, "message": message});
@@ -266,7 +264,6 @@ impl IntoResponse for Refused {
     }
 }
 
-/// The part of a path below `/ctrl`.
 fn below_ctrl(path: &str) -> Option<&str> {
     match path.strip_prefix("/ctrl")? {
         "" => Some("/"),
@@ -274,7 +271,7 @@ fn below_ctrl(path: &str) -> Option<&str> {
     }
 }
 
-/// The only place that authorises a request. Returns the caller, and the endpoint below `/ctrl`.
+/// Authorises a request, which happens nowhere else. Returns the caller and the `/ctrl` endpoint.
 async fn authorise<'a>(
     guard: &'a Guard,
     request: &Parts,
@@ -291,7 +288,7 @@ async fn authorise<'a>(
         None => return Ok((Caller::default(), None)),
     };
     guard.own.check_origin(&request.headers)?;
-    // Monitors ask without a token, and under any name.
+    // The readiness probe needs no token and accepts any `Host`.
     if below == "/ready" {
         return Ok((Caller::default(), None));
     }
@@ -299,9 +296,9 @@ async fn authorise<'a>(
     let endpoint = if is_metrics { Ok(None) } else { endpoints::find(&guard.endpoints, request) };
     let users = match &endpoint {
         Ok(Some(endpoint)) => endpoint.users,
-        // Without a replica no token is known, and the metrics say little more than that.
+        // Protected metrics need a token, except while no replica runs and no token is known.
         _ if is_metrics && !matches!(guard.rule, Rule::Bootstrap(_)) => Users::ReadersOfAll,
-        // There is no such path or method, which is no secret.
+        // Any caller may learn that a path or method does not exist.
         _ => Users::All,
     };
     let caller = match &guard.rule {
@@ -320,7 +317,7 @@ async fn authorise<'a>(
         }
         Rule::Forward { service, url } => {
             Box::pin(ask(service, url, &request.method, forwarded(&request.headers, below))).await?;
-            // A backup has the secrets of all templates, so whoever may download one may also see them.
+            // Show templates' secrets only to callers that may download a backup, which contains them anyway.
             let shows_templates = below.starts_with("/templates")
                 && (matches!(request.method, Method::GET | Method::HEAD) || below.ends_with("/rollback"));
             let mut caller = Caller::without_secrets();
@@ -347,7 +344,7 @@ async fn authorise<'a>(
             }
             token.into()
         }
-        // All other paths only say why this controller does not serve.
+        // Without a replica, these paths only explain why this controller does not serve.
         Rule::Bootstrap(_) if users == Users::All => Caller::default(),
         Rule::Bootstrap(file) => find_bootstrap(&request.headers, file.as_deref()).await?.into(),
     };
@@ -358,9 +355,9 @@ async fn authorise<'a>(
     } else if users != Users::All {
         caller.check_template(None)?;
     }
-    // No page can send a PUT without asking first, whatever its content type.
+    // An object's PUT needs no JSON content type, since browsers always preflight a PUT.
     let is_object = request.method == Method::PUT && is_object_path(path);
-    // Nor can it send this content type.
+    // The bulk content type also forces a preflight, so it is safe from cross-site requests.
     let is_bulk = endpoint.is_some_and(|endpoint| endpoint.path == exec::INPUT_PATH)
         && request.headers.get(CONTENT_TYPE).is_some_and(|declared| declared == bulk::MEDIA_TYPE);
     if has_body && !is_object && !is_bulk {
@@ -369,7 +366,7 @@ async fn authorise<'a>(
     Ok((caller, endpoint))
 }
 
-/// Asks the service of `--forward-auth`.
+/// Asks the `--forward-auth` service whether to allow a request.
 async fn ask(
     service: &reqwest::Client,
     url: &reqwest::Url,
@@ -378,7 +375,7 @@ async fn ask(
 ) -> Result<(), Refused> {
     let ask = || service.request(method.clone(), url.clone()).headers(headers.clone()).send();
     let mut asked = ask().await;
-    // The service may have closed a connection that was kept from an earlier question.
+    // Retry once, since the service may have closed a pooled connection.
     if asked.as_ref().is_err_and(|error| !error.is_connect() && !error.is_timeout()) {
         asked = ask().await;
     }
@@ -395,27 +392,26 @@ async fn ask(
     }
 }
 
-/// The headers of a request as the service gets them.
+/// Builds the headers to send to the `--forward-auth` service.
 fn forwarded(headers: &HeaderMap, path: &str) -> HeaderMap {
     let is_reserved = |name: &HeaderName| {
-        // CGI and WSGI make the same variable of `x_original_path`.
+        // Ignore punctuation, since CGI and WSGI treat `x_original_path` as the same header.
         let letters = name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
         letters.eq(ORIGINAL_PATH.bytes().filter(u8::is_ascii_alphanumeric))
     };
     let kept = headers.iter().filter(|(name, _)| !is_reserved(name));
     let mut forwarded: HeaderMap = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     remove_connection_headers(&mut forwarded);
-    // The service gets no body, which `Expect` would announce.
+    // The service gets no body, so remove the headers that announce one.
     forwarded.remove(CONTENT_LENGTH);
     forwarded.remove(EXPECT);
-    // The path of a request is always a valid value.
     if let Ok(path) = HeaderValue::from_bytes(path.as_bytes()) {
         forwarded.insert(ORIGINAL_PATH, path);
     }
     forwarded
 }
 
-/// Lets scripts of any page use `/pub`.
+/// Handles CORS, so that scripts of any origin can use `/pub`.
 async fn from_any_page<F: Future<Output = Response>>(
     request: Request,
     next: impl FnOnce(Request) -> F,

@@ -29,23 +29,22 @@ use std::time::Duration;
 
 /// How much of an oversized body is read and discarded, so that the client can still read the response.
 const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A longer body gets a full-size buffer at once. Further doubling would use over twice as much memory.
+/// Beyond this size, a body gets a full-size buffer at once. Further doubling would waste memory.
 const GROWING_BYTES_MAX: usize = 64 * 1024;
-/// Most large bodies in transit. Each holds [`BODY_BYTES_MAX`] for as long as its sender takes.
+/// Maximum large bodies being received at once. Each holds a buffer of [`BODY_BYTES_MAX`].
 const LARGE_BODIES_MAX: usize = 256;
-/// Of the process, since it bounds its memory.
+/// Process-wide limit on large bodies being received, which bounds their memory.
 static LARGE_BODIES: LazyLock<Slots> =
     LazyLock::new(|| Slots::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
 /// One access token gets half of the slots, so that its stalled uploads cannot block others' lock renewals.
 static LARGE_BODIES_OF_A_TOKEN: LazyLock<ClientLimit> =
     LazyLock::new(|| ClientLimit::new(LARGE_BODIES_MAX / 2, ("large bodies arriving", "fixed")));
-/// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The body of a request, once it was read. Passes it from the handler to the audit log.
+/// Passes the request's body from the handler to the audit log.
 #[derive(Clone, Default)]
 pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
-/// Longest query parameter, in bytes. Each name has a lower bound of its own.
+/// Maximum length of any query parameter. Specific parameters have tighter limits.
 const PARAMETER_BYTES_MAX: usize = 4096;
 
 pub struct PathArgs<T>(pub T);
@@ -61,8 +60,8 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     }
 }
 
-/// The client whose limits a request counts against: its access token, or else its address. All clients
-/// behind a reverse proxy have the same address.
+/// Identifies the client for per-client limits: by access token, or else by address. Clients behind a reverse
+/// proxy share one address.
 pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {
@@ -80,7 +79,7 @@ fn token_holder(parts: &Parts) -> Option<Client> {
     Some(Client::AccessToken(token.name.clone()))
 }
 
-/// A backend's id from a path. If it breaks the rules for ids, there is no such backend.
+/// Validates a backend id from a path. An invalid id is reported as an unknown backend.
 pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
     check_name("backend", id).map(|()| id).map_err(|_| Failure::unknown_backend(id))
 }
@@ -97,19 +96,19 @@ impl<S: Send + Sync> FromRequestParts<S> for QueryArgs {
 }
 
 impl QueryArgs {
-    /// A parameter, if given and within its bound.
+    /// Returns parameter `name`, if given. Fails if it is not valid text or too long.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Failure> {
         let Some(value) = self.0.get(name) else { return Ok(None) };
         holdfast_api::names::check_text(name, value, PARAMETER_BYTES_MAX)?;
         Ok(Some(value))
     }
 
-    /// Whether a parameter has this value, which may be one that [`Self::text`] refuses.
+    /// Returns true if parameter `name` equals `value`, without the validation of [`Self::text`].
     pub fn has(&self, name: &str, value: &str) -> bool {
         self.0.get(name).is_some_and(|given| given == value)
     }
 
-    /// A parameter that is `true`, `false` or empty, which counts as true.
+    /// Parses a boolean parameter. An empty value counts as true, and a missing one as false.
     pub fn flag(&self, name: &'static str) -> Result<bool, Failure> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
@@ -118,7 +117,6 @@ impl QueryArgs {
         }
     }
 
-    /// `limit`: 1 to [`LIST_LIMIT_MAX`].
     pub fn limit(&self) -> Result<usize, Failure> {
         let Some(text) = self.text("limit")? else { return Ok(LIST_LIMIT_DEFAULT) };
         match text.parse::<usize>() {
@@ -133,7 +131,6 @@ impl QueryArgs {
         String::from_utf8(bytes).map(Some).map_err(|_| bad_cursor())
     }
 
-    /// `consistency`: `linearizable` (default) or `local`.
     pub fn consistency(&self) -> Result<Consistency, Failure> {
         match self.text("consistency")? {
             None | Some("linearizable") => Ok(Consistency::Linearizable),
@@ -147,16 +144,13 @@ pub fn bad_cursor() -> Failure {
     Failure::invalid("cursor", "is not the next_cursor of a listing; omit it to start at the first page")
 }
 
-/// Encodes a position in a listing as an opaque cursor.
 pub fn encode_cursor(position: &str) -> String {
     URL_SAFE_NO_PAD.encode(position)
 }
 
 /// The body of a POST or DELETE, with its idempotency key.
 pub struct Write {
-    /// The body, at most [`BODY_BYTES_MAX`].
     pub body: Bytes,
-    /// From the `Idempotency-Key` header.
     pub idempotency: Option<Idempotency>,
 }
 
@@ -166,7 +160,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
     async fn from_request(request: Request, _: &S) -> Result<Self, Failure> {
         let (parts, body) = request.into_parts();
         let key = id_header(&parts.headers, "Idempotency-Key")?;
-        // With `Expect` the client sends its body only after an interim answer.
+        // With `Expect`, the client sends its body only after a `100 Continue`.
         let waits = parts.headers.contains_key(header::EXPECT);
         let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, waits, || token_holder(&parts)))
             .await
@@ -174,10 +168,9 @@ impl<S: Send + Sync> FromRequest<S> for Write {
                 Failure::new(ApiErrorKind::InvalidRequest, "the body did not arrive within 30 s")
             })??;
         if let Some(ReadBody(read)) = parts.extensions.get() {
-            // It is read once.
             let _ = read.set(body.clone());
         }
-        // Only the bodies of administrative requests are kept, for the audit log.
+        // Only administrative requests have the `ReadBody` extension, for the audit log.
         let is_administrative = parts.extensions.get::<ReadBody>().is_some();
         super::authentication::check_again(&parts, is_administrative).await?;
         let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
@@ -194,18 +187,17 @@ impl Write {
         key: Option<String>,
         body: Bytes,
     ) -> Self {
-        // A recorded answer is for the namespace only in which the request was allowed.
+        // Include the caller's namespace in the digest, so that no other tenant can replay the response.
         let namespace = caller.and_then(Caller::namespace);
         let digest = || request_digest(method.as_str(), target, namespace, &body);
         Self { idempotency: key.map(|key| Idempotency { key, body_digest: digest() }), body }
     }
 
-    /// The body as JSON of the expected shape.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         parse_object(&self.body)
     }
 
-    /// As [`Self::json`], for requests whose body may be absent or `null`.
+    /// Like [`Self::json`], but returns the default for an empty or `null` body.
     pub fn optional_json<T: DeserializeOwned + Default>(&self) -> Result<T, Failure> {
         if matches!(self.body.trim_ascii(), b"" | b"null") { Ok(T::default()) } else { self.json() }
     }
@@ -260,7 +252,7 @@ async fn read_body(
     }
 }
 
-/// A header that identifies a request over its attempts.
+/// Reads and validates a header that identifies a request across retries, such as `Idempotency-Key`.
 pub fn id_header(headers: &HeaderMap, name: &'static str) -> Result<Option<String>, FieldError> {
     headers.get(name).map(|value| checked_id(name, value.as_bytes()).map(str::to_owned)).transpose()
 }
@@ -278,7 +270,7 @@ pub fn checked_id<'a>(name: &'static str, bytes: &'a [u8]) -> Result<&'a str, Fi
     }
 }
 
-/// Tells two requests with one `Idempotency-Key` apart. No method or target can contain the separator.
+/// Hashes a request, to detect a reused `Idempotency-Key`. No method or target contains the separator.
 fn request_digest(method: &str, target: &str, namespace: Option<&str>, body: &[u8]) -> [u8; 16] {
     let mut hash = Sha256::new();
     hash.update(method);

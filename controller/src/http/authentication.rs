@@ -19,19 +19,18 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a controller accepts access tokens without asking the leader whether they were revoked. Administrators' are checked
-/// on each request.
+/// How long a replica's view of revoked tokens may be stale. Administrative requests always catch up.
 const TRUSTED_FOR: Duration = Duration::from_secs(10);
 /// How long a controller may take to catch up before it refuses a request. An election takes less.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(5);
-/// The same after an attempt that has failed, so that clients soon ask another controller.
+/// The shorter deadline after a failed catch-up, so that clients fail over quickly.
 const CATCH_UP_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// No one knows who asks.
+    /// The caller is not authenticated.
     Unauthorized(&'static str),
-    /// The audit log has the request under this id.
+    /// A refusal that is in the audit log, with its request id.
     Recorded(Failure, String),
     Other(Failure),
 }
@@ -54,7 +53,7 @@ pub fn unknown_machine() -> Failure {
     )
 }
 
-/// The secret that a request shows.
+/// Extracts the secret from the request's `Authorization: Bearer` header.
 fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
     let mut given = headers.get_all(AUTHORIZATION).iter();
     let (Some(value), None) = (given.next(), given.next()) else { return Err(NO_TOKEN) };
@@ -65,12 +64,12 @@ fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
     secret.filter(|secret| (1..=SECRET_BYTES_MAX).contains(&secret.len())).ok_or(NO_TOKEN)
 }
 
-/// Finds access tokens in the state of this replica.
+/// Looks up access tokens in this replica's state.
 pub struct KnownTokens {
     store: Store,
-    /// When the last attempt to catch up with the leader began, and how it ended.
+    /// The start time and result of the last attempt to catch up with the leader.
     last_attempt: Mutex<Option<(Instant, Result<(), ReadError>)>>,
-    /// When the last successful one began: this replica knows what was revoked before.
+    /// When the last successful catch-up began. All earlier revocations are known here.
     current_as_of: parking_lot::Mutex<Option<Instant>>,
 }
 
@@ -79,18 +78,18 @@ impl KnownTokens {
         Self { store, last_attempt: Mutex::default(), current_as_of: parking_lot::Mutex::default() }
     }
 
-    /// The access token of a request to an endpoint for `users`. The caller checks the token's role.
+    /// Authenticates a request to an endpoint for `users`. The caller must check the token's role.
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
         let digest = access_secrets::digest(bearer(headers)?);
         match users {
-            // In an outage operators still see the members, and drones look for the leader.
+            // Skip the catch-up, so that operators see the members and drones find the leader in an outage.
             Users::All => {}
             _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
             _ => self.catch_up(TRUSTED_FOR).await?,
         }
         let mut found = self.look_up(&digest)?;
         if found.is_none() && !users.are_audited() {
-            // Another controller may have created it a moment ago.
+            // Catch up and retry, since the token may have just been created through another controller.
             self.catch_up(Duration::ZERO).await?;
             found = self.look_up(&digest)?;
         }
@@ -107,7 +106,7 @@ impl KnownTokens {
         Ok(AccessToken { digest, name, grant, templates, needs_grants })
     }
 
-    /// The join token of a request, or else the machine whose token it has.
+    /// Authenticates a request by its join token if `is_joining`, or else by its machine token.
     pub async fn find_machine(
         &self,
         headers: &HeaderMap,
@@ -131,8 +130,8 @@ impl KnownTokens {
         Ok(found.filter(|token| token.expires_at_ms.is_none_or(|at_ms| at_ms > local.now_ms)))
     }
 
-    /// Waits until this replica has applied what was acknowledged `age` before the call. One attempt at a time serves all who
-    /// wait, so that no one can load the leader by guessing.
+    /// Waits until this replica is at most `age` stale. Concurrent callers share one attempt, so that
+    /// guessing tokens cannot overload the leader.
     async fn catch_up(&self, age: Duration) -> Result<(), Failure> {
         let asked = Instant::now();
         let is_current = || {
@@ -147,7 +146,7 @@ impl KnownTokens {
             _ if is_current() => Ok(()),
             Some((began, result)) if *began >= asked => result.clone(),
             before => {
-                // A distant leader needs longer than the short deadline.
+                // Use the short deadline only without a known leader, since a distant leader needs longer.
                 let has_failed =
                     matches!(before, Some((_, Err(_)))) && self.store.leader().borrow().is_none();
                 let deadline = if has_failed { CATCH_UP_AGAIN_DEADLINE } else { CATCH_UP_DEADLINE };
@@ -171,7 +170,7 @@ impl KnownTokens {
     }
 }
 
-/// Refuses a request whose token was revoked or has expired during the body, which the sender can delay.
+/// Rechecks the access token after the body has arrived, since the sender can delay it past a revocation.
 pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(), Failure> {
     let known = request.extensions.get::<Arc<KnownTokens>>();
     let token = request.extensions.get::<Caller>().and_then(Caller::token);
@@ -185,8 +184,7 @@ pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(),
     Ok(())
 }
 
-/// Compares the secret of a request with that in the file of `--bootstrap-token-file`, which forms the cluster. It becomes the
-/// first access token, of an administrator.
+/// Authenticates a request against `--bootstrap-token-file`, whose secret becomes the first admin token.
 pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<AccessToken, Refused> {
     let digest = access_secrets::digest(bearer(headers)?);
     let Some(file) = file.map(Path::to_owned) else {
@@ -196,7 +194,7 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
     let secret = tokio::task::spawn_blocking(move || access_secrets::read(&file)).await;
     let secret = secret.unwrap_or_else(|error| Err(error.to_string())).map_err(|problem| {
         tracing::error!("--bootstrap-token-file {problem}");
-        // Without the problem: no one has shown who asks.
+        // Keep the details out of the response, since the caller is not authenticated.
         Failure::new(
             ApiErrorKind::Other,
             "--bootstrap-token-file is not usable; the controller's log says why",

@@ -1,4 +1,4 @@
-//! Keeps web pages away from `/ctrl`.
+//! Protects `/ctrl` from cross-site requests and DNS rebinding.
 //!
 //! A browser sends the requests of any page to any address that it reaches, `127.0.0.1` included. Four things tell them from
 //! those of a program:
@@ -33,7 +33,7 @@ impl OwnOrigins {
         Self(advertised.into_iter().chain(settings.allowed_origins.iter().cloned()).collect())
     }
 
-    /// Refuses the requests of pages of other origins. Programs send no `Origin`.
+    /// Refuses cross-origin requests from browsers. Other programs send no `Origin`.
     pub fn check_origin(&self, headers: &HeaderMap) -> Result<(), Failure> {
         let is_foreign =
             headers.get(FETCH_SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
@@ -87,7 +87,6 @@ fn forbidden(message: String) -> Failure {
     Failure::new(ApiErrorKind::Forbidden, message)
 }
 
-/// A header's value, for a message.
 fn shown(value: &[u8]) -> String {
     format!("{:?}", shortened(&String::from_utf8_lossy(value)))
 }

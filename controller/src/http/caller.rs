@@ -1,4 +1,4 @@
-//! Who has sent a request, as far as access tokens tell.
+//! The authenticated caller of a request, and its permissions.
 
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
@@ -12,34 +12,34 @@ use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{Template, TemplateReads};
 use std::sync::Arc;
 
-/// The holder of an access token; anyone, where the controller does not check access tokens.
+/// The sender of a request. It has no token if this controller does not check access tokens.
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     token: Option<Arc<AccessToken>>,
-    /// Only below `/machine`, where access tokens do not count.
+    /// Set only for paths below `/machine`, which do not use access tokens.
     pub machine: Option<Arc<MachineCaller>>,
-    /// Whether the values of templates' `env` and `credentials` are hidden from it.
+    /// Whether the values of templates' `env` and `credentials` are hidden from the caller.
     pub hides_secrets: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct AccessToken {
-    /// Under which the state has it.
+    /// The digest of the secret, by which the state stores the token.
     pub digest: String,
     pub name: String,
     pub grant: AccessGrant,
-    /// The only templates that it may use.
+    /// The only templates that the token may use, if it is restricted.
     pub templates: Option<Vec<String>>,
-    /// Whether it is a tenant without `templates`, at a format level at which tenants need grants.
+    /// Whether the token is a tenant's without `templates`, at a format level that requires grants.
     pub needs_grants: bool,
 }
 
 /// The holder of a join token, or of a machine's own token.
 #[derive(Debug)]
 pub struct MachineCaller {
-    /// Under which the state has the token.
+    /// The digest of the secret, by which the state stores the token.
     pub digest: String,
-    /// For the audit log.
+    /// The caller's name in the audit log.
     pub name: String,
 }
 
@@ -69,12 +69,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 }
 
 impl Caller {
-    /// A caller that the service of `--forward-auth` has allowed, but not to read secrets.
+    /// Returns a caller that may not read secrets, such as one allowed by the `--forward-auth` service.
     pub fn without_secrets() -> Self {
         Self { hides_secrets: true, ..Self::default() }
     }
 
-    /// Who it is, for the audit log.
+    /// Returns the caller's name for the audit log.
     pub fn name(&self) -> Option<&str> {
         let machine = || self.machine.as_ref().map(|machine| machine.name.as_str());
         self.token().map(|token| token.name.as_str()).or_else(machine)
@@ -84,33 +84,31 @@ impl Caller {
         self.token.as_deref()
     }
 
-    /// The digest of its access token, which the tokens that it asks for name as their issuer.
+    /// Returns the digest of the caller's access token, which identifies the issuer of connection tokens.
     pub fn digest(&self) -> Option<&str> {
         self.token().map(|token| token.digest.as_str())
     }
 
-    /// Whether it has the role `lock`.
     pub fn is_for_locks(&self) -> bool {
         self.token().is_some_and(|token| token.grant.role == AccessRole::Lock)
     }
 
-    /// The refusal of a backend's key to the role `lock`.
+    /// Returns the error for a `lock` token that accesses a backend's key.
     pub fn no_backends() -> Failure {
         Failure::new(ApiErrorKind::Forbidden, "the key is for backends, and the role lock is only for locks")
     }
 
-    /// See [`AccessToken::needs_grants`].
     pub fn needs_grants(&self) -> bool {
         self.token().is_some_and(|token| token.needs_grants)
     }
 
-    /// Whether a template exists for it. A tenant sees only those that its token names, or that name its namespace.
+    /// Returns true if the caller can see `template`. A tenant needs a grant by its token or by namespace.
     pub fn sees(&self, template: &Template) -> bool {
         self.namespace().is_none_or(|own| template.serves(own))
             && (template.namespaces.is_some() || !self.needs_grants())
     }
 
-    /// Refuses a template that it may not start, now or through a key URL, an alarm or a host name.
+    /// Checks that the caller may start template `name`, directly or by a key URL, alarm or host name.
     pub async fn check_start(&self, app: &App, name: &str) -> Result<(), Failure> {
         self.check_template(Some(name))?;
         if !self.needs_grants() {
@@ -134,22 +132,22 @@ impl Caller {
         }
     }
 
-    /// The only namespace that it may use, if there is one.
+    /// Returns the namespace that the caller is restricted to, if any.
     pub fn namespace(&self) -> Option<&str> {
         self.token()?.grant.namespace.as_deref()
     }
 
-    /// The only templates that it may use, if it is restricted.
+    /// Returns the templates that the caller is restricted to, if any.
     pub fn templates(&self) -> Option<&[String]> {
         self.token()?.templates.as_deref()
     }
 
-    /// Whether it may use this template and its backends; with `None`, what has no template.
+    /// Returns true if the caller may use `template` and its backends. `None` means "without a template".
     pub fn may_use(&self, template: Option<&str>) -> bool {
         self.templates().is_none_or(|own| own.iter().any(|own| Some(own.as_str()) == template))
     }
 
-    /// Refuses what it [may not use](Self::may_use).
+    /// Fails with `Forbidden` unless [`Self::may_use`] allows `template`.
     pub fn check_template(&self, template: Option<&str>) -> Result<(), Failure> {
         if self.may_use(template) {
             return Ok(());
@@ -161,7 +159,7 @@ impl Caller {
         Err(Failure::new(ApiErrorKind::Forbidden, message))
     }
 
-    /// The only drone that it may be, if there is one.
+    /// Returns the drone name that the caller's token is restricted to, if any.
     pub fn drone(&self) -> Option<&str> {
         self.token()?.grant.drone.as_deref()
     }
@@ -179,8 +177,8 @@ impl Caller {
         }
     }
 
-    /// Refuses a backend of another namespace or template than its own, and an unknown one: it could be made, in any namespace,
-    /// before the request takes effect.
+    /// Checks that a restricted caller may access backend `id`. An unknown id is refused too, since it could
+    /// be created in any namespace before the request takes effect.
     pub async fn check_backend(&self, app: &App, id: &str) -> Result<(), Failure> {
         if self.namespace().is_none() && self.templates().is_none() {
             return Ok(());
@@ -194,7 +192,7 @@ impl Caller {
         self.check_template(backend.template_name())
     }
 
-    /// Completes when its access token was revoked or has expired.
+    /// Completes when the caller's access token is revoked or expires.
     pub async fn withdrawn(&self, app: &App) {
         let Some(token) = self.token() else { return std::future::pending().await };
         let mut changes = app.wakeups.subscribe(Topic::AccessTokens);

@@ -1,5 +1,4 @@
-//! Keeps a client with its cluster. Addresses are reused, so a request can reach another cluster, whose keys and
-//! tokens say nothing about the client's own.
+//! Rejects requests meant for another cluster, which can arrive because addresses are reused.
 
 use crate::app::App;
 use crate::error::{Failure, shortened};
@@ -8,7 +7,6 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::http::{CLUSTER_HEADER, RESTORED_FROM_HEADER};
 
-/// The id of this controller's cluster, as a header.
 pub struct ClusterName {
     app: App,
     id: HeaderValue,
@@ -20,8 +18,8 @@ impl ClusterName {
         Some(Self { app: app.clone(), id: HeaderValue::from_str(app.store.cluster_id()).ok()? })
     }
 
-    /// Returns the refusal of a request that names another cluster. It comes before authentication, because
-    /// a client takes a 401 for its own cluster's verdict on its access token.
+    /// Returns a refusal if the request names another cluster. Runs before authentication, since a client
+    /// would take a 401 to mean that its own cluster rejected its token.
     pub fn refusal(&self, request: &HeaderMap) -> Option<Response> {
         let named = request.get(CLUSTER_HEADER).filter(|named| **named != self.id)?;
         let message = format!(
@@ -30,7 +28,7 @@ impl ClusterName {
             shortened(&String::from_utf8_lossy(named.as_bytes())),
         );
         let mut response = Failure::invalid_with(StatusCode::MISDIRECTED_REQUEST, message).into_response();
-        // A load balancer may choose another controller for the next connection.
+        // Close the connection, so that a load balancer can route the retry to another controller.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         if let Ok(Some(restored)) = self.app.store.local().view.restored()
             && let Ok(from) = HeaderValue::try_from(restored.from_cluster_id)

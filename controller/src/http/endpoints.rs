@@ -7,16 +7,16 @@ use axum::http::request::Parts;
 use axum::http::{Method, Uri};
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
 
-/// The holders of which access tokens may use an endpoint. Administrators may use all.
+/// The roles that may use an endpoint. Administrators may use every endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Users {
-    /// All. Drones and proxies find the leader by it, so it shows nothing but members and their health.
+    /// Every role. Such endpoints show only the members and their health, for finding the leader.
     All,
     /// The roles `read` and `connect`. The handler limits a [`super::caller::Caller`] to its namespace.
     Readers,
-    /// As [`Self::Readers`], but nothing for a token of one namespace: what it shows belongs to none.
+    /// Like [`Self::Readers`], but not for tokens of one namespace, since the data is cluster-wide.
     ReadersOfAll,
-    /// The role `connect`. The handler keeps a token of one namespace to that.
+    /// The role `connect`. The handler enforces the token's namespace.
     Connectors,
     /// As [`Self::Connectors`], but checked and audited as administrators are.
     AuditedConnectors,
@@ -28,7 +28,7 @@ pub enum Users {
     AuditedLockers,
     Drones,
     Proxies,
-    /// What they do here is written to the audit log.
+    /// Administrators only. Their requests are written to the audit log.
     Admins,
 }
 
@@ -51,7 +51,7 @@ impl Users {
             }
     }
 
-    /// Refuses a token whose role may not use an endpoint for these users.
+    /// Fails with `Forbidden` if the role of `grant` is not among these users.
     pub fn check_role(self, grant: &AccessGrant, method: &Method, path: &str) -> Result<(), Failure> {
         if self.include(grant) {
             return Ok(());
@@ -67,7 +67,7 @@ impl Users {
         matches!(self, Self::Admins | Self::AuditedConnectors | Self::AuditedLockers)
     }
 
-    /// The roles of the tokens that it includes if they are not limited to a namespace.
+    /// Returns the roles that are allowed, for tokens without a namespace.
     pub fn roles(self) -> Vec<AccessRole> {
         let includes =
             |role: &AccessRole| self.include(&AccessGrant { role: *role, drone: None, namespace: None });
@@ -81,8 +81,8 @@ pub struct Endpoint {
     pub path: &'static str,
     pub users: Users,
     pub parameters: Parameters,
-    /// Whether its handler keeps a restricted token to its templates. Such a token is refused at all others but those for
-    /// [`Users::All`].
+    /// Whether the handler enforces a token's `templates`. If not, restricted tokens are refused, except at
+    /// endpoints for [`Users::All`].
     pub checks_templates: bool,
 }
 
@@ -95,7 +95,7 @@ impl Endpoint {
     }
 }
 
-/// The endpoint that a request is for. `None` if there is no such path.
+/// Returns the request's endpoint, or `None` for an unknown path. Fails for a wrong method.
 pub fn find<'a>(endpoints: &'a [Endpoint], request: &Parts) -> Result<Option<&'a Endpoint>, Failure> {
     let Some(path) = request.extensions.get::<MatchedPath>() else { return Ok(None) };
     // The router answers HEAD as GET without the body.
@@ -104,13 +104,13 @@ pub fn find<'a>(endpoints: &'a [Endpoint], request: &Parts) -> Result<Option<&'a
     found.map(Some).ok_or_else(|| super::no_such_method(request))
 }
 
-/// The parameters of a query in their order, with any repetitions.
+/// Returns the query parameters in order, including duplicates.
 pub fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>, Failure> {
     let invalid = |problem| Failure::new(ApiErrorKind::InvalidRequest, format!("query: {problem}"));
     Query::try_from_uri(uri).map(|Query(pairs)| pairs).map_err(|error| invalid(error.body_text()))
 }
 
-/// The query parameters of an operation. `None` if it ignores unknown ones.
+/// The query parameters that an operation accepts, or `None` if it ignores unknown ones.
 #[derive(Debug, Clone)]
 pub struct Parameters(pub Option<Vec<&'static str>>);
 

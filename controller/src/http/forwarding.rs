@@ -1,4 +1,4 @@
-//! Reads that only another controller can serve are forwarded to it, in the caller's name.
+//! Forwards reads that only another controller can serve, with the caller's credentials.
 
 use super::browsers::FETCH_SITE;
 use crate::app::App;
@@ -18,16 +18,16 @@ pub fn was_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(FORWARDED)
 }
 
-/// Whether a secret that came by TLS would leave without it.
+/// Returns true if forwarding would send a secret that arrived over TLS in plain text.
 fn is_downgrade(from: &str, to: &str) -> bool {
     from.starts_with("https://") && !to.starts_with("https://")
 }
 
-/// The headers by which the other controller, or its service of `--forward-auth`, decides about the caller.
+/// Copies the headers that the other controller needs to authorise the caller.
 fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let mut headers = headers.clone();
     remove_connection_headers(&mut headers);
-    // The page was checked here, by the name of this controller.
+    // Drop `Host` and `Origin`: they name this controller, which has already checked them.
     for of_this_request in [header::HOST, header::ORIGIN, FETCH_SITE, header::CONTENT_LENGTH, header::EXPECT]
     {
         headers.remove(of_this_request);
@@ -36,9 +36,8 @@ fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// That member's response to a GET. `None` if it can't be reached, or does not begin to respond `within` this
-/// time. An error says that TLS has kept the request from being sent, as while TLS is turned on for one
-/// controller after another. It makes clients try the next controller.
+/// Forwards a GET to `member`. Returns `None` if it is unreachable or does not respond `within` the limit. A
+/// TLS mismatch, as during a TLS rollout, fails with `NoLeader`, so that clients try another controller.
 pub async fn forward(
     app: &App,
     member: u64,

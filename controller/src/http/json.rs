@@ -24,7 +24,7 @@ pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     let parsed = serde_ignored::deserialize(&mut json, |path| {
         unknown.get_or_insert_with(|| dotted(&path));
     });
-    // A misspelt field also causes "missing field", which says less.
+    // Report an unknown field first, since a typo also causes a less helpful "missing field".
     if let Some(field) = unknown {
         return Err(invalid(format!("{field}: unknown field")));
     }
@@ -39,7 +39,7 @@ pub fn parse_envelope<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failu
     serde_json::from_slice(body).map_err(|error| named_error::<T>(body).unwrap_or_else(|| not_json(&error)))
 }
 
-/// Parses a body that has failed once more, to name the field. Tracking the path is too slow for every request.
+/// Reparses an invalid body to name the faulty field. Tracking paths is too slow for every request.
 pub fn first_error<T: DeserializeOwned>(body: &[u8]) -> Option<Failure> {
     named_error::<T>(&whole_numbers::as_integers(body))
 }
@@ -65,7 +65,7 @@ fn check_outline(body: &[u8]) -> Result<(), Failure> {
         || whole_numbers::tokens(body).filter(|(_, token)| matches!(*token, b"{" | b"[")).count();
     match body.trim_ascii_start() {
         [] => Err(invalid("body is empty, but JSON is expected")),
-        // Serde would take the items of an array for the fields of a struct.
+        // Reject arrays, which serde would accept as the fields of a struct.
         [b'[', ..] => Err(invalid("body: an object is expected, not an array")),
         _ if encoding_rs::Encoding::for_bom(body).is_some() => {
             Err(invalid("body is not JSON: it begins with a byte-order mark; send UTF-8 without one"))
@@ -77,7 +77,7 @@ fn check_outline(body: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Writes a path as `keys[2].name`. It is no deeper than the request's type.
+/// Formats `path` like `keys[2].name`. The request's type bounds the recursion.
 fn dotted(path: &Path<'_>) -> String {
     match path {
         Path::Root => String::new(),

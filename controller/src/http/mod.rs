@@ -1,5 +1,4 @@
-//! What all [routes](crate::routes) share: how a route is described, who may use it, and how its request is
-//! read and its response made. Every refusal is a [`Failure`].
+//! Shared by all [routes](crate::routes): endpoint descriptions, authorisation, parsing and responses.
 
 pub mod access;
 pub mod args;
@@ -46,7 +45,7 @@ fn no_such_method(request: &Parts) -> Failure {
     )
 }
 
-/// Names the leader in a response, as far as this replica knows it.
+/// Adds headers with the leader's URL and the membership version to `response`, if a leader is known.
 fn name_leader(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
     if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {

@@ -1,5 +1,4 @@
-//! The one description of an endpoint, which each handler has beside it. The router, the checks of access and
-//! of query parameters, and the OpenAPI document are all made from it.
+//! Describes an endpoint once, for the router, the access and query checks, and the OpenAPI document.
 
 use super::endpoints::{Endpoint, Parameters, Users};
 use crate::app::App;
@@ -28,7 +27,7 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 
 pub const JSON: &str = "application/json";
-/// Name of the security scheme.
+/// Name of the OpenAPI security scheme.
 pub const ACCESS_TOKEN: &str = "accessToken";
 
 pub const UPDATED: &str = "`updated` indicates whether anything changed.";
@@ -58,7 +57,7 @@ pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
 
 type NamedSchemas = Vec<(String, RefOr<Schema>)>;
 
-/// The schema of a type, and all that it refers to.
+/// Returns the schema of `T` and all schemas that it references.
 pub fn schemas_of<T: ToSchema>() -> NamedSchemas {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);
@@ -80,12 +79,12 @@ pub fn object_with(field: &str, schema: ObjectBuilder) -> ObjectBuilder {
     of_type(Type::Object).property(field, schema).required(field)
 }
 
-/// A method on a path.
+/// The description of one endpoint: an HTTP method on a path.
 pub struct Operation {
     method: Method,
     path: &'static str,
     described: path::Operation,
-    /// Called for the document alone, since a router needs no schema.
+    /// The schemas, built lazily because only the OpenAPI document needs them.
     schemas: Vec<fn() -> NamedSchemas>,
     query_names: Vec<&'static str>,
     ignores_unknown_parameters: bool,
@@ -122,7 +121,7 @@ impl Operation {
         Self::new(Method::DELETE, path, id, summary)
     }
 
-    /// For sockets, which a newer program may open, and for web pages. All others refuse a query parameter that is not described.
+    /// Accepts unknown query parameters. Meant for web pages, and for sockets that newer programs may open.
     pub fn ignores_unknown_parameters(self) -> Self {
         Self { ignores_unknown_parameters: true, ..self }
     }
@@ -131,7 +130,6 @@ impl Operation {
         Parameters((!self.ignores_unknown_parameters).then(|| self.query_names.clone()))
     }
 
-    /// See [`Endpoint::checks_templates`].
     pub fn checks_templates(self) -> Self {
         Self { checks_templates: true, ..self }
     }
@@ -213,14 +211,14 @@ impl Operation {
         .query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
     }
 
-    /// The endpoint reads the replicated state.
+    /// Adds the `consistency` parameter of an endpoint that reads the replicated state.
     pub fn reads(self) -> Self {
         let about = "`local` needs no leader, and may be stale.";
         let schema = words(&["linearizable", "local"]).default(Some("linearizable".into()));
         self.query("consistency", schema, about).common(&[400, 500, 503])
     }
 
-    /// The endpoint reads one page of a listing.
+    /// Adds the `limit` and `cursor` parameters of a paged listing.
     pub fn paged(self) -> Self {
         let limit = integer(1, LIST_LIMIT_MAX as u64).default(Some(LIST_LIMIT_DEFAULT.into()));
         self.query("limit", limit, "Maximum number of rows.")
@@ -228,7 +226,7 @@ impl Operation {
             .reads()
     }
 
-    /// Its answer, which must be described before, is recorded under an `Idempotency-Key`.
+    /// Adds the `Idempotency-Key` header. Call this after describing the response.
     pub fn recorded(self) -> Self {
         let about = "A retry with the same value returns the original response.";
         self.header("Idempotency-Key", matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX), about).answer_header(
@@ -238,7 +236,7 @@ impl Operation {
         )
     }
 
-    /// Its body has `wait_ms`.
+    /// Adds the [`WAITED_HEADER`] of an endpoint whose body has `wait_ms`.
     pub fn waits(self) -> Self {
         let about = "Milliseconds since the first attempt, which count against `wait_ms`. With this header one attempt waits \
                      at most 20 s and is then rejected: retry while time remains.";
@@ -255,7 +253,7 @@ impl Operation {
         self.with_body(schema.into(), Required::False)
     }
 
-    /// Its body is bytes of this type.
+    /// Describes a binary request body of `media_type`.
     pub fn octets(mut self, media_type: &str) -> Self {
         let content = Content::new(Some(of_type(Type::String)));
         let body = RequestBodyBuilder::new().content(media_type, content).required(Some(Required::True));
@@ -263,7 +261,7 @@ impl Operation {
         self
     }
 
-    /// For a change of the voters, or a take-over.
+    /// Adds the `accept_loss` parameter, for a change of voters or a take-over.
     pub fn may_accept_loss(self) -> Self {
         let about = "Go ahead although the controllers' copies of the files may lack saves.";
         self.query("accept_loss", of_type(Type::Boolean), about)
@@ -291,7 +289,7 @@ impl Operation {
         self.response(200, ResponseBuilder::new().description(about).content(media_type, content).build())
     }
 
-    /// Server-sent events, which OpenAPI 3.1 lacks. The schema describes one event, like `itemSchema` in 3.2.
+    /// Describes a stream of server-sent events by the schema of one event, like `itemSchema` in OpenAPI 3.2.
     pub fn streams<T: ToSchema>(mut self, about: &str) -> Self {
         let text = || of_type(Type::String);
         let data = text().content_media_type(JSON).content_schema(Some(self.refer_to::<T>()));
@@ -316,7 +314,7 @@ impl Operation {
         self.response(status, refusal(status, about))
     }
 
-    /// Adds those of the [`COMMON_REFUSALS`], unless it has its own description of them.
+    /// Adds the [`COMMON_REFUSALS`] with these `statuses`, except those already described.
     pub fn common(mut self, statuses: &[u16]) -> Self {
         for (status, name, _) in COMMON_REFUSALS.into_iter().filter(|(status, ..)| statuses.contains(status))
         {
@@ -326,7 +324,7 @@ impl Operation {
         self
     }
 
-    /// Has `handler` respond to the callers that `users` includes.
+    /// Builds a route that serves `users` with `handler`.
     pub fn serve<S, T>(self, users: Users, handler: impl Handler<T, S>) -> Route<S>
     where
         S: Clone + Send + Sync + 'static,
@@ -342,13 +340,13 @@ impl Operation {
         self.common(&[400, 401, 403, 415, 500, 502, 503]).route(Some(endpoint), handler)
     }
 
-    /// Has `handler` respond on a path that needs no role.
+    /// Builds a route that needs no access token.
     pub fn serve_openly<S, T>(self, handler: impl Handler<T, S>) -> Route<S>
     where
         S: Clone + Send + Sync + 'static,
         T: 'static,
     {
-        // The guard checks the queries of all other routes, which saves them this layer.
+        // Check the query here, since the guard only does so for routes that need a role.
         let parameters = self.parameters();
         let check = move |request: Request| {
             let checked: Result<Request, Failure> = parameters.check(request.uri()).map(|()| request);
@@ -369,10 +367,9 @@ impl Operation {
     }
 }
 
-/// An operation with its handler.
 pub struct Route<S = App> {
     operation: Operation,
-    /// `None` if it needs no role.
+    /// `None` if the route needs no role.
     endpoint: Option<Endpoint>,
     handler: MethodRouter<S>,
 }
@@ -400,7 +397,7 @@ impl Route {
     }
 }
 
-/// The router of these routes, and what [`super::access::guard`] needs to know of them.
+/// Builds the router for `routes`, and the list of endpoints for [`super::access::guard`].
 pub fn router_of<S>(routes: impl IntoIterator<Item = Route<S>>) -> (Router<S>, Arc<[Endpoint]>)
 where
     S: Clone + Send + Sync + 'static,

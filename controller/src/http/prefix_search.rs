@@ -9,26 +9,25 @@ use holdfast_keys::{KeyReads, NamedKey};
 use holdfast_state::files::FileReads;
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
-/// Most short scans for one page. Its cursor continues from there.
+/// Maximum short scans for one page. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;
-/// Rows of a short scan.
 const ROWS_PER_SCAN: usize = 40;
-/// The limit at which [`View::keys`] reads that many rows.
+/// The `limit` at which [`View::keys`] reads [`ROWS_PER_SCAN`] rows.
 const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
 
 /// A namespace and a name.
 pub type Position = (String, String);
-/// Rows, and where the next page continues.
+/// A page of rows, and the position of the next page.
 pub type Page<T> = (Vec<T>, Option<Position>);
 
-/// Where a scan that has reached `name` can continue without missing a match: at `name`, if that matches.
+/// Returns the furthest position that a scan at `name` can skip to without missing a match of `prefix`.
 fn skip(name: &str, prefix: &str) -> String {
     if name.starts_with(prefix) {
         return name.to_owned();
     }
     let mut target = String::new();
     if name < prefix {
-        // Just below the prefix, because the cursor of keys is exclusive.
+        // Seek to just below the prefix, because the cursor is exclusive.
         target.push_str(prefix);
         let Some(below) = target.pop().and_then(|last| ('\0'..last).next_back()) else {
             return name.to_owned();
@@ -39,7 +38,7 @@ fn skip(name: &str, prefix: &str) -> String {
     target.max(name.to_owned())
 }
 
-/// As [`View::keys`], but it skips the names after the cursor that cannot match. It scans once.
+/// Runs one scan of [`View::keys`], skipping names after `cursor` that cannot match `prefix`.
 pub fn keys_after<R: ReadState>(
     view: &View<R>,
     namespace: Option<&str>,
@@ -51,7 +50,7 @@ pub fn keys_after<R: ReadState>(
     view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| (*namespace, name.as_str())), limit)
 }
 
-/// A page of all namespaces' keys, and its log index. `read` calls [`keys_after`], and adds the scan's index.
+/// Returns a page of keys across namespaces, and its log index. `read` wraps [`keys_after`].
 ///
 /// A page must show the state at one index, so it ends early if an entry is applied between two scans.
 pub fn keys_page(
@@ -74,7 +73,7 @@ pub fn keys_page(
     Ok(((found, next), index))
 }
 
-/// A page of files records from the row `start` up to `end`, and the position of the next page.
+/// Returns a page of files records from row `start` to `end`, and the position of the next page.
 pub fn files_page<R: ReadState>(
     view: &View<R>,
     mut start: Vec<u8>,

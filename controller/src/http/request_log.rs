@@ -1,4 +1,4 @@
-//! Logs the requests that their callers have named by `x-request-id`.
+//! Logs the requests that have an `x-request-id` header.
 //!
 //! Other requests are not logged: there can be more than ten thousand a second.
 
@@ -11,7 +11,7 @@ use axum::response::Response;
 use holdfast_api::http::REQUEST_ID_HEADER;
 use holdfast_api::{ApiErrorKind, request_id};
 
-/// The clients name each acquisition like this, to check that a grant is for their request. Such ids are only echoed.
+/// Prefix of the ids that clients use to match a lock grant to their request. These are not logged.
 const CLAIM_ID_PREFIX: &str = "holdfast-claim-";
 
 pub struct NamedRequest {
@@ -21,13 +21,13 @@ pub struct NamedRequest {
 }
 
 impl NamedRequest {
-    /// Call it after the access check, so that strangers can't fill the log.
+    /// Returns `None` without a request id. Call this after authorisation, so strangers cannot fill the log.
     pub fn of(request: &Request) -> Option<Self> {
         let request_id = request_id::of(request.headers())?.to_owned();
         Some(Self { request_id, method: request.method().clone(), path: shortened(request.uri().path()) })
     }
 
-    /// Also names the response.
+    /// Logs the request, and echoes its id in `response`.
     pub fn log(self, response: &mut Response) {
         let Self { request_id, method, path } = self;
         log_answer(&request_id, &method, &path, response.status(), response.extensions().get().copied());
@@ -37,7 +37,7 @@ impl NamedRequest {
     }
 }
 
-/// Logs the answer to a named request, or to a named call of a batch.
+/// Logs the result of a request or batched call that has a request id.
 pub fn log_answer(
     request_id: &str,
     method: &Method,
@@ -52,7 +52,7 @@ pub fn log_answer(
     }
 }
 
-/// The id that the caller gave its request, if any.
+/// The request's `x-request-id`, if any.
 pub struct RequestId(pub Option<String>);
 
 impl<S: Sync> FromRequestParts<S> for RequestId {

@@ -1,4 +1,4 @@
-//! What the handlers of several paths share to make their answers.
+//! Helpers for building responses, shared by the handlers.
 
 use super::args::Write;
 use crate::app::App;
@@ -20,10 +20,10 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Tells nginx to forward a response as it arrives. By default it waits until a buffer is full.
 pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-/// Scans that run at once. Hundreds of their threads would leave no CPU for renewals.
+/// Limits concurrent scans of the state, which could otherwise starve renewals of CPU.
 static SCANS: Semaphore = Semaphore::const_new(2);
 
-/// An answer, and whether it is the recorded one of an earlier request.
+/// A response, and whether it is replayed from an earlier request with the same `Idempotency-Key`.
 pub struct Replayable<T> {
     pub body: T,
     pub replayed: bool,
@@ -65,7 +65,7 @@ pub async fn update(app: &App, command: Command, write: Write) -> Updated {
     Ok(Replayable { body: Json(result), replayed: answer.replayed })
 }
 
-/// Runs a scan of the state on a thread that may wait for a disk.
+/// Runs a scan of the state on a blocking thread, subject to the limit on concurrent scans.
 pub async fn scan<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {

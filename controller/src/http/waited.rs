@@ -11,7 +11,7 @@ use holdfast_api::limits::{WAIT_MS_MAX, WAIT_SLICE_MS};
 pub struct Waited(pub Option<u64>);
 
 impl Waited {
-    /// How long this attempt waits of a whole wait, in milliseconds.
+    /// Returns how many milliseconds of the total `wait_ms` this attempt may wait.
     pub fn share_of(self, wait_ms: u64) -> u64 {
         match self.0 {
             Some(waited_ms) => wait_ms.saturating_sub(waited_ms).min(WAIT_SLICE_MS),

@@ -3,7 +3,6 @@
 use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd, Renewal};
 
-/// What a watch can get.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FeedEvent {
     Key(KeyEvent),
@@ -11,7 +10,7 @@ pub enum FeedEvent {
 }
 
 impl FeedEvent {
-    /// Namespace and name.
+    /// Returns the namespace and name of the event's key.
     pub fn key(&self) -> (&str, &str) {
         match self {
             Self::Key(KeyEvent { namespace, name, .. })

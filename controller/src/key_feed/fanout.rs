@@ -1,7 +1,7 @@
-//! One ring of numbered events that many readers share.
+//! A ring buffer of numbered events, shared by many readers.
 //!
-//! A reader is only a cursor, so memory does not depend on how slow it is. It is woken by the events that match its filter, and
-//! skips all others without looking at them: the reader of a quiet namespace never falls behind.
+//! A reader is only a cursor, so a slow one costs no memory. Only matching events wake it, and it skips all
+//! others without scanning them, so the reader of a quiet namespace never falls behind.
 
 use super::events::FeedEvent;
 use holdfast_api::watch::KeyPosition;
@@ -10,12 +10,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Most events that a reader takes at a time, and holds until they are sent: 32 kB with the longest names.
+/// Maximum events that a reader takes at once: 32 kB with the longest names.
 pub const TAKEN_MAX: usize = 16;
 /// Most events that a reader scans while it holds the lock.
 const SCANNED_MAX: usize = 1_024;
 
-/// The keys that a reader wants.
 #[derive(Debug, Clone)]
 pub struct KeyFilter {
     pub namespace: Option<String>,
@@ -39,7 +38,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// The event with this number may match.
+    /// Wakes the reader, because event `number` may match its filter.
     fn make_due(&mut self, number: u64) {
         if !self.is_due {
             self.next = self.next.max(number);
@@ -54,7 +53,7 @@ struct Ring {
     /// Number of the first of `events`.
     first: u64,
     events: VecDeque<Arc<FeedEvent>>,
-    /// By the namespace of the filter, then by the id of the reader.
+    /// The readers' cursors, by their filter's namespace and then by reader id.
     cursors: HashMap<Option<String>, HashMap<u64, Cursor>>,
     last_id: u64,
 }
@@ -65,12 +64,12 @@ impl Ring {
     }
 }
 
-/// The writer's side. Clones share the ring.
+/// The writer's handle to the ring buffer.
 #[derive(Clone, Default)]
 pub struct Fanout(Arc<Mutex<Ring>>);
 
 impl Fanout {
-    /// Number of the next event to be pushed.
+    /// Returns the number of the next event to be pushed.
     pub fn end(&self) -> u64 {
         self.0.lock().end()
     }
@@ -79,8 +78,7 @@ impl Fanout {
         !self.0.lock().cursors.is_empty()
     }
 
-    /// Appends events, keeps the last `capacity`, and wakes the readers that they match. Returns how many wakeups
-    /// were saved because a reader gets several of these events at once.
+    /// Appends `events`, keeps the last `capacity`, and wakes matching readers. Returns the wakeups saved.
     pub fn push(&self, events: Vec<FeedEvent>, capacity: usize) -> usize {
         let mut ring = self.0.lock();
         let start = ring.end();
@@ -102,7 +100,7 @@ impl Fanout {
         saved
     }
 
-    /// Leaves out the events before `number`. Readers that need them get [`Taken::Behind`].
+    /// Drops all events before `number`. Readers that still need them get [`Taken::Behind`].
     pub fn skip_to(&self, number: u64) {
         let mut ring = self.0.lock();
         let end = ring.end();
@@ -111,7 +109,7 @@ impl Fanout {
         ring.first = number;
     }
 
-    /// All present readers get [`Taken::Closed`].
+    /// Disconnects all current readers, which then get [`Taken::Closed`].
     pub fn close_readers(&self) {
         let cursors = std::mem::take(&mut self.0.lock().cursors);
         cursors.values().flat_map(HashMap::values).for_each(|cursor| cursor.wake.notify_one());
@@ -152,7 +150,6 @@ pub struct FanoutReader {
 }
 
 impl FanoutReader {
-    /// Takes the next few matching events.
     pub fn take(&self) -> Taken {
         let mut ring = self.fanout.0.lock();
         let end = ring.end();
@@ -167,7 +164,7 @@ impl FanoutReader {
         if cursor.next < *first {
             return Taken::Behind { next: cursor.next, first: *first };
         }
-        // A reader can begin ahead of the writer.
+        // Clamp to the end, since a new reader can be ahead of the writer.
         let mut offset = (cursor.next.min(end) - *first) as usize;
         let mut matching = Vec::new();
         for event in events.range(offset..).take(SCANNED_MAX) {
@@ -188,7 +185,7 @@ impl FanoutReader {
         Taken::Events { matching, passed, is_at_end: !cursor.is_due }
     }
 
-    /// Continues with event `next`, after [`Taken::Behind`].
+    /// Moves the cursor to event `next`, after [`Taken::Behind`].
     pub fn seek(&self, next: u64) {
         let mut ring = self.fanout.0.lock();
         if let Some(cursor) =

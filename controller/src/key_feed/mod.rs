@@ -6,8 +6,8 @@
 //!   rows of the state ────────────────────────────────────────────────┘ only while it is behind the ring
 //! ```
 //!
-//! The ring of events is a cache: its numbers are those of the rows, so a reader moves between the two without a gap or a
-//! repetition. Renewals are not stored, so a reader that falls behind their ring misses some.
+//! The ring buffer of events caches the stored rows and shares their numbers, so a reader switches between
+//! the two without gaps or duplicates. Renewals are not stored, so a slow reader misses some.
 
 mod events;
 mod fanout;
@@ -31,22 +31,22 @@ use tokio::time::sleep;
 
 /// Most events in each ring: 10 MiB with ordinary names, 64 MiB with the longest.
 const RING_MAX: u32 = 32_768;
-/// Rows that are read before other tasks get a turn.
+/// Rows read before yielding to other tasks.
 const ROWS_PER_TURN: usize = 128;
-/// Roughly the CPU time of waking a watch and writing to its socket. After a pass, the feed pauses for as long as the
-/// pass has saved by batching. So single changes are never delayed, and a flood is sent in ever larger batches.
+/// Estimated CPU cost of waking one watch. After a pass, the feed sleeps for the cost that batching saved, so
+/// single changes are never delayed and floods are sent in growing batches.
 const WAKEUP_COST: Duration = Duration::from_micros(10);
 /// A shorter pause is skipped, since a timer takes at least this long.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 
-/// Clones share the rings.
+/// The shared ring buffers of key events and renewals.
 #[derive(Clone)]
 pub struct KeyFeed {
     store: Store,
     events: Fanout,
     renewals: Fanout,
-    /// Notified by a new reader. The ring of events is not kept up to date while it has none.
+    /// Notified when a reader joins. The feed is idle while it has no readers.
     joined: Arc<Notify>,
 }
 
@@ -55,7 +55,6 @@ impl KeyFeed {
         Self { store, events: Fanout::default(), renewals: Fanout::default(), joined: Arc::default() }
     }
 
-    /// Fills the rings, forever.
     pub async fn run(self, wakeups: Wakeups) {
         let mut changes = wakeups.subscribe(Topic::KeyEvents);
         let mut renewals = wakeups.renewals();
@@ -88,13 +87,13 @@ impl KeyFeed {
         }
     }
 
-    /// Events come first, so that no renewal precedes the acquisition of its key. Returns the saved wakeups, as
-    /// [`Fanout::push`] does.
+    /// Pushes new events and then renewals, so that no renewal precedes its key's acquisition. Returns the
+    /// number of wakeups saved by batching.
     async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<usize, StateError> {
         Ok(self.push_events().await? + self.push_renewals(renewed).await?)
     }
 
-    /// Brings the ring up to the events that the state has now.
+    /// Appends the state's new events to the ring buffer.
     async fn push_events(&self) -> Result<usize, StateError> {
         let view = self.store.local().view;
         let capacity = view.cluster()?.map_or(RING_MAX, |cluster| cluster.key_events_kept.min(RING_MAX));
@@ -110,8 +109,8 @@ impl KeyFeed {
                     saved +=
                         self.events.push(records.into_iter().map(key_event).collect(), capacity as usize);
                 }
-                // After a snapshot, or a time without readers. Half a ring serves the watches that resume here after a
-                // failover, and is far from the rows that are overwritten next.
+                // The feed is too far behind, as after a snapshot. Skip to the last half ring, which serves
+                // watches resuming after a failover and is not about to be overwritten.
                 None => {
                     let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
                     self.events.skip_to(recent.max(next + 1));
@@ -138,7 +137,7 @@ impl KeyFeed {
         Ok(saved + self.renewals.push(events, RING_MAX as usize))
     }
 
-    /// A reader of the events after `position`, of which the first has the number `next`.
+    /// Returns a reader of the events after `position`. `next` is the number of the first of them.
     pub fn reader(
         &self,
         filter: KeyFilter,
@@ -156,15 +155,14 @@ impl KeyFeed {
     }
 }
 
-/// Why a reader cannot continue.
 pub enum FeedError {
-    /// Newer events have replaced those that it needs.
+    /// The events that the reader needs have been overwritten.
     Overtaken,
     /// Reading the state failed. The cause is in the log.
     Unreadable,
 }
 
-/// The events of one watch.
+/// One watch's reader of the feed.
 pub struct FeedReader {
     store: Store,
     events: FanoutReader,
@@ -174,12 +172,12 @@ pub struct FeedReader {
 }
 
 impl FeedReader {
-    /// Resolves when there may be something to take.
+    /// Resolves when new events may be available.
     pub async fn ready(&self) {
         self.wake.notified().await;
     }
 
-    /// Every event up to here was taken, or does not match the filter.
+    /// Returns the position up to which all matching events have been taken.
     pub fn position(&self) -> KeyPosition {
         self.position
     }

@@ -1,10 +1,9 @@
 //! Waits for a disk that has refused a write: it lacks bytes or inodes, a quota or the file size limit is reached, or
 //! it is read-only.
 //!
-//! Such a write ends the replica, because no one knows what is on disk. Once a trial write succeeds, the program starts again
-//! from what was synced, by `exec` under the same process id. That releases everything that RocksDB and the runtime
-//! held, locks included, since every descriptor is close-on-exec. Until then this process answers on its address why it
-//! does not serve.
+//! A failed write stops the replica, since the state on disk is then unknown. Once a trial write succeeds,
+//! the program restarts by `exec`, which keeps the process id and closes all descriptors, including RocksDB's
+//! locks. Until then, the HTTP listener only explains why it does not serve.
 
 use crate::http::access;
 use crate::lifecycle::not_serving;
@@ -24,13 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Pauses between trial writes.
 const TRIAL_PAUSES: Backoff = Backoff::from_ms(250, 2_000);
-/// The shortest wait before each restart in a row. A trial can succeed although the replica's larger writes fail.
+/// Back-off between consecutive restarts. A trial write can succeed although larger writes still fail.
 const RESTART_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
-/// A replica that has run this long begins with the shortest pause again.
+/// Uptime after which the restart back-off is reset.
 const RECOVERED_AFTER: Duration = Duration::from_secs(60);
-/// Carries the number of restarts in a row across `exec`. It is no setting.
+/// Internal environment variable that carries the number of consecutive restarts across `exec`.
 const RESTARTS_VARIABLE: &str = "_HOLDFAST_DISK_RESTARTS";
 
 /// Returns true if waiting may end the failure. A start on a read-only mount must exit instead, because a service
@@ -46,7 +44,7 @@ pub fn recent_restarts(uptime: Duration) -> u32 {
     inherited.filter(|_| uptime < RECOVERED_AFTER).unwrap_or(0)
 }
 
-/// Waits until the disk accepts writes, and returns true; or until `stop` resolves, and returns false.
+/// Waits until the disk accepts writes. Returns false if `stop` resolves first.
 pub async fn wait(settings: &Settings, failure: &str, restarts: u32, stop: impl Future<Output = ()>) -> bool {
     let pause = RESTART_PAUSES.pause(restarts);
     let dir = settings.store.data_dir.display();
@@ -79,7 +77,7 @@ pub async fn wait(settings: &Settings, failure: &str, restarts: u32, stop: impl 
     }
 }
 
-/// Returns after `first_pause`, once a trial write succeeds. Reports each change of the cause of failure.
+/// Sleeps for `first_pause`, then retries a trial write until it succeeds. Reports each new cause of failure.
 async fn until_writable(settings: &Settings, first_pause: Duration, report: impl Fn(&str)) {
     let dir = &settings.store.data_dir;
     let reserve = settings.store.disk_reserve_bytes;
@@ -94,8 +92,8 @@ async fn until_writable(settings: &Settings, first_pause: Duration, report: impl
             if had_log && !has_log(&dir) {
                 return Err("the data directory has lost its files; mount its disk".to_owned());
             }
-            // An unfinished snapshot may take the space that this replica needs. It can't be deleted while the ended
-            // replica still holds the directory, which takes a moment.
+            // Delete unfinished snapshots to free space. This fails briefly while the old replica holds the
+            // directory.
             if let Err(error) = remove_leftovers(&dir) {
                 tracing::debug!(%error, "unfinished snapshots are not deleted yet");
             }

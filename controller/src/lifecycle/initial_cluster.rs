@@ -11,12 +11,11 @@ use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long the first member listens before its init. A cluster that has grown beyond the list may outlive all listed disks; its
-/// members dial a lost one several times in this time.
+/// How long the first member waits before its init, so that an existing cluster that has outlived all listed
+/// disks has time to dial this address.
 const LISTEN_FIRST: Duration = Duration::from_secs(2);
-/// How long one read or change of members may take.
+/// Timeout of one read or membership change.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// On the first member, runs the init once all members wait. The caller drops it on becoming a member.
@@ -55,7 +54,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
                     tracing::info!("{line}");
                 }
             }
-            // Above all, a member that belongs to a cluster: this controller has lost its disk.
+            // Typically a listed member already belongs to a cluster, so this controller has lost its disk.
             Err(error) => return Err(error.to_string()),
         }
         tokio::time::sleep(PAUSE).await;
@@ -63,7 +62,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
     Err("a running cluster has a member at this address".to_owned())
 }
 
-/// Runs beside a member. Resolves only if its cluster turns out not to be what the flags say.
+/// Adds missing listed members after a restore. Resolves only if the cluster contradicts the flags.
 pub async fn watch(store: &Store, expected: &Expected) -> FieldError {
     if let Err(wrong) = expected.check(store) {
         return wrong;

@@ -1,15 +1,14 @@
 //! `--join`: a controller that is not a member yet asks a running cluster to add it, until it is a member.
 //!
-//! A repeated request changes nothing: the cluster knows the process by its disk.
+//! The request is idempotent, since the cluster identifies the process by its disk.
 
 use crate::settings::config::Settings;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::http::SetMember;
 use holdfast_client::{Client, RequestOptions};
 
-/// Pauses between requests.
 const BACKOFF: Backoff = Backoff::from_ms(200, 5_000);
-/// How long one request may take with all its attempts, in milliseconds.
+/// Timeout of one join request, including retries.
 const REQUEST_MS: u64 = 12_000;
 
 async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Result<u64, String> {
@@ -18,7 +17,7 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;
-    // A process that was added is named at once, and asks no more.
+    // An added process stops asking at once, so an unchanged member belongs to another disk.
     if request.id.is_some() && !added.updated {
         return Err(format!(
             "member {} exists: if its disk was replaced, remove it, and give a new --id or none",
@@ -28,7 +27,7 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
     Ok(added.id)
 }
 
-/// Never returns: the caller drops it when this controller is a member. Without `--join` it does nothing.
+/// Retries `--join` forever, if it is set. The caller drops the future once this controller is a member.
 pub async fn ask_until_admitted(settings: &Settings) {
     let tls = match &settings.controllers_tls {
         Some(tls) if !settings.join.is_empty() => tls,

@@ -1,4 +1,4 @@
-//! The part of the verdict that says whether visitors get a certificate that they accept.
+//! The health check of TLS certificates.
 //!
 //! This file gathers the facts from the state and from the proxies' reports, and `rules` judges them.
 
@@ -17,12 +17,11 @@ use holdfast_tables::{ReadState, StateError, View};
 use rules::CertificateFacts;
 use std::time::Duration;
 
-/// Rows that one scan reads.
 const SCAN_ROWS: usize = 512;
 /// How long a proxy may take to confirm an update of its certificates.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 
-/// What the proxies of this controller serve, for the verdicts of all members.
+/// Returns the certificate status of this controller's proxies, which all members use in their verdicts.
 pub fn own_proxies(app: &App) -> Vec<ProxyTls> {
     let proxies = app.proxies.certificates().into_iter().map(|(proxy, certificates)| ProxyTls {
         cluster: proxy.cluster,
@@ -34,7 +33,7 @@ pub fn own_proxies(app: &App) -> Vec<ProxyTls> {
     proxies.collect()
 }
 
-/// Reads every certificate and host name, so the result is cached. It is `None` if none is ready in time.
+/// Returns the cached verdict on all certificates, or `None` if none is ready within `wait`.
 pub async fn judge(app: &App, members: &[FailedVisits], wait: Duration) -> Option<CertificateVerdict> {
     let proxies = members.iter().flat_map(|member| member.proxies.clone()).collect();
     let mut facts = CertificateFacts { proxies, own_names: own_names(app), ..CertificateFacts::default() };
@@ -48,7 +47,7 @@ pub async fn judge(app: &App, members: &[FailedVisits], wait: Duration) -> Optio
     app.certificate_health.get(wait, judge).await
 }
 
-/// The names in new URLs. Those under earlier domains may have lost their DNS records on purpose.
+/// Returns the cluster's current names. Names under earlier domains may have lost their DNS on purpose.
 fn own_names(app: &App) -> Vec<String> {
     let names = app.names.borrow();
     let connects = app.settings.default_cluster.clone().map(|it| host_name(&names.public_host(it)));
@@ -59,7 +58,7 @@ fn own_names(app: &App) -> Vec<String> {
 
 fn read<R: ReadState>(view: &View<R>, now_ms: u64, facts: &mut CertificateFacts) -> Result<(), StateError> {
     let mut reader = CertificateReader::new(view, now_ms)?;
-    // The local cluster time stands still while no entry is applied.
+    // Also use the local wall clock, since cluster time stands still while no entry is applied.
     reader.now_ms = reader.now_ms.max(WallTime::now().wall_ms());
     facts.now_ms = reader.now_ms;
     let mut page = view.tls_names("", SCAN_ROWS)?;

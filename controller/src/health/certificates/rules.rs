@@ -14,27 +14,27 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_state::certificates::covering_wildcard;
 use std::collections::BTreeMap;
 
-/// A certificate is about to expire in this last part of its life. That is half of the time for its renewal.
+/// A certificate counts as expiring in the last sixth of its lifetime, half of its renewal window.
 const LAST_PART: u64 = 6;
 const LAST_PART_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 const GET_ONE: &str = "run `holdfast hosts acme EMAIL` or `holdfast hosts certificate FILE`";
 
 #[derive(Debug, Clone, Default)]
 pub struct CertificateFacts {
-    /// In milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub now_ms: u64,
-    /// What the cluster has or orders, by name.
+    /// The certificates that the cluster has or is ordering, by name.
     pub stored: BTreeMap<String, CertificateInfo>,
-    /// The host of connects, and the wildcard of key URLs.
+    /// The cluster's own names: the host for connects and the wildcard for key URLs.
     pub own_names: Vec<String>,
-    /// The same names under the earlier domains.
+    /// The equivalents of `own_names` under earlier domains.
     pub former_names: Vec<String>,
     pub hosts: Vec<String>,
     pub proxies: Vec<ProxyTls>,
 }
 
 pub fn judge(mut facts: CertificateFacts) -> CertificateVerdict {
-    // A proxy has two sessions for a moment when it moves to another controller.
+    // Deduplicate the proxies: one briefly has two sessions when it moves to another controller.
     facts.proxies.sort_by_cached_key(|proxy| (proxy.cluster.clone(), proxy.name.clone(), proxy.is_behind));
     facts.proxies.dedup_by(|one, other| one.cluster == other.cluster && one.name == other.name);
     let mut problems = facts.proxy_problems();
@@ -44,7 +44,7 @@ pub fn judge(mut facts: CertificateFacts) -> CertificateVerdict {
     notes.extend(facts.misdirected());
 
     let mut faults = Vec::from_iter(facts.stored.values().filter_map(|it| Some((it, facts.fault(it)?))));
-    // Names that have never worked must not hide one that is about to stop working.
+    // Sort own names first, then by nearness of expiry, so that names that never worked come last.
     faults.sort_by_key(|(it, _)| {
         (!facts.own_names.contains(&it.name), it.expires_at.map_or(u64::MAX, |at| at.abs_diff(facts.now_ms)))
     });
@@ -76,7 +76,7 @@ impl CertificateFacts {
         certificate.expires_at.is_some_and(|at| at > self.now_ms)
     }
 
-    /// Whether it is usable, and not about to expire.
+    /// Returns true if the certificate is valid and not about to expire.
     fn lasts(&self, certificate: &CertificateInfo) -> bool {
         certificate.expires_at.is_some_and(|at| {
             let lifetime_ms = at.saturating_sub(certificate.valid_from.unwrap_or(0));
@@ -84,7 +84,7 @@ impl CertificateFacts {
         })
     }
 
-    /// The proxy's `--tls-cert`, if that is valid for the name.
+    /// Returns the proxy's `--tls-cert` if it is valid for `name`.
     fn file_for<'a>(&self, proxy: &'a ProxyTls, name: &str) -> Option<&'a FileCertificate> {
         let file = proxy.report.as_ref()?.file.as_ref()?;
         let wildcard = covering_wildcard(name);
@@ -96,7 +96,7 @@ impl CertificateFacts {
         self.file_for(proxy, name).is_some_and(|file| file.replaced)
     }
 
-    /// Continues the sentence "the certificate of NAME".
+    /// Describes the certificate's fault, as a phrase that follows "the certificate of NAME".
     fn fault(&self, certificate: &CertificateInfo) -> Option<String> {
         let is_renewal_ahead = certificate.next_attempt_at.is_some_and(|at| at > self.now_ms);
         let what = match (certificate.state, certificate.expires_at.map(rfc3339)) {
@@ -114,7 +114,7 @@ impl CertificateFacts {
         })
     }
 
-    /// Whether the cluster's URLs depend on the faulty certificate of this name.
+    /// Returns true if the cluster's own URLs depend on the faulty certificate for `name`.
     fn endangers_cluster(&self, name: &str) -> bool {
         self.own_names.iter().filter(|own| *own == name || covering_wildcard(own) == name).any(|own| {
             !self.stored_for(own).any(|it| self.lasts(it))
@@ -122,7 +122,8 @@ impl CertificateFacts {
         })
     }
 
-    /// An earlier domain cannot be removed, so an alert for it would never end. Its host names can be.
+    /// Returns true if `name` is of an earlier domain and covers no host. Such names raise no alert, since an
+    /// earlier domain cannot be removed.
     fn is_abandoned(&self, name: &str) -> bool {
         self.former_names.iter().any(|former| former == name)
             && !self.hosts.iter().any(|host| covering_wildcard(host) == name)
@@ -142,7 +143,7 @@ impl CertificateFacts {
         (!self.stored.is_empty()).then_some(note)
     }
 
-    /// Names whose visitors, or some of them, reach no proxy. The cluster's own come first.
+    /// Returns notes on names whose DNS leads to no proxy for some visitors, the cluster's own first.
     fn misdirected(&self) -> Vec<Finding> {
         let mut wrong = Vec::from_iter(self.stored.values().filter(|it| !self.is_abandoned(&it.name)));
         wrong.sort_by_key(|it| !self.own_names.contains(&it.name));
@@ -150,7 +151,7 @@ impl CertificateFacts {
         problems.map(|problem| Finding::of(Kind::WrongDns, problem)).collect()
     }
 
-    /// Host names that nothing covers or will cover. If a proxy has no TLS, a front may cover them.
+    /// Notes host names without any certificate. Skipped if a proxy has no TLS, as behind a load balancer.
     fn uncovered(&self) -> Option<Finding> {
         if self.proxies.is_empty() || self.proxies.iter().any(|proxy| proxy.report.is_none()) {
             return None;
@@ -164,7 +165,7 @@ impl CertificateFacts {
         (!hosts.is_empty()).then(|| note.with_advice(GET_ONE))
     }
 
-    /// This is only a note, because such a proxy may be behind a front or order its own certificate.
+    /// Notes proxies that do not serve the cluster's certificates. They may get TLS some other way.
     fn unfed(&self) -> Option<Finding> {
         let unfed = some_of(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");
         let message = format!("the cluster's certificates are not served by {unfed}");
@@ -173,7 +174,7 @@ impl CertificateFacts {
         (!unfed.is_empty() && !self.stored.is_empty()).then_some(note)
     }
 
-    /// An operator's file takes precedence over an ordered certificate, which the listings do not show.
+    /// Notes proxies whose `--tls-cert` overrides an ordered certificate, which listings do not show.
     fn overridden(&self) -> Option<Finding> {
         let has =
             |name: &str, source| self.stored_for(name).any(|it| it.source == source && self.is_usable(it));
@@ -207,7 +208,7 @@ impl CertificateFacts {
         problems
     }
 
-    /// Names for which only some proxies of a cluster have a public certificate, in their `--tls-cert`.
+    /// Reports proxies that lack a public `--tls-cert` that other proxies of their cluster have.
     fn differences(&self) -> Vec<Finding> {
         let served = self.own_names.iter().chain(&self.hosts);
         let from_files =

@@ -18,14 +18,13 @@ use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 
-/// A failure counts once no request has succeeded for this long, in milliseconds.
+/// A delivery failure counts once no request has succeeded for this long.
 const LASTING_MS: u64 = 10_000;
-/// A failure that the state cannot confirm counts for this long after it last happened, in milliseconds.
+/// A failure that the state cannot confirm counts for this long after it last happened.
 const RECENT_MS: u64 = 30_000;
-/// A backend that stays in one step of its start for longer is stuck, in milliseconds.
+/// A backend counts as stuck after this long in one state of its start.
 const STARTING_MS_MAX: u64 = 5 * 60 * 1000;
-/// A program is stuck if a request fails after it has run for this long without becoming ready, in
-/// milliseconds. That is a little less than proxies hold a request by default.
+/// A program counts as stuck if it is not ready after this long. Just below proxies' default timeout.
 const WAITING_MS_MAX: u64 = 45_000;
 const KEYS_MAX: usize = 512;
 
@@ -47,7 +46,7 @@ impl SuspectPath {
 #[derive(Debug, Default)]
 pub struct VisitEvidence {
     pub keys: Vec<FailingKey>,
-    /// The failing keys, and the keys whose failures are too short or too old to count.
+    /// The failing keys, plus keys whose failures are too brief or too old to be reported.
     pub unserved: BTreeSet<KeyName>,
     pub suspects: BTreeSet<SuspectPath>,
 }
@@ -137,7 +136,7 @@ impl VisitEvidence {
     }
 }
 
-/// `None` unless the question has a valid token, or is about a public host.
+/// Resolves a proxy's route `question` to a key and template, if it has a valid token or a public host.
 fn key_and_template<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -164,8 +163,8 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
     format!("on {}: {}", backend.drone.name, printable(cause))
 }
 
-/// `None` if a deploy, an idle stop, a failover or a clean exit explains the failure. The failed connections of a
-/// backend that has ended never count, because its successor's connections do not clear them.
+/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Ignores
+/// an ended backend's failed connections, which its successor would never clear.
 fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
     if failure.step == DeliveryStep::Response && backend.has_failed() {
         return Some(on_drone(backend, &backend.cause_of_end()));
@@ -173,8 +172,8 @@ fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<
     (!backend.is_waited_for()).then(|| on_drone(backend, &failure.cause))
 }
 
-/// `None` if the key has recovered, or is in an ordinary start, deploy or failover. `backends` are its last
-/// two, the newest first, and `version` is that of its template, or the one that it is pinned to.
+/// Returns why a key has no route, or `None` if it recovered or is in a normal start, deploy or failover.
+/// `backends` are its last two, newest first. `version` is the template version that it should run.
 fn why_no_route(
     failure: &DeliveryFailure,
     backends: &[BackendRecord],

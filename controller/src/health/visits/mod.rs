@@ -1,4 +1,4 @@
-//! The part of the verdict that follows from what proxies fail to deliver.
+//! The health check of requests that proxies fail to deliver.
 //!
 //! Each controller compares its own proxies' reports with the state (`evidence`), and has a proxy that cannot
 //! connect to a backend try that drone's test port. A verdict (`rules`) uses the results of all members.
@@ -22,13 +22,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Reading the state pauses for this many times as long as it took, up to [`PAUSE_MAX`].
+/// The loop sleeps this many times as long as a read of the state took, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Longer than any caller waits, because a relay that times out may close the connection that saves use.
+/// Timeout of a relay. Longer than any caller waits, since a timeout may close a connection used by saves.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The results of this controller, and of those `others` that respond in time.
+/// Collects the failed visits of this controller, and of the `others` that respond within `deadline`.
 pub async fn gather(app: &App, others: &[u64], deadline: Duration) -> Vec<FailedVisits> {
     let fetched = join_all(others.iter().map(|member| fetch(app, *member, deadline))).await;
     let own = app.failed_visits.lock().clone();
@@ -49,7 +49,7 @@ pub async fn follow_reports(app: App) {
 async fn follow_keys(app: &App, suspects: watch::Sender<BTreeSet<SuspectPath>>) {
     loop {
         let began = Instant::now();
-        // The verdict on the fleet reports a state that cannot be read.
+        // Ignore read errors: the fleet's health check reports them.
         let evidence = read_evidence(app).await.unwrap_or_default();
         suspects.send_replace(evidence.suspects);
         let proxies = own_proxies(app);
@@ -73,7 +73,7 @@ async fn read_evidence(app: &App) -> Option<VisitEvidence> {
     spawn_blocking(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()?.ok()
 }
 
-/// A path must fail twice in a row, because a drone that restarts closes its test port.
+/// Keeps testing suspect paths. Reports a path only after two failures, since a drone may be restarting.
 async fn follow_paths(app: &App, latest: watch::Receiver<BTreeSet<SuspectPath>>) {
     let mut failed_before = BTreeSet::<SuspectPath>::new();
     loop {

@@ -9,12 +9,12 @@ use holdfast_api::delivery::{BlockedPath, OPEN_BACKEND_PORTS};
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use std::collections::BTreeMap;
 
-/// One key alone is never the cluster's problem.
+/// Minimum number of failing keys that makes a problem of the cluster.
 const KEYS_MIN: usize = 2;
-/// So many failing keys of a template are a problem however many are served, because a proxy reports only 64.
+/// This many failing keys of a template are always a problem, since a proxy reports at most 64.
 const KEYS_MAX: usize = 50;
 
-/// The verdict does not depend on the order of `members`.
+/// Judges the failed visits of all `members`, regardless of their order.
 pub fn judge(members: &[FailedVisits]) -> Health {
     let mut keys: Vec<&FailingKey> = members.iter().flat_map(|member| &member.keys).collect();
     keys.sort();
@@ -25,7 +25,7 @@ pub fn judge(members: &[FailedVisits]) -> Health {
         let sum = served.entry(template).or_default();
         *sum = sum.saturating_add(visits.served);
     }
-    // Each customer may have a template of their own.
+    // Also compare totals across templates, since each customer may have a template of their own.
     let most_fail = is_half_or_more(keys.len(), served.values().copied().fold(0, usize::saturating_add));
     let mut by_template = BTreeMap::<Option<&str>, Vec<&FailingKey>>::new();
     for key in keys {
