@@ -1,6 +1,6 @@
 //! Reads the command line, prepares the process and serves until a signal comes.
 //!
-//! Async functions are compiled where they are polled, so `main.rs` would compile much generic code again.
+//! This is not in `main.rs`, which would compile much generic async code a second time.
 
 use crate::lifecycle::disk_full;
 use crate::lifecycle::restore::RestoreFlags;
@@ -15,9 +15,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Exit code of wrong use.
 const WRONG_USE: u8 = 2;
-/// Exit code of a failure.
 const FAILED: u8 = 1;
 
 fn print_error(error: &dyn std::fmt::Display) {
@@ -37,7 +35,6 @@ fn restore(flags: RestoreFlags) -> ExitCode {
     };
     match runtime.block_on(flags.run()) {
         Ok(done) => {
-            // If stdout is closed, no one reads the result.
             let _ = writeln!(std::io::stdout(), "{done}");
             ExitCode::SUCCESS
         }
@@ -48,8 +45,8 @@ fn restore(flags: RestoreFlags) -> ExitCode {
     }
 }
 
-/// `holdfast-controller export DIR` prints a backup of a stopped controller's state, for `holdfast restore`.
-/// It names on stderr the log entries that it has left out.
+/// Runs `holdfast-controller export DIR`, which prints a backup of a stopped controller's state for
+/// `holdfast restore`. Reports omitted log entries on stderr.
 fn export(data_dir: &std::path::Path) -> ExitCode {
     raise_open_files();
     create_private_files();
@@ -64,7 +61,7 @@ fn export(data_dir: &std::path::Path) -> ExitCode {
     }
 }
 
-/// Raises the limit to its maximum. Each drone and client needs a file, and a shell's default is 1,024.
+/// Raises the open-file limit to its maximum, since each drone and client needs a descriptor.
 fn raise_open_files() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
@@ -74,16 +71,15 @@ fn raise_open_files() {
     }
 }
 
-/// Keeps others from reading the files that this process creates, even where the data directory cannot be made private. They may
-/// still pass through the directories above it, which can also hold a drone's mounts.
+/// Sets the umask so that new files are private. Directories stay traversable, as they may hold mounts.
 fn create_private_files() {
     use nix::sys::stat::{Mode, umask};
     let private = Mode::from_bits_truncate(0o066);
     umask(umask(private) | private);
 }
 
-/// Ignores SIGHUP, so that a closing terminal does not end a replica. The program that `disk_full::restart` executes inherits
-/// that. With TLS the signal is received later, and certificates are read again.
+/// Ignores SIGHUP, so that closing a terminal does not stop a replica, even after `disk_full::restart`. With
+/// TLS, a handler is installed later that reloads the certificates.
 ///
 /// Also ignores SIGXFSZ, so that a write beyond the file size limit fails instead of ending the process.
 fn ignore_signals() {
@@ -96,7 +92,6 @@ fn ignore_signals() {
     }
 }
 
-/// Completes when the process gets SIGTERM or SIGINT.
 async fn stop() {
     match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
         (Ok(mut terminate), Ok(mut interrupt)) => {
@@ -105,7 +100,7 @@ async fn stop() {
                 _ = interrupt.recv() => {}
             }
         }
-        // Then only SIGKILL ends it, which loses nothing that was acknowledged.
+        // Keep running without handlers: SIGKILL still works, and loses no acknowledged write.
         (Err(error), _) | (_, Err(error)) => {
             tracing::error!(%error, "signals cannot be received");
             std::future::pending().await
@@ -146,7 +141,7 @@ pub fn run_program() -> ExitCode {
     if !certificates.is_empty() {
         runtime.spawn(holdfast_tls::keep_fresh(certificates));
     }
-    // One listener for both phases: a new one would miss a signal sent while a failed replica closed.
+    // Share one signal listener between both phases, so that no signal is missed in between.
     let stop = stop().shared();
     let started = Instant::now();
     let served = runtime.block_on(serve(settings.clone(), stop.clone()));

@@ -53,22 +53,18 @@ pub struct RestoreFlags {
     pub json: bool,
 }
 
-/// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
 pub enum Failed {
-    /// A flag is wrong.
     #[error(transparent)]
     Flag(#[from] FieldError),
-    /// The backup or the data directory is not usable.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// A controller could not run on the file system of the data directory.
     #[error("--data-dir is not usable: {0}")]
     DataDir(#[from] DirectoryError),
 }
 
 impl Failed {
-    /// Whether the command line is wrong, rather than the backup or the disk.
+    /// Returns true for a usage error, as opposed to a problem with the backup or the disk.
     pub fn is_wrong_use(&self) -> bool {
         matches!(self, Self::Flag(_) | Self::Restore(RestoreError::Arguments(_)))
     }

@@ -1,4 +1,4 @@
-//! The life of the process: open, serve, stop.
+//! Opens the store, serves requests, and shuts down gracefully.
 
 use crate::app::{App, spawn_until};
 use crate::lifecycle::initial_cluster;
@@ -19,33 +19,27 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a starting controller waits for a leader, and to catch up with it, before it listens anyway.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(1);
-/// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
 /// How long a stopping leader waits for its successor.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
 /// How long requests in flight may take to finish once this controller stops.
 const FINISH_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why a controller ended although it was not asked to stop.
+/// An error that ends the controller.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The replica can't be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The file system of the data directory refuses an operation that the replica needs.
     #[error("--data-dir is not usable: {0}")]
     DataDir(#[from] DirectoryError),
-    /// The data directory is not what a flag says.
+    /// The data directory or its cluster contradicts a flag.
     #[error("--{0}")]
     Unexpected(#[from] FieldError),
-    /// The HTTP address can't be bound.
     #[error("can't listen on {addr}: {error}; choose another address with --listen or --pub-listen")]
     Listen {
-        /// Address of `--listen` or `--pub-listen`.
         addr: SocketAddr,
         error: std::io::Error,
     },
-    /// The replica failed for good.
     #[error("this replica has failed: {0}")]
     Failed(String),
 }
@@ -61,7 +55,7 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
         holdfast_sockets::check_owners_are_known()
             .map_err(|error| FieldError::new("auth", format!("owner is not usable: {error}")))?;
     }
-    // At every start, since the directory may have moved to another file system.
+    // Check at every start, since the directory may have moved to another file system.
     check_directory(&settings.store.data_dir, &[DirectoryUse::Controller])?;
     let mut stop = std::pin::pin!(stop);
     let (listener, store) = match Store::open(settings.store.clone()).await? {
@@ -71,7 +65,7 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
                 return Err(wrong.into());
             }
             tokio::select! {
-                // Without a leader this controller serves what it can.
+                // Ignore a failed catch-up: some requests can be served without a leader.
                 _ = store.linearizable(CATCH_UP_DEADLINE) => {}
                 () = &mut stop => {
                     store.stop().await;
@@ -125,7 +119,7 @@ pub async fn serve_on(
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let stopping = CancellationToken::new();
-    // However this function ends, also if it is dropped, everything that it started ends too.
+    // Cancel all spawned tasks when this function returns or is dropped.
     let _end_all = stopping.clone().drop_guard();
     let tls = settings.tls.api.clone();
     let public_tls = settings.tls.public();
@@ -176,7 +170,7 @@ pub async fn serve_on(
     };
     if ended.is_ok() {
         tracing::info!("stopping");
-        // Requests are still served meanwhile, so that none waits for an election.
+        // Keep serving during the transfer of leadership, so that no request waits for an election.
         tokio::select! {
             moved = store.transfer_leadership(None, TRANSFER_DEADLINE) => {
                 if !moved {

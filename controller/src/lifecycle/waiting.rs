@@ -1,5 +1,4 @@
-//! The life of a controller that is not a member of a cluster yet: it says so, forms a cluster if it is asked to, and
-//! asks a running cluster to add it if it was started with `--join`.
+//! Runs a controller that is not yet a member: it accepts `cluster init`, or uses `--join` to be added.
 
 use crate::error::Failure;
 use crate::http::access;
@@ -28,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 /// How long requests in flight may take to finish once this controller is a member.
 const FINISH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Returns true once this controller is a member of a cluster, or false if `stop` resolves first. An error
-/// says why its disk has failed.
+/// Waits until this controller is a member. Returns false if `stop` resolves first, or an error if the disk
+/// fails.
 pub async fn wait(
     waiting: &Waiting,
     settings: &Settings,
@@ -52,15 +51,15 @@ pub async fn wait(
         never = initial_cluster::form(waiting, settings) => match never {},
     };
     finish.cancel();
-    // The caller of the init still waits for its answer.
+    // Drain requests, so that the caller of `cluster init` gets its response.
     let _ = tokio::time::timeout(FINISH_DEADLINE, server).await;
     named
 }
 
-/// Why requests are refused between the two lives of this controller.
+/// The reason for refusing requests between becoming a member and serving.
 const STARTING: &str = "this controller has just become a member of a cluster and is starting; try again";
 
-/// The reference is weak, so that a request with a stalled body cannot keep the data directory open.
+/// Builds the router. `waiting` is weak, so that a stalled request cannot keep the data directory open.
 fn router(waiting: &WeakWaiting) -> (Router, Arc<[Endpoint]>) {
     let why = waiting.clone();
     let metrics = |scrape: &mut Scrape, why: &str| {
@@ -83,7 +82,7 @@ async fn init(
     let lease = lease.unwrap_or_default();
     let request = InitRequest { members, lease, max_ttl_ms, admin_digest };
     let waiting = waiting.upgrade().ok_or(InitError::Busy)?;
-    // In a task of its own, so that it continues if the caller hangs up.
+    // Spawn a task, so that the init continues if the caller disconnects.
     let forming = tokio::spawn(async move { waiting.init(&request).await });
     let formed = forming.await.map_err(|error| {
         Failure::new(holdfast_api::ApiErrorKind::Other, format!("the init failed: {error}"))

@@ -6,7 +6,6 @@ use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_state::log::Command;
 use std::time::Duration;
 
-/// Time between two comparisons of the clocks. A new leader makes its first at once.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn record_offsets(app: App) {

@@ -8,15 +8,15 @@ use std::net::IpAddr;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Client {
-    /// By its name.
+    /// An access token, by name.
     AccessToken(String),
     Address(IpAddr),
-    /// One of the others, as far as it uses this drone.
+    /// A client's use of the named drone, for limits that apply per drone.
     On(String, Box<Self>),
 }
 
 impl Client {
-    /// The client of that address. One machine can have all IPv6 addresses that begin with the same 64 bits.
+    /// Identifies a client by address. IPv6 addresses are grouped by /64, which one machine can own.
     pub fn at(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(v6) => IpAddr::V6((u128::from(v6) >> 64 << 64).into()),
@@ -35,16 +35,15 @@ impl fmt::Display for Client {
     }
 }
 
-/// A bound on what each client may have open of one kind at this controller.
+/// A per-client limit on one kind of open request at this controller.
 #[derive(Debug, Clone)]
 pub struct ClientLimit {
     shares: Shares<Client>,
     max: usize,
-    /// What is counted, and where the bound comes from, for the refusal.
+    /// For the error message: the name of the counted requests, and the source of the limit.
     kind: (&'static str, &'static str),
 }
 
-/// A slot that a client has taken, until it is dropped.
 pub type ClientSlot = Share<Client>;
 
 impl ClientLimit {
@@ -52,7 +51,7 @@ impl ClientLimit {
         Self { shares: Shares::fixed(usize::MAX, max), max, kind }
     }
 
-    /// Takes a slot for each of those that a request counts for.
+    /// Takes a slot for each of `clients`. Fails with `Overloaded` if any is at its limit.
     pub fn begin(&self, clients: impl IntoIterator<Item = Client>) -> Result<Vec<ClientSlot>, Failure> {
         clients.into_iter().map(|client| self.take(client)).collect()
     }

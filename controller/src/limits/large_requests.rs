@@ -1,4 +1,4 @@
-//! Requests with large bodies share half of one thread.
+//! Throttles requests with large bodies to half of one thread in total.
 //!
 //! Parsing the largest body takes milliseconds. With hundreds of them in tokio's run queue, a drone's session would wait for
 //! seconds at every step.
@@ -16,27 +16,27 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Longest body that is parsed without a turn, in bytes.
+/// Largest body that is parsed without throttling.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
-/// The same for a batch, which is [paced](super::pace) by its size.
+/// Largest batch that is parsed without throttling. Batches are also [paced](super::pace) by size.
 const SMALL_BATCH_BYTES_MAX: usize = 64 * 1024;
-/// A turn that has taken at least so long is followed by a pause of the same length.
+/// A poll that takes at least this long is followed by a pause of the same length.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Longest pause. A turn that took longer was held up by something else, such as a stalled disk.
+/// Longest pause. A slower poll was held up by something else, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
-/// Rounds of locks have half a thread of their own, so that a flood of other requests lets no lock lapse.
+/// A separate permit for lock renewal rounds, so that a flood of other requests cannot expire locks.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
-/// Whether the request's body may be so large that it must [take turns](take_turns).
+/// Returns true if the request's body may be large enough to need [`take_turns`].
 pub fn may_be_large(request: &Request) -> bool {
     let path = request.uri().path();
     let bytes_max = if path == batch::PATH { SMALL_BATCH_BYTES_MAX } else { SMALL_BYTES_MAX };
-    // An object is not parsed, and has permits of its own.
+    // Exempt store objects, which are not parsed and have their own permits.
     request.body().size_hint().exact().is_none_or(|bytes| bytes > bytes_max as u64) && !is_object_path(path)
 }
 
-/// Has `serve` respond to a request that [may be large](may_be_large).
+/// Runs `serve` with throttling, for a request that [may be large](may_be_large).
 pub async fn take_turns<F: Future<Output = Response>>(
     request: Request,
     serve: impl FnOnce(Request) -> F,
@@ -63,7 +63,7 @@ fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     }))
 }
 
-/// Once `work` has `read` a large body, each poll needs the permit, which is released while `work` waits.
+/// Runs `work`. Once `read` shows a large body, each poll takes the `turn` permit.
 async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
@@ -78,7 +78,7 @@ async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Fu
         if let Poll::Ready(done) = polled {
             return done;
         }
-        // `work` has this task's waker.
+        // Suspend until `work`, which has this task's waker, wakes it.
         futures::pending!();
     }
 }

@@ -1,15 +1,13 @@
-//! Bounds the log lines that callers can cause by naming their requests.
+//! Rate-limits the log lines for requests that have an `x-request-id`.
 //!
 //! journald drops all lines of a unit that writes more than 10,000 within 30 s, those of the audit log too.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// Most lines within one [`PERIOD`].
 const LINES_MAX: u32 = 50;
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// One for the process, as its log is.
 static BUDGET: Mutex<Budget> = Mutex::new(Budget { began: None, lines: 0 });
 
 struct Budget {
@@ -18,7 +16,7 @@ struct Budget {
 }
 
 impl Budget {
-    /// The number of this line within its period, from 1.
+    /// Counts a line, and returns its number within the current period, starting at 1.
     fn count(&mut self, now: Instant) -> u32 {
         if self.began.is_none_or(|began| now.saturating_duration_since(began) >= PERIOD) {
             *self = Self { began: Some(now), lines: 0 };
@@ -28,7 +26,7 @@ impl Budget {
     }
 }
 
-/// Whether one more line about a named request may be logged now.
+/// Returns true if the rate limit allows one more line about a request.
 pub fn take_line() -> bool {
     let number = BUDGET.lock().count(Instant::now());
     if number == LINES_MAX + 1 {

@@ -1,4 +1,4 @@
-//! What keeps one client, or one kind of request, from starving the others.
+//! Limits that keep one client, or one kind of request, from starving the others.
 
 pub mod client_limits;
 pub mod large_requests;

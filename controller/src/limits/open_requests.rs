@@ -1,4 +1,4 @@
-//! Bounds on what stays open for long, one for each kind, so that none of them takes all connections.
+//! Limits each kind of long-lived request, so that no kind takes all connections.
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
@@ -6,9 +6,8 @@ use holdfast_state::proxies::PROXIES_PER_CONTROLLER_MAX;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most drone sockets, status streams, watches and waiting connects, each, however many connections there may be.
+/// Absolute limit for each of: drone sockets, status streams, watches and waiting connects.
 const OPEN_REQUESTS_MAX: usize = 10_000;
-/// Most sockets of DNS servers.
 const DNS_SOCKETS_MAX: usize = 100;
 
 pub struct OpenRequests {
@@ -35,8 +34,8 @@ impl OpenRequests {
         }
     }
 
-    /// One client's bound on each kind. If the shares are small, it is lowered to half of a share, or to the
-    /// larger fraction that the operator has `configured`.
+    /// Returns the per-client limit: `configured`, scaled down if there are few connections. A client then
+    /// gets half of a kind's slots, or more if `configured` is that large a fraction.
     pub fn per_client(&self, configured: usize) -> usize {
         let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
         configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)
@@ -55,12 +54,11 @@ impl Slots {
         Self { free: Arc::new(Semaphore::new(max)), max, kind }
     }
 
-    /// What is counted, and how many there are.
+    /// Returns the name of this kind of request, and how many are open.
     pub fn taken(&self) -> (&'static str, usize) {
         (self.kind, self.max.saturating_sub(self.free.available_permits()))
     }
 
-    /// Takes a slot, until the result is dropped.
     pub fn take(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.free).try_acquire_owned().map_err(|_| {
             let message = format!(

@@ -5,11 +5,11 @@ use axum::extract::Request;
 use holdfast_api::batch;
 use holdfast_raft_store::Pace;
 
-/// A batch counts as one request for so many bytes of its body, which hold a few calls.
+/// A batch counts as one request per this many bytes of its body.
 const BATCH_BYTES_PER_REQUEST: usize = 512;
 
-/// One pace each for lock renewals, for the other requests of clients, for the sockets of drones and proxies, and for the rest.
-/// A flood delays only its own kind.
+/// Separate pacing for lock renewals, other client requests, sockets and the rest, so that a flood delays
+/// only its own kind.
 pub struct Paces([Pace; 4]);
 
 impl Paces {
@@ -31,7 +31,7 @@ impl Paces {
     }
 }
 
-/// `None` for the health check, which is as cheap as pacing it, and which drones need to find a controller.
+/// Returns the index of the pace for `path`. The health check is not paced: it is cheap, and drones need it.
 fn kind(path: &str) -> Option<usize> {
     Some(match path {
         "/pub/health" => return None,

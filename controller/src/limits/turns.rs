@@ -12,9 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Namespace and name.
 type Key = (String, String);
-/// When a wait began, and a number that breaks ties.
+/// A waiter's position in its queue: when its wait began, and a tie-breaker.
 type Rank = (i128, u64);
 
 struct Waiter<C> {
@@ -27,7 +26,7 @@ struct Queues<C> {
     joined: u64,
 }
 
-/// The keys for which programs wait. `C` is a waiter's claim.
+/// The FIFO queues of programs that wait for locks. `C` is a waiter's claim.
 pub struct Turns<C = NextClaim>(Arc<Mutex<Queues<C>>>);
 
 impl<C> Default for Turns<C> {
@@ -42,7 +41,7 @@ impl<C> Clone for Turns<C> {
     }
 }
 
-/// A position in a queue, until it is dropped.
+/// A place in a queue. Dropping it leaves the queue.
 pub struct Ticket<C = NextClaim> {
     turns: Turns<C>,
     key: Key,
@@ -50,7 +49,7 @@ pub struct Ticket<C = NextClaim> {
     moved_up: Arc<Notify>,
 }
 
-/// The relayed message to which a member responds with its [`Turns::count`].
+/// A relayed request for a member's [`Turns::count`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CountWaiters {
     pub waiters_of: Key,
@@ -104,7 +103,7 @@ impl<C> Ticket<C> {
         }
     }
 
-    /// Waits until no one here has waited longer. That can change again, when an older request is retried.
+    /// Waits until this ticket is first in its queue. A retried older request can overtake it again.
     pub async fn first(&self) {
         while !self.is_first() {
             self.moved_up.notified().await;

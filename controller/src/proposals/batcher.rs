@@ -10,28 +10,26 @@ use prometheus_client::metrics::gauge::Gauge;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long an entry may take. It is long, because repeating an entry that is only slow adds to the load.
+/// Timeout of a batch's entry. It is long, because retrying a merely slow entry adds load.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How long a command waits for others if it is not urgent. Otherwise a lone connect would cause three more entries, and the next
-/// connect would wait for their syncs. A drone does not notice it; a reader at another controller may.
+/// How long a non-urgent command waits to be batched. Without it, one connect would cause three more entries,
+/// whose syncs would delay the next connect.
 const LINGER: Duration = Duration::from_millis(2);
 
 type ProposeResult = Result<Outcome, ProposeError>;
-/// A command and the session that waits for its outcome.
 type PendingCommand = (FromDrone, oneshot::Sender<ProposeResult>);
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Urgency {
-    /// Someone waits for the command's effect.
+    /// A caller is waiting for the command's effect, so do not delay it.
     Now,
     MayLinger,
 }
 
-/// Proposes the commands of drone sessions.
 pub struct Batcher {
-    /// For renewals, lists and reports.
+    /// One collector each for renewals, backend lists and reports.
     lanes: [Collector<PendingCommand>; 3],
-    /// Commands whose entries have not ended.
+    /// Number of commands whose outcome is pending.
     queued: Gauge,
 }
 
@@ -60,7 +58,7 @@ impl Batcher {
     }
 }
 
-/// After `time` the outcome is not waited for, and counts as unknown.
+/// Awaits `answer` for at most `time`, and then fails with `OutcomeUnknown`.
 pub async fn within(time: Duration, answer: impl Future<Output = ProposeResult>) -> ProposeResult {
     let late = |_| Err(ProposeError::OutcomeUnknown("there was no response in time".to_owned()));
     tokio::time::timeout(time, answer).await.unwrap_or_else(late)
@@ -73,7 +71,7 @@ async fn propose_entry(proposer: Proposer, pending: Vec<PendingCommand>) {
     answer(awaited, proposed.map(|answer| answer.outcome));
 }
 
-/// Gives each command its outcome. A session that has ended does not need it.
+/// Sends each waiting session the outcome of its command.
 fn answer(awaited: Vec<oneshot::Sender<ProposeResult>>, outcome: ProposeResult) {
     let answers = match outcome {
         Ok(Outcome::Batch(all)) if all.len() == awaited.len() => all.into_iter().map(Ok).collect(),

@@ -1,7 +1,7 @@
-//! Collects what many sessions ask for into few entries.
+//! Batches values from many sessions into few log entries.
 //!
-//! An entry costs much the same whatever it holds: a place in the logs of three machines, a sync, a round of messages. So each
-//! value says how long it can wait for others. While [`BUSY_ENTRIES`] are in flight, all wait for [`COLLECT_MAX`] at least.
+//! An entry's cost (a sync and a round of messages) hardly depends on its size, so each value states how long
+//! it can wait for others. While [`BUSY_ENTRIES`] are in flight, all wait at least [`COLLECT_MAX`].
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -10,23 +10,23 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Entries in flight: one is being made durable while the other is written, sent or answered.
+/// Entries in flight at which the pipeline is full: one is syncing while the other is being sent.
 const BUSY_ENTRIES: usize = 2;
-/// Longest wait for one of those entries. So more are in flight where commits are slow.
+/// Longest wait for a full pipeline. With slow commits, more entries are therefore in flight.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
-/// Items of one entry, unless a single value has more. A larger entry would delay everything behind it on every
-/// replica. A smaller one would take two rounds of Raft to renew a thousand backends by name.
+/// Maximum items per entry, unless one value has more. Larger entries would delay later ones; smaller ones
+/// would need two rounds of Raft to renew a thousand backends by name.
 pub const ITEMS_PER_ENTRY: usize = 1024;
-/// Values that wait for a collector.
+/// Capacity of a collector's queue.
 const QUEUE_MAX: usize = 16 * 1024;
 
-/// A value, the number of items that it counts for, and how long it can wait.
+/// A collector's queue. It takes a value, its number of items, and how long it can wait.
 pub type Collector<T> = mpsc::Sender<(T, usize, Duration)>;
 
-/// Where tasks run, and what ends them.
+/// The tracker that tasks are spawned on, and the token that cancels them.
 pub type Tasks<'a> = (&'a TaskTracker, &'a CancellationToken);
 
-/// Starts a task that has `propose` make each entry. It takes no values while `entries_max` are in flight.
+/// Spawns a collector that calls `propose` for each batch. Applies backpressure at `entries_max` in flight.
 pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
     (tasks, stopping): Tasks<'_>,
     entries_max: usize,
@@ -52,11 +52,10 @@ pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
     collector
 }
 
-/// The values of one entry, in order.
 struct Entry<T> {
     values: Vec<T>,
     items: usize,
-    /// When its first value came, and when the most urgent one is due.
+    /// When the first value arrived, and when the most urgent value is due.
     times: Option<(Instant, Instant)>,
 }
 
@@ -67,7 +66,7 @@ impl<T> Entry<T> {
         std::mem::replace(self, Self::EMPTY).values
     }
 
-    /// Adds a value. If it does not fit, it begins the next entry, and the full one is returned.
+    /// Adds a value. If it does not fit, returns the full batch and starts a new one.
     fn push(&mut self, (value, items, wait): (T, usize, Duration), now: Instant) -> Option<Vec<T>> {
         let full = (self.items > 0 && self.items + items > ITEMS_PER_ENTRY).then(|| self.take());
         let (_, due) = self.times.get_or_insert((now, now + wait));
@@ -77,7 +76,7 @@ impl<T> Entry<T> {
         full
     }
 
-    /// When to propose it beside the entries in flight; `None` if it is empty.
+    /// Returns when to propose this entry, given the number `in_flight`, or `None` if it is empty.
     fn due(&self, in_flight: usize) -> Option<Instant> {
         self.times.map(|(began, due)| match in_flight {
             _ if self.items >= ITEMS_PER_ENTRY => began,

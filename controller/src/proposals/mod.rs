@@ -22,12 +22,12 @@ use signs_of_life::{KEEP_ALIVE_ENTRIES_MAX, KeepAlive, propose_heartbeats, propo
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long an entry that is proposed again and again may look for a leader each time.
+/// Timeout of each attempt of a retried proposal.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Pause before retrying a proposal that failed at once. There is no event to wait for.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// All ways to the leader.
+/// The proposer, and the collectors that batch commands for it.
 pub struct Proposals {
     pub proposer: Proposer,
     pub batcher: Batcher,
@@ -36,7 +36,7 @@ pub struct Proposals {
 }
 
 impl Proposals {
-    /// Starts the collectors. Entries of heartbeats end within [`DEADLINE`], and so need no bound.
+    /// Starts the collectors. Heartbeat entries in flight need no limit, as each ends within [`DEADLINE`].
     pub fn start(store: Store, metrics: Metrics, tasks: Tasks<'_>) -> Self {
         let proposer = Proposer { store, metrics, contact: Arc::default() };
         let (one, other) = (proposer.clone(), proposer.clone());
@@ -51,7 +51,7 @@ impl Proposals {
     }
 }
 
-/// Proposes commands, and tracks from the results how well the cluster is reached. Clones share that state.
+/// Proposes commands, and tracks from their results whether the leader is reachable.
 #[derive(Clone)]
 pub struct Proposer {
     store: Store,
@@ -93,14 +93,12 @@ impl Proposer {
         until_known(|| self.propose(command.clone(), None, DEADLINE)).await
     }
 
-    /// How long this replica has not applied an entry that was reported as applied. Such a replica still forwards
-    /// proposals, but what it reads from its own state is out of date.
+    /// Returns how long this replica has lagged behind an entry that the leader reported as applied.
     pub fn behind_for(&self) -> Duration {
         self.contact.lock().behind_for(self.store.local().applied, Instant::now())
     }
 
-    /// How long proposals have failed for want of a leader: from the first to the last failure since a proposal
-    /// succeeded. The time after the last failure proves nothing and does not count.
+    /// Returns how long proposals have been failing without a leader, from the first failure to the last.
     pub fn failing_for(&self) -> Duration {
         self.contact.lock().failing.map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
     }
@@ -117,16 +115,16 @@ async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: im
     }
 }
 
-/// What the answers to proposals show about the leader and about this replica.
+/// Tracks from proposals' results whether the leader is reachable and whether this replica lags.
 #[derive(Debug, Default)]
 struct Contact {
     /// The first and the last failure since a proposal succeeded.
     failing: Option<(Instant, Instant)>,
-    /// What this replica had applied when a proposal last failed while it led.
+    /// The applied index when a proposal last failed while this replica was the leader.
     applied_as_leader: u64,
-    /// The newest log index that an answer named.
+    /// The highest log index in any response.
     newest: u64,
-    /// An index that an answer named and that is not known to be applied here, and since when.
+    /// A log index from a response that may not be applied here yet, and when it was seen.
     missing: Option<(u64, Instant)>,
 }
 
@@ -136,8 +134,8 @@ impl Contact {
         self.failing = Some((first, now));
     }
 
-    /// A leader that still applies entries is only slow. No other controller would serve its drones better, and all of them
-    /// connecting again is much more work.
+    /// Records a failure on the leader. Progress resets the timer, since making the drones of a merely slow
+    /// leader reconnect would only add load.
     fn failed_as_leader(&mut self, applied: u64, now: Instant) {
         if std::mem::replace(&mut self.applied_as_leader, applied) < applied {
             self.failing = None;
@@ -145,17 +143,17 @@ impl Contact {
         self.failed(now);
     }
 
-    /// The leader has applied `index`.
+    /// Records that the leader has applied `index`.
     fn answered(&mut self, index: u64, now: Instant) {
         self.failing = None;
         self.newest = self.newest.max(index);
         self.missing.get_or_insert((index, now));
     }
 
-    /// How long this replica, which has applied up to `applied`, has lacked an entry that an answer named.
+    /// Returns how long this replica, now at index `applied`, has lacked an entry seen in a response.
     fn behind_for(&mut self, applied: u64, now: Instant) -> Duration {
         if self.missing.is_some_and(|(index, _)| index <= applied) {
-            // The time at which the newest index was named is not kept, so its delay counts from now.
+            // Restart the timer for the newest index, since the time of its response is not kept.
             self.missing = (self.newest > applied).then_some((self.newest, now));
         }
         self.missing.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))

@@ -1,7 +1,7 @@
 //! Batches drones' heartbeats into one entry, and the keep-alives of proxies and connects into another.
 //!
-//! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
-//! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
+//! Neither gets a response. A lost heartbeat is replaced by the next. Keep-alives are retried until applied,
+//! since the next may be 7 s away. A late one only delays an idle timeout.
 
 use super::collector::Collector;
 use super::{DEADLINE, Proposals, Proposer};
@@ -11,56 +11,53 @@ use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a proxy's keep-alive waits for others.
+/// How long a proxy's keep-alive waits to be batched.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
-/// Most entries in flight. Later keep-alives share the next one, so connects cannot flood the renewals' lane.
+/// Maximum keep-alive entries in flight, so that connects cannot flood the renewals' lane.
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
-/// How long a session's first heartbeat waits for others. Its drone may get no backends until it is recorded.
+/// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// Later heartbeats wait for the lease's `renew` divided by this, which shortens a backend's first lease.
+/// Later heartbeats wait for `renew_ms` divided by this. The wait shortens a backend's first lease.
 const WAITS_PER_RENEW: u64 = 100;
-/// Caps that wait, because a drone keeps its name only while its heartbeats are recorded.
+/// Longest wait of a heartbeat. A drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// A backend that is in use, and a sender that is dropped once that is recorded.
+/// The id of a backend in use, and an optional sender that is dropped once the use is recorded.
 pub(super) type KeepAlive = (String, Option<oneshot::Sender<()>>);
 
-/// One that finds its queue full is dropped, since a newer one follows.
 impl Proposals {
-    /// Has a heartbeat recorded with the next entry. `is_first`: of its session.
+    /// Queues a heartbeat. If the queue is full, drops it, since a newer one follows.
     pub fn heartbeat(&self, heartbeat: HeartbeatItem, is_first: bool, lease: &LeaseConfig) {
         if self.heartbeats.try_send((heartbeat, 1, wait_max(is_first, lease))).is_err() {
             tracing::warn!("a heartbeat was dropped: too many wait to be recorded");
         }
     }
 
-    /// Has it recorded that a backend is in use.
+    /// Queues a keep-alive for a backend. If the queue is full, drops it, since a newer one follows.
     pub fn keep_alive(&self, backend_id: String) {
         if self.keep_alives.try_send(((backend_id, None), 1, KEEP_ALIVE_WAIT)).is_err() {
             tracing::warn!("a keep-alive was dropped: too many wait to be recorded");
         }
     }
 
-    /// As [`Self::keep_alive`], with the next entry, and waits for that.
+    /// Records a keep-alive without a batching delay, and waits for the result.
     pub async fn keep_alive_now(&self, backend_id: String) {
         record_now(&self.keep_alives, backend_id).await;
     }
 }
 
-/// A user waits for this keep-alive, so it waits for no others.
 async fn record_now(keep_alives: &Collector<KeepAlive>, backend_id: String) {
     let (waiter, recorded) = oneshot::channel();
     let _ = keep_alives.send(((backend_id, Some(waiter)), 1, Duration::ZERO)).await;
     let _ = recorded.await;
 }
 
-/// How long a heartbeat may wait for others to share its entry.
 fn wait_max(is_first: bool, lease: &LeaseConfig) -> Duration {
     let later = Duration::from_millis(lease.renew_ms / WAITS_PER_RENEW).clamp(FIRST_WAIT, WAIT_MAX);
     if is_first { FIRST_WAIT } else { later }
 }
 
-/// The latest heartbeat of each session.
+/// Keeps only the latest heartbeat of each session.
 fn latest(mut items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
     items.sort_by(|a, b| {
         (a.drone_id, &a.session, b.local_time_ms).cmp(&(b.drone_id, &b.session, a.local_time_ms))

@@ -1,4 +1,4 @@
-//! Notices that a backend has the address of an older one on another drone, whose key has not expired yet.
+//! Detects that a backend reuses the address of another drone's older backend, whose key has not expired.
 //!
 //! A drone avoids such ports if it [asks for them](crate::drones::routed_ports) at its start. This covers drones that do not ask,
 //! and a drone whose neighbour on the same machine dies later. Each proxy session knows the backends that it has routed to or
@@ -9,7 +9,7 @@ use holdfast_state::backends::BackendRecord;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-/// Most addresses that a session remembers, in about 2 MiB. Past it the session starts afresh.
+/// Maximum addresses that a session remembers, about 2 MiB. Beyond that, it forgets them all.
 const ADDRESSES_MAX: usize = 16_384;
 
 /// A backend that has reported an address.

@@ -1,4 +1,4 @@
-//! What a lookup needs to know about the proxy that asks.
+//! The properties of a proxy that affect its route lookups.
 
 use holdfast_api::files_record::SaveMode;
 use holdfast_api::names::is_same_cluster;
@@ -6,17 +6,17 @@ use holdfast_api::names::is_same_cluster;
 #[derive(Debug)]
 pub struct AskingProxy {
     pub cluster: String,
-    /// Whether it holds all that must wait for a save. Plane's proxy does not.
+    /// Whether the proxy can hold back responses until files are saved. Plane's proxy cannot.
     pub holds_responses: bool,
 }
 
 impl AskingProxy {
-    /// Whether this is the proxy's cluster. As in URLs, case and the port 443 do not matter.
+    /// Returns true if `cluster` is the proxy's, ignoring case and port 443.
     pub fn serves(&self, cluster: &str) -> bool {
         is_same_cluster(&self.cluster, cluster)
     }
 
-    /// Whether it holds all that must wait for a save in this mode.
+    /// Returns true if the proxy supports backends with this save `mode`.
     pub fn can_hold(&self, mode: SaveMode) -> bool {
         mode == SaveMode::Interval || self.holds_responses
     }

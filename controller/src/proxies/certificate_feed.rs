@@ -16,16 +16,16 @@ use std::time::Instant;
 use tokio::sync::{mpsc, watch};
 
 const NAMES_PER_UPDATE_MAX: usize = 64;
-/// An update takes no further name once its certificates have this size.
+/// Soft limit on the size of the certificates in one update.
 const UPDATE_BYTES: usize = 128 * 1024;
 
-/// What one proxy has been sent.
+/// One proxy's position in the feed of certificates.
 struct FeedPosition {
-    /// A restore makes a new id, and uses revisions again.
+    /// Part of the cursor, because a restored cluster has a new id and reuses revisions.
     cluster_id: String,
     /// `None` if the proxy needs a full listing.
     revision: Option<u64>,
-    /// The last update without its names.
+    /// The last update sent, without its names.
     last: Option<CertificateUpdate>,
 }
 
@@ -55,7 +55,7 @@ impl FeedPosition {
         Ok(Self { cluster_id, revision, last: None })
     }
 
-    /// The next update, or `None` if the proxy has everything.
+    /// Returns the next update, or `None` if the proxy is up to date.
     fn advance<R: ReadState>(&mut self, view: &View<R>) -> Result<Option<CertificateUpdate>, StateError> {
         let settings = view.tls_settings()?;
         let restarts = self.revision.is_none();
@@ -63,7 +63,7 @@ impl FeedPosition {
         let mut names = Vec::new();
         let mut bytes = 0;
         let mut rows = Vec::new();
-        // All key URLs depend on the cluster's own names, so a full listing also has them at its start.
+        // Start a full listing with the cluster's own names, since all key URLs depend on them.
         if restarts && let Some(acme) = &settings.acme {
             for name in &acme.names {
                 if let Some(record) = view.tls_name(name)?.filter(|record| record.revision > 0) {
@@ -82,7 +82,7 @@ impl FeedPosition {
                 break;
             }
         }
-        // The last revisions may be those of forgotten names.
+        // Skip to the current revision, since the last revisions may belong to deleted names.
         if names.is_empty() {
             revision = revision.max(settings.revision);
         }
@@ -97,7 +97,7 @@ impl FeedPosition {
     }
 }
 
-/// Runs until the session must end. The session clears `behind_since` when the proxy responds.
+/// Sends certificate updates to a proxy, one at a time. The session clears `behind_since` on each ack.
 pub async fn run(
     app: &App,
     cursor: Option<String>,
@@ -107,7 +107,7 @@ pub async fn run(
     status.send_modify(|status| status.is_fed = true);
     let mut responses = status.subscribe();
     let mut changes = app.wakeups.subscribe(Topic::Tls);
-    // A replica that lags behind the proxy's last controller would take certificates away.
+    // Catch up first, or a lagging replica could roll back the proxy's certificates.
     app.read_when_possible().await.map_err(End::go_elsewhere)?;
     let mut position = FeedPosition::resume(&app.store.local().view, cursor.as_deref())?;
     loop {

@@ -1,4 +1,4 @@
-//! The lease of a cluster's certificate, which one proxy at a time has. The state machine decides about it.
+//! Proposes a proxy's requests about its cluster's certificate lease, which one proxy holds at a time.
 
 use crate::app::App;
 use crate::secrets::ids;
@@ -12,7 +12,7 @@ use holdfast_state::proxies::CertificateRequest;
 /// Longest value of a TXT record, in bytes: one character string of the DNS.
 const TXT_VALUE_BYTES_MAX: usize = 255;
 
-/// Carries out a request of a proxy, through changes of leader. A release has no answer.
+/// Proposes a proxy's `request`, retrying across changes of leader. A release gets no response.
 pub async fn ask(
     app: App,
     cluster: String,

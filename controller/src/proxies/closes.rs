@@ -1,4 +1,4 @@
-//! Which of a proxy's open connections were revoked.
+//! Finds a proxy's open connections whose tokens were revoked.
 //!
 //! The local replica decides. Lag only delays a close, because the proxy polls every few seconds.
 
@@ -9,7 +9,7 @@ use holdfast_state::access::{AccessReads, RevocationReads};
 use holdfast_state::backends::BackendReads;
 use holdfast_tables::StateError;
 
-/// The holders whose connections the proxy must close. This may wait for a disk.
+/// Returns the `holders` whose connections the proxy must close. May block on the disk.
 pub fn revoked(
     ReadPoint { view, applied, .. }: &ReadPoint,
     proxy: &AskingProxy,
@@ -21,7 +21,7 @@ pub fn revoked(
         let Some(backend) = view.backend(&holder.backend)?.filter(|it| proxy.serves(&it.cluster)) else {
             continue;
         };
-        // A replica that is behind the key URL may not know its issuer yet.
+        // Check the issuer only if this replica has caught up to the key URL's log index.
         let needed_issuer = issuer.filter(|_| holder.is_key_url && holder.issued_index <= *applied);
         if user.is_some_and(|user| backend.access.is_revoked(user, holder.issued_index))
             || view.is_revoked(&backend.key, user, issuer, holder.issued_index)?

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use holdfast_api::proxy::{MessageFromDns, MessageToDns};
 use holdfast_state::proxies::ProxyReads;
 
-/// Questions that can wait for their answers. A DNS server gives up after some seconds and asks again.
+/// Maximum pending queries. More are dropped, and the DNS server retries after a timeout.
 const QUESTIONS_MAX: usize = 1024;
 
 pub struct DnsSession {

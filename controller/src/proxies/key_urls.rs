@@ -1,4 +1,4 @@
-//! Where a key URL leads: to the ready backend of its key, which is started if the key is free.
+//! Resolves a key URL to the ready backend of its key, and starts one if the key is free.
 //!
 //! A proxy sends only a host and a token, so it can start only the key of a valid token or a public host.
 
@@ -32,18 +32,17 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// A proxy repeats a lookup every 5 s while requests wait, so nothing starts long after they have left.
+/// Timeout of a lookup, so that nothing starts for departed clients. Proxies repeat lookups every 5 s.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
-/// Requests wait through a back-off of up to this many milliseconds.
+/// Longest back-off of a key that requests wait through instead of failing.
 const BACK_OFF_AWAITED_MS_MAX: u64 = 2_000;
-/// Most backends whose starts one question waits for.
+/// Maximum backend starts that one lookup waits for.
 const STARTS_MAX: usize = 4;
 /// Requests fail instead of waiting once this many of a key's backends in a row have not become ready.
 const NEVER_READY_MAX: u32 = 3;
 /// How long requests wait for room on a drone, or for a drone that restarts.
 const NO_DRONE_GRACE: Duration = Duration::from_secs(3);
 
-/// The result of a lookup.
 #[derive(Debug, PartialEq)]
 pub enum Found {
     Route(Result<Box<RouteInfo>, NoRoute>),
@@ -60,16 +59,16 @@ pub enum Found {
         template: String,
         shortage: Shortage,
     },
-    /// The question waits for a new reason. The caller continues the search.
+    /// The lookup is still waiting, for a new reason. The caller resumes the search.
     Waits(NoRoute),
-    /// Nothing within [`SEARCH_TIMEOUT`]. The caller continues the search if the lookup was repeated.
+    /// The search hit [`SEARCH_TIMEOUT`]. The caller resumes it if the proxy has repeated the lookup.
     Pending,
 }
 
 /// The state of a lookup. It is kept across repetitions, so that no failure is missed between them.
 #[derive(Debug, Default)]
 pub struct Search {
-    /// The backends whose starts it has waited for, oldest first.
+    /// The backends whose starts this lookup has waited for, oldest first.
     starts: Vec<String>,
     reason: Option<NoRoute>,
     no_drone_since: Option<Instant>,
@@ -78,7 +77,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// Whether the grace is over. A drone that is connecting is waited for however long that takes.
+    /// Returns true once `shortage` has lasted for [`NO_DRONE_GRACE`]. A connecting drone resets the timer.
     fn gives_up_on(&mut self, shortage: &Shortage, now: Instant) -> bool {
         let since = self.no_drone_since.unwrap_or(now);
         self.no_drone_since = (*shortage != Shortage::Connecting).then_some(since);
@@ -86,7 +85,7 @@ impl Search {
     }
 }
 
-/// What to do about a question at some moment.
+/// The next step of a lookup.
 #[derive(Debug, PartialEq)]
 enum Next {
     Respond(Found),
@@ -172,7 +171,7 @@ async fn follow(
             return Ok(Found::Waits(reason));
         }
         match holder {
-            // The state is read again once the subscription has begun.
+            // Subscribe, then read the state again before waiting, so that no change is missed.
             Some(id) if awaited.as_ref().is_none_or(|(last, _)| *last != id) => {
                 awaited = Some((id.clone(), app.wakeups.subscribe(Topic::Backend(id))))
             }
@@ -189,7 +188,7 @@ async fn follow(
     }
 }
 
-/// The token for all visitors of a public host. It is issued now, so only a later deletion voids it.
+/// Builds an anonymous token for a public host. It is issued now, so only a later deletion voids it.
 fn token_of_host(
     point: &ReadPoint,
     names: &ClusterNames,
@@ -223,7 +222,7 @@ async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<
     placer.place(&token.key, &token.template, current, &mut rand::rng())
 }
 
-/// Tries once to start the key. Returns the backend that holds it, once this replica knows of that.
+/// Tries once to start the key. Returns the id of its backend, after this replica has applied the entry.
 async fn start(app: &App, token: &KeyToken, placed: PlacedStart) -> Option<String> {
     let answer = starts::propose(app, placed.command(token.starter())).await.ok()?;
     app.store.wait_applied(answer.index, SEARCH_TIMEOUT).await.ok()?;
@@ -235,7 +234,7 @@ async fn start(app: &App, token: &KeyToken, placed: PlacedStart) -> Option<Strin
     }
 }
 
-/// `awaited` are the backends whose starts this question has waited for.
+/// Decides the next step of a lookup. `awaited` are the backends whose starts it has waited for.
 fn decide<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -266,7 +265,7 @@ fn decide<R: ReadState>(
         return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms, allowed_origins }));
     }
     let may_start = question.verb == Verb::Start;
-    // In this order: a backend that ends between the two reads must not be missed.
+    // Read the key before the backends, so that one that ends between the reads is not missed.
     let prospect = view.start_decision(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
@@ -290,7 +289,7 @@ fn decide<R: ReadState>(
             return nowhere(NoRoute::Frozen);
         }
         StartDecision::Free(current) => {
-            // Even on the same drone another start is worth waiting for if the key can go back to its own version.
+            // Allow a retry on the same drone if the key can fall back to its previous version.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
@@ -345,7 +344,7 @@ fn decide<R: ReadState>(
     Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))
 }
 
-/// Whether a backend of this proxy's cluster holds the key.
+/// Returns true if a backend of the proxy's cluster holds the key.
 fn runs_at<R: ReadState>(view: &View<R>, key: &KeyConfig, proxy: &AskingProxy) -> Result<bool, StateError> {
     let held = view.key(&key.namespace, &key.name)?;
     let backend = held.as_ref().and_then(|held| held.backend_id()).map_or(Ok(None), |id| view.backend(id))?;
@@ -356,11 +355,11 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
     template.launch.options().files.as_ref().is_none_or(|files| proxy.can_hold(files.save))
 }
 
-/// Why a lookup should stop after the starts in `tried`. Only failures of the template's current `version`
-/// count, since that may well work even if another, such as one on trial, has failed.
+/// Returns why a lookup should give up after the starts in `tried`. Only failures of the current `version`
+/// count, since it may work even if a trial version failed.
 fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
-    // The proxy counts this like a refused connection, and retries the requests that may try another backend.
+    // The proxy treats `Exited` like a refused connection, and retries requests that are safe to retry.
     if last.was_ready() && last.ended_unasked() {
         return Some(NoRoute::Exited);
     }
@@ -368,7 +367,7 @@ fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     (keeps_failing || tried.len() >= STARTS_MAX).then_some(NoRoute::Failing)
 }
 
-/// Whether it ran this version, has ended by its own fault, and was never ready.
+/// Returns true if the backend ran `version` and failed by itself before it became ready.
 fn has_failed(backend: &BackendRecord, version: u64) -> bool {
     backend.template_version() == Some(version)
         && backend.state().status() == BackendStatus::Terminated

@@ -1,7 +1,6 @@
 //! Sessions of proxies and of DNS servers, ours and Plane's: `/ctrl/c/{cluster}/proxy-socket`, `/ctrl/dns-socket`.
 //!
-//! Any controller serves them. What a proxy asks about the state is answered after a linearizable read, and held through
-//! changes of leader.
+//! Any controller serves them. Queries use linearizable reads, and wait through changes of leader.
 
 mod addresses;
 mod asking_proxy;
@@ -32,7 +31,6 @@ use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-/// Whom a socket is for.
 pub enum Client {
     Proxy(ProxyOrigin),
     DnsServer,
@@ -118,7 +116,7 @@ async fn send_aliases(
         if !aliases.is_empty()
             && let Ok(text) = serde_json::to_string(&MessageToProxy::ClusterAliases(aliases))
         {
-            // The session notices by itself when its socket is gone.
+            // Ignore a closed socket, which the session detects by itself.
             let _ = out.send(Message::Text(text.into())).await;
         }
         if names.changed().await.is_err() {

@@ -1,4 +1,4 @@
-//! Where a connection token leads.
+//! Resolves a connection token to a route.
 //!
 //! A `null` must be final, because Plane's proxy caches it forever. So a lookup waits as long as its result
 //! can change. One linearizable read is enough, since this replica's later states are all newer.
@@ -22,17 +22,16 @@ use holdfast_tables::{ReadState, StateError, View};
 use serde_json::Value;
 use std::net::SocketAddr;
 
-/// Where a token leads at some moment.
 #[derive(Debug, PartialEq)]
 enum Route {
     To(Box<RouteInfo>),
     /// The backend is not ready yet.
     Pending,
-    /// And never will.
+    /// The token will never have a route.
     Nowhere(NoRoute),
 }
 
-/// The key that tokens are sealed with.
+/// Returns the key that encrypts tokens, waiting for a leader if necessary.
 pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     if app.cluster().await.is_err() {
         // This replica has just started, or there is no leader.
@@ -41,11 +40,11 @@ pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     Ok(&app.cluster().await.map_err(End::go_elsewhere)?.token_secret)
 }
 
-/// Finds where a token leads, once its backend is ready or ending.
+/// Resolves the token `text` to a route, waiting until its backend is ready or terminating.
 pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Box<RouteInfo>, NoRoute>, End> {
     let secret = token_secret(&app).await?;
     let Some(token) = connection_token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
-    // Before the first read, so that no later change is missed.
+    // Subscribe before the first read, so that no change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
     let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
     loop {
@@ -74,22 +73,22 @@ fn look<R: ReadState>(
         Token::Static { .. } => {
             backend.access.static_token.as_deref().is_some_and(|own| connection_token::is_same(own, text))
         }
-        // An id can be used again. The fencing token is the log index at which this backend began.
+        // Backend ids can be reused, so reject a token issued before this backend acquired its key.
         Token::Issued(payload) => payload.issued_index >= backend.token,
     });
     let Some(backend) = backend else {
-        // Anyone can write what looks like a static token, and must not learn from it which backends exist.
+        // Anyone can forge a static token, so do not reveal whether its backend existed.
         let is_genuine = matches!(token, Token::Issued(_));
         return Ok(Route::Nowhere(if is_genuine { NoRoute::Ended } else { NoRoute::Unknown }));
     };
-    // A backend never changes its cluster, so this is final too.
+    // A backend never changes its cluster, so this refusal is final.
     if !proxy.serves(&backend.cluster) {
         return Ok(Route::Nowhere(NoRoute::WrongHost));
     }
     // A backend without its key has ended, even if that is not reported yet. Its address may be reused.
     let key = view.key(&backend.key.namespace, &backend.key.name)?;
     let holds_key = key.is_some_and(|key| key.token == backend.token && key.expires_at_ms > now_ms);
-    // The end of an idle backend may be taken back.
+    // An idle termination can be cancelled, so it does not count as ending yet.
     let is_ending =
         backend.drone.presence == Presence::Leaving || (backend.is_ending() && !backend.ends_as_idle);
     if !holds_key || is_ending {

@@ -1,4 +1,4 @@
-//! The session of a proxy: which of its messages wait for what, and what is sent without a question.
+//! A proxy's session: handles its requests, and notifies it of changed backends.
 //!
 //! Invariants:
 //!
@@ -6,7 +6,7 @@
 //!    its backend has ended, the route is dropped, and otherwise the end is reported later. The same holds
 //!    for `BackendEnding` and the route of a key URL, which is then looked up again.
 //! 2. Requests about the certificate are proposed and answered in their order.
-//! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
+//! 3. All queues are bounded. A request beyond a bound gets no response, and the proxy retries.
 //! 4. A backend of a departed drone has no route once this session knows of a newer one at its address.
 //! 5. A route whose responses wait for saves goes only to a proxy that can hold them and may request saves.
 //! 6. A proxy gets no route, starts nothing and keeps nothing alive in another cluster than its own.
@@ -42,22 +42,20 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-/// Tokens whose routes can be looked up at the same time. Only genuine ones of backends that are starting take long. With a lower
-/// bound the tokens of starting backends would keep out those of ready ones.
+/// Maximum concurrent route lookups. High, so that lookups for starting backends cannot block others.
 const LOOKUPS_MAX: usize = ROUTES_AWAITED_MAX;
-/// Most answers for one token that was asked for several times meanwhile. More requests share the last one.
+/// Maximum responses sent for one token that was requested repeatedly during its lookup.
 const ANSWERS_PER_LOOKUP_MAX: usize = 64;
-/// Keep-alives of backends that are unknown here and can wait for a linearizable read.
+/// Maximum keep-alives of locally unknown backends that wait for a linearizable read.
 const UNKNOWN_KEEP_ALIVES_MAX: usize = 1024;
-/// Requests about the certificate that can wait. A proxy has one at a time.
+/// Maximum queued certificate requests. A proxy normally sends one at a time.
 const CERTIFICATE_REQUESTS_MAX: usize = 16;
-/// Most ended backends that are read in one go after this session has missed changes.
+/// Maximum terminated backends read when this session catches up after missing changes.
 const MISSED_MAX: usize = 4096;
-/// Requests for saves that can wait. A proxy has at most one for each backend.
+/// Maximum pending save requests. A proxy sends at most one per backend.
 const SAVES_MAX: usize = 20_000;
-/// `InUse` messages that can wait for their check.
 const IN_USE_MAX: usize = 1024;
-/// Shortest time between two warnings of one kind that requests are refused.
+/// Minimum time between two warnings of one kind about refused requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct ProxySession {
@@ -68,19 +66,19 @@ pub struct ProxySession {
     entry: Entry,
     saves_in_flight: usize,
     in_use_in_flight: usize,
-    /// Lets one `InUse` at a time take a thread.
+    /// Ensures that only one `InUse` check at a time occupies a blocking thread.
     in_use_turn: Arc<Mutex<()>>,
     withheld_warned_at: Option<Instant>,
-    /// Tokens that are looked up.
+    /// The lookups in progress, by token.
     lookups: HashMap<String, Lookup>,
-    /// Bounds the lookups of one key. They outlive cancelled requests, so the proxy's limits miss them.
+    /// Limits the lookups per host. They outlive cancelled requests, so the proxy's limits miss them.
     host_shares: Shares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
     has_refused_lookup: bool,
     /// Whether the proxy has asked about a key URL, and so understands `BackendEnding`.
     serves_key_urls: bool,
-    /// Backends whose keep-alives wait for a linearizable read.
+    /// Number of keep-alives that wait for a linearizable read.
     unknown_keep_alives: usize,
     certificate_requests: VecDeque<CertManagerRequest>,
     is_certificate_in_flight: bool,
@@ -94,13 +92,13 @@ pub struct ProxySession {
 
 struct Lookup {
     requests: usize,
-    /// What the proxy was last told that they wait for.
+    /// The reason for waiting that was last sent to the proxy.
     reason: Option<NoRoute>,
-    /// Set for a key URL.
+    /// A key URL's slot in `host_shares`.
     _share: Option<Share>,
 }
 
-/// Work that has ended.
+/// The result of a future in `in_flight`.
 enum Done {
     Lookup { token: String, found: Found, search: Search },
     KeepAlive { backend: String },
@@ -109,11 +107,10 @@ enum Done {
     InUse { to_close: Vec<TokenHolder> },
 }
 
-/// What is known of a backend that a proxy names.
+/// Whether a backend is live, according to this replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Life {
     Unknown,
-    /// And whether it matters that it is in use.
     Lives {
         has_idle_limit: bool,
     },
@@ -128,7 +125,7 @@ fn life(backend: Option<&BackendRecord>) -> Life {
     }
 }
 
-/// Whether a warning is due, which then counts as logged.
+/// Returns true if a rate-limited warning is due, and restarts its interval.
 fn take_warning(warned_at: &mut Option<Instant>) -> bool {
     let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
     if is_due {
@@ -156,8 +153,8 @@ impl ProxySession {
             unknown_keep_alives: 0,
             certificate_requests: VecDeque::new(),
             is_certificate_in_flight: false,
-            // The set yields whenever it has polled all of its futures, and a yield wakes another thread. With
-            // one future that never wakes, a lone request for a save does not pay for that.
+            // `FuturesUnordered` yields after polling all its futures, which wakes another thread. A dummy
+            // future that never wakes spares a lone save request that cost.
             in_flight: FuturesUnordered::from_iter([pending().boxed()]),
             changed_backends: app.wakeups.changed_backends(),
             followed_until_ms: app.store.local().now_ms,
@@ -167,32 +164,32 @@ impl ProxySession {
         }
     }
 
-    /// As this replica has it. A backend of another cluster is unknown.
+    /// Reads a backend from the local state. Returns `None` for a backend of another cluster.
     fn record(&self, backend: &str) -> Result<Option<BackendRecord>, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
         Ok(backend.filter(|backend| self.proxy.serves(&backend.cluster)))
     }
 
-    /// Whether the backend is known to be another cluster's. The proxy has no route to it, and is not told of its end.
+    /// Returns true if the backend is known to belong to another cluster than the proxy.
     fn is_foreign(&self, backend: &str) -> Result<bool, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
         Ok(backend.is_some_and(|backend| !self.proxy.serves(&backend.cluster)))
     }
 
-    /// Whether a template's backend should get no more requests by key URL.
+    /// Returns true if the backend should get no more requests by key URL.
     fn is_ending(&self, backend: &str) -> Result<bool, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
         Ok(backend.is_none_or(|backend| backend.template.is_some() && backend.is_waited_for()))
     }
 
-    /// Like [`Self::life`], and records the address (invariant 4). A backend that lost it counts as ended.
+    /// Like [`life`], but also records the address (invariant 4). A backend that lost it counts as ended.
     fn life_at_address(&mut self, id: &str) -> Result<Life, StateError> {
         let local = self.app.store.local();
         let backend = local.view.backend(id)?;
-        // Another cluster may have a network of its own, with the same addresses.
+        // Ignore other clusters' backends, whose networks may use the same addresses.
         let own = backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster));
         if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
-            // A drone that is present vouches for its backends, whatever another one reports.
+            // Drop the older backend only if its drone is gone, so that no drone can displace a live one's.
             let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
             if self.app.closed_sessions.contains(older.drone_id)
                 || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS
@@ -230,7 +227,7 @@ impl ProxySession {
         self.resume(token, Search::default());
     }
 
-    /// Works on a token that is in `lookups`.
+    /// Starts or resumes the search for `token`, which must be in `lookups`.
     fn resume(&mut self, token: String, mut search: Search) {
         let (app, proxy) = (self.app.clone(), self.proxy.clone());
         self.in_flight.push(Box::pin(async move {
@@ -242,7 +239,7 @@ impl ProxySession {
         }));
     }
 
-    /// Tells the proxy what the requests for a key URL wait for.
+    /// Notifies the proxy of the reason why the requests for a key URL are waiting.
     fn tell_reason(&mut self, token: &str, reason: NoRoute) {
         if let Some(lookup) = self.lookups.get_mut(token) {
             lookup.reason = Some(reason);
@@ -273,7 +270,7 @@ impl ProxySession {
         Ok(())
     }
 
-    /// Why this proxy must not get the route (invariant 5).
+    /// Returns the reason to withhold `route` from this proxy, if any (invariant 5).
     fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
         route.save_token?;
         if !self.proxy.holds_responses {
@@ -288,7 +285,7 @@ impl ProxySession {
 
     fn cannot_hold(&mut self) -> NoRoute {
         self.warn_withheld("cannot hold responses; use Holdfast's proxy, or `save: interval`");
-        // It is a 503, so that the client may try another proxy.
+        // This reason yields a 503, so that the client may try another proxy.
         NoRoute::FilesUnavailable
     }
 
@@ -381,7 +378,7 @@ impl ProxySession {
                 self.resume(token, search);
             }
             Done::Lookup { token, found: Found::Route(mut route), .. } => {
-                // Invariant 1.
+                // Recheck that the backend is still live before sending its route (invariant 1).
                 if let Ok(found) = &route
                     && !matches!(self.life_at_address(&found.backend_id)?, Life::Lives { .. })
                 {

@@ -24,25 +24,24 @@ use tokio::time::{sleep, timeout};
 /// Pause between the requests to two programs, so that their TLS handshakes do not all arrive at once.
 const STAGGER: Duration = Duration::from_millis(4);
 const STAGGER_TOTAL_MAX: Duration = Duration::from_secs(4);
-/// A program takes up to 5 s, and may have to finish an earlier probe first.
+/// Timeout for a probe's reply. A probe takes up to 5 s, and may queue behind another.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(11);
-/// Longest wait for another member's survey: the two above, and a margin.
+/// Timeout for another member's survey: [`STAGGER_TOTAL_MAX`] plus [`REPLY_TIMEOUT`] plus a margin.
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(16);
-/// Bounds on what is kept of one reply.
+/// Maximum probes kept from one reply.
 const PROBES_MAX: usize = 128;
 const TEXT_CHARS_MAX: usize = 256;
-/// Replies of one program to concurrent tests of paths that can wait for their readers.
+/// Capacity of the channel for one program's replies to path tests.
 const PATH_REPLIES_MAX: usize = 8;
 
-/// Bounds a text from a drone or a proxy, and makes it safe for a terminal.
+/// Truncates text from a drone or proxy, and strips its control characters.
 pub fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect()
 }
 
-/// What a member is asked. Controllers exchange it, and the result, as JSON.
+/// A request that a member survey its drones and proxies. Controllers exchange it as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReachSurvey {
-    /// The member that is asked.
     pub controller: u64,
     pub voters: Vec<Voter>,
 }
@@ -53,14 +52,14 @@ pub struct ProbingProgram {
     pub kind: ProgramKind,
     pub cluster: String,
     pub name: String,
-    /// Its socket's writer, if its handshake had `reach`.
+    /// The sender for the program's socket, if its handshake announced `reach`.
     pub out: Option<mpsc::WeakSender<Message>>,
 }
 
 type ProbeReply = Numbered<Vec<UrlProbe>>;
 type PathReplies = broadcast::Sender<Numbered<PathReply>>;
 
-/// The programs that have a session here. Clones share them.
+/// The drones and proxies that have a session at this controller.
 #[derive(Debug, Clone, Default)]
 pub struct Probers(Arc<Mutex<ProberRegistry>>);
 
@@ -72,7 +71,7 @@ struct ProberRegistry {
 }
 
 impl Probers {
-    /// Adds a program, until the result is dropped.
+    /// Registers a program until the result is dropped.
     pub fn enter(&self, program: ProbingProgram) -> Prober {
         let (latest, replies) = watch::channel(Numbered { id: 0, body: Vec::new() });
         let mut registry = self.0.lock();
@@ -105,7 +104,7 @@ impl Probers {
         mut replies: watch::Receiver<ProbeReply>,
     ) -> Option<Vec<UrlProbe>> {
         let permit = program.out.as_ref()?.upgrade()?.reserve_owned().await.ok()?;
-        // Sent under the lock, so that ids grow on each socket.
+        // Send under the lock, so that request ids increase on each socket.
         let id = {
             let mut registry = self.0.lock();
             registry.last_request += 1;
@@ -121,7 +120,7 @@ impl Probers {
     }
 }
 
-/// One session's side.
+/// A session's handle for delivering its program's replies.
 #[derive(Debug)]
 pub struct Prober {
     all: Probers,
@@ -132,7 +131,6 @@ pub struct Prober {
 
 impl Prober {
     pub fn take_path_reply(&self, id: u64, body: PathReply) {
-        // No one waits for a late reply.
         let _ = self.paths.send(Numbered { id, body });
     }
 

@@ -22,7 +22,6 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Most blocked paths that one member lists.
 const BLOCKED_MAX: usize = 1_024;
 
-/// A program's reply to its part of the test.
 #[derive(Debug, Clone)]
 pub enum PathReply {
     Drone(Result<SocketAddr, String>),
@@ -36,7 +35,7 @@ pub struct DronePort {
     address: SocketAddr,
 }
 
-/// What a member does with the programs whose sessions it has. Controllers exchange it as JSON.
+/// A step of a path test, which a member runs on its own sessions. Controllers exchange it as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PathStep {
     /// The drones of these names, or else all, open their ports.
@@ -50,7 +49,7 @@ pub struct PathStepResult {
     paths: ProxyPaths,
 }
 
-/// The pairs to test.
+/// The drones and proxies to test.
 pub struct PathTest {
     /// The members whose drones take part.
     pub drones_at: BTreeSet<u64>,
@@ -117,7 +116,7 @@ impl Probers {
 }
 
 impl PathStep {
-    /// `None` for a program that has no part in this step.
+    /// Returns this step's message for `program`, or `None` if it takes no part.
     fn message_to(&self, program: &ProbingProgram, id: u64) -> Option<String> {
         match (self, program.kind) {
             (Self::OpenPorts(Some(names)), _) if !names.contains(&program.name) => None,

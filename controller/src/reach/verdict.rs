@@ -1,4 +1,4 @@
-//! What a program's probes mean. No IO in here.
+//! Decides from a drone's or proxy's probes whether it can reach all voters.
 
 use super::{ProbingProgram, ReachSurvey};
 use holdfast_api::reach::{ProgramReach, ReachVerdict, UrlProbe};
@@ -29,8 +29,8 @@ impl Voter {
     }
 }
 
-/// The URL through which the program may reach more voters than it has seen. Beside a member's own URL, one
-/// with a single member behind it counts as another name of that member.
+/// Returns a working URL that may be a load balancer, and so lead to more voters than were seen. If a
+/// member's own URL works, another URL with one member behind it counts as an alias.
 fn balancer<'a>(voters: &[Voter], probes: &'a [UrlProbe]) -> Option<&'a str> {
     let mut working = probes.iter().filter(|probe| probe.problem.is_none());
     let is_one_members =
@@ -39,7 +39,7 @@ fn balancer<'a>(voters: &[Voter], probes: &'a [UrlProbe]) -> Option<&'a str> {
     working.find(|probe| !has_direct_path || probe.members.len() > 1).map(|probe| probe.url.as_str())
 }
 
-/// The error in `probes` says why there are none.
+/// Judges which voters `program` reaches. `probes` is its reply, or the reason why there is none.
 pub(super) fn judge(
     program: ProbingProgram,
     survey: &ReachSurvey,

@@ -5,8 +5,8 @@
 //!  "request_id":"rq-…","body":null}
 //! ```
 //!
-//! A request never waits for it: a thread of its own writes the file. What can't be written there goes to the controller's log
-//! (invariant 9). A controller that stops waits for that thread; one that is killed loses the lines that still wait.
+//! A dedicated thread writes the file, so requests never block. Lines that cannot be written go to the
+//! controller's log (invariant 9). A graceful stop flushes the queue; a kill loses it.
 
 use holdfast_api::message::hide_arguments;
 use holdfast_logging::clean_json;
@@ -21,14 +21,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Lines that can wait for the file.
+/// Capacity of the queue of unwritten lines.
 const WAITING_MAX: usize = 1024;
-/// How long those lines may take to be written when the controller stops.
+/// How long a stopping controller waits for the queue to be flushed.
 const LAST_LINES_MAX: Duration = Duration::from_secs(1);
-/// Longest body that a line holds, in bytes. Of a longer one it holds the length.
+/// Largest request body in a line. A larger body is replaced by its length.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// An administrative act. It holds no secrets: those are in headers and answers only.
+/// An administrative act. It omits headers and responses, which hold the secrets.
 #[derive(Debug, Serialize)]
 pub struct Act<'a> {
     /// Name of the access token. `None` where the controller does not check access tokens.
@@ -42,7 +42,7 @@ pub struct Act<'a> {
     pub body: Value,
 }
 
-/// The body of a request, for its line. A command's arguments and the values of its variables may be secrets.
+/// Returns a request's body for the audit log, with command arguments and variable values redacted.
 pub fn shown_body(body: &[u8]) -> Value {
     if body.len() > BODY_BYTES_MAX {
         return Value::String(format!("{} bytes", body.len()));
@@ -59,7 +59,7 @@ pub fn shown_body(body: &[u8]) -> Value {
     shown
 }
 
-/// Where lines go. Clones share it, and the last one waits for the lines that are not written yet.
+/// A handle to the audit log. Dropping the last clone flushes the queued lines.
 #[derive(Debug, Clone, Default)]
 pub struct AuditLog(Option<Arc<Writer>>);
 
@@ -70,10 +70,10 @@ struct Writer {
     _end: ThreadEnd,
 }
 
-/// When it is dropped, it waits until a thread has ended, but not forever: the file may block.
+/// Waits on drop for the writer thread to end, with a timeout in case the file blocks.
 #[derive(Debug)]
 struct ThreadEnd {
-    /// Nothing is ever sent: the thread drops the sender.
+    /// Disconnects when the thread ends. Nothing is ever sent.
     ended: Mutex<Receiver<()>>,
     wait_max: Duration,
 }
@@ -88,7 +88,7 @@ impl Drop for ThreadEnd {
 }
 
 impl AuditLog {
-    /// Without a file, lines go to the controller's log.
+    /// Starts writing to `file`, or to the controller's log if there is none.
     pub fn start(file: Option<PathBuf>) -> Self {
         file.map_or(Self(None), |file| Self::to_file(file, LAST_LINES_MAX))
     }
@@ -144,10 +144,10 @@ fn to_log(line: &str) {
     tracing::info!(target: "holdfast::audit", "{line}");
 }
 
-/// Opens the file for each line, so that it can be moved away at any time.
+/// Appends a line. Reopens the file each time, so that it can be rotated at any time.
 fn append(file: &Path, line: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(file)?;
-    // One write, so that a line is whole or absent unless the disk is full.
+    // Use a single write, so that a line is whole or absent unless the disk is full.
     file.write_all(format!("{line}\n").as_bytes())
 }
 

@@ -1,4 +1,4 @@
-//! What the status and the metrics say about certificates. `health::certificates` computes it.
+//! The certificate summary for the status and metrics. `health::certificates` computes it.
 
 use holdfast_api::certificates::CertificateState;
 use holdfast_api::health::Health;
@@ -10,9 +10,9 @@ pub const FAULTS_SHOWN_MAX: usize = 50;
 #[derive(Debug, Clone)]
 pub struct CertificateVerdict {
     pub health: Health,
-    /// By [`state_word`]. Each state is there, so that a query sees zeros.
+    /// Certificate counts by [`state_word`]. Includes every state, so that metrics show zeros.
     pub counts: BTreeMap<&'static str, usize>,
-    /// Names and what is wrong with their certificates, the most urgent first.
+    /// The name and fault of each faulty certificate, the most urgent first.
     pub faults: Vec<(String, String)>,
 }
 

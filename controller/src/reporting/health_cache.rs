@@ -9,10 +9,9 @@ const REUSE_FACTOR: u32 = 20;
 /// Longest time for which a verdict is cached. It may be shown for as long again during a refresh.
 const REUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Clones share the verdict.
 #[derive(Debug, Clone)]
 pub struct HealthCache<T = Health> {
-    /// With the time at which it expires.
+    /// The cached verdict and its expiry time.
     known: Arc<parking_lot::Mutex<Option<(Instant, T)>>>,
     /// Held while a verdict is computed, so that only one thread waits for a stuck disk.
     judging: Arc<tokio::sync::Mutex<()>>,
@@ -25,8 +24,8 @@ impl<T> Default for HealthCache<T> {
 }
 
 impl<T: Clone + Send + 'static> HealthCache<T> {
-    /// Runs `judge` on a blocking thread if the verdict has expired. If that takes longer than `wait`, it continues for the next
-    /// caller, and this one gets the previous verdict, if that is recent.
+    /// Returns the cached verdict, refreshing it with `judge` on a blocking thread if it has expired. After
+    /// `wait`, returns the previous verdict if it is recent, while the refresh continues.
     pub async fn get(&self, wait: Duration, judge: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let refresh = async {
             let (judging, known) = (self.judging.clone().lock_owned().await, self.known.clone());

@@ -10,16 +10,15 @@ use tokio::time::Instant;
 
 const KEPT_MAX: usize = 50;
 
-/// Clones share the list.
 #[derive(Debug, Clone)]
 pub struct SeenLeaders(Arc<Mutex<LeaderHistory>>);
 
 #[derive(Debug)]
 struct LeaderHistory {
     since: Instant,
-    /// Since when no leader was heard of, while none is known.
+    /// When a leader was last heard from, while none is known.
     leaderless: Option<Instant>,
-    /// Oldest first.
+    /// The changes of leader, oldest first.
     changes: VecDeque<Change>,
 }
 
@@ -36,14 +35,14 @@ fn ms(duration: Duration) -> u64 {
 }
 
 impl LeaderHistory {
-    /// Takes notice of who leads now. If no one does, a leader was last heard of `silent` ago.
+    /// Records the current `leader`. If there is none, `silent` is the time since one was last heard from.
     fn notice(&mut self, leader: Option<u64>, term: u64, silent: Duration, now: Instant) {
         let Some(leader) = leader else {
             self.leaderless.get_or_insert(now.checked_sub(silent).unwrap_or(now));
             return;
         };
         let without_leader = self.leaderless.take().map_or(Duration::ZERO, |since| now - since);
-        // A leader whose URL has just become known, or that was out of reach for a moment, is no new one.
+        // Ignore the same leader in the same term, as after a brief disconnect or a change of its URL.
         if self.changes.back().is_some_and(|last| (last.leader, last.term) == (leader, term)) {
             return;
         }
@@ -64,7 +63,7 @@ impl SeenLeaders {
         })))
     }
 
-    /// Watches who leads, until the store has closed.
+    /// Records changes of leader until the store closes.
     pub async fn watch(self, store: Store) {
         let mut leader = store.leader();
         loop {
@@ -76,7 +75,7 @@ impl SeenLeaders {
         }
     }
 
-    /// The changes, newest first. The caller adds the pauses.
+    /// Returns the changes, newest first. The caller fills in `pauses`.
     pub fn shown(&self) -> LeaderChanges {
         let now = Instant::now();
         let seen = self.0.lock();

@@ -17,25 +17,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Upper bounds of the buckets of all times here, in seconds. A connect can wait for minutes.
+/// Upper bounds of all histograms' buckets, in seconds. A connect can wait for minutes.
 const BUCKETS_S: [f64; 16] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0];
 
-/// Name and value of the only label.
 type Label = [(&'static str, &'static str); 1];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Answer {
-    /// That of the caller's access token, or `none`.
+    /// The role of the caller's access token, or `none`.
     role: &'static str,
     status: u16,
 }
 
-/// Clones share the counts.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     answers: Family<Answer, Counter>,
-    /// By the code of the error.
     refusals: Family<[(&'static str, String); 1], Counter>,
     connects: Family<Label, Histogram>,
     proposals: Family<Label, Histogram>,
@@ -44,9 +41,8 @@ pub struct Metrics {
     lost_locks: Counter,
     ready_after: Histogram,
     failed_starts: Family<Label, Counter>,
-    /// Commands of drone sessions that wait for their outcome.
     pub queued_commands: Gauge,
-    /// Held by the scrape that reads the state.
+    /// Held while a scrape reads the state, so that only one does at a time.
     pub reading_state: Arc<Mutex<()>>,
 }
 
@@ -70,7 +66,7 @@ impl Default for Metrics {
     fn default() -> Self {
         Self {
             answers: Family::default(),
-            // An alert counts these.
+            // Initialise `Overloaded` to zero, because an alert depends on its first increase.
             refusals: counters("code", [code(ApiErrorKind::Overloaded)]),
             connects: Family::new_with_constructor(times),
             proposals: Family::new_with_constructor(times),
@@ -92,7 +88,7 @@ pub enum HolderKind {
 }
 
 impl Metrics {
-    /// A request, or a call of a batch, was answered.
+    /// Counts a response to a request or batched call.
     pub fn answered(&self, role: Option<AccessRole>, status: StatusCode, refusal: Option<ApiErrorKind>) {
         let role = role.map_or("none", AccessRole::as_str);
         self.answers.get_or_create(&Answer { role, status: status.as_u16() }).inc();
@@ -101,12 +97,11 @@ impl Metrics {
         }
     }
 
-    /// A request was refused, here or at a proxy's key URL.
     pub fn refused(&self, kind: ApiErrorKind) {
         self.refusals.get_or_create(&[("code", code(kind))]).inc();
     }
 
-    /// A connect was answered. `spawned` says whether it started a backend, and is `None` if it was refused.
+    /// Records a connect's latency. `spawned` is whether it started a backend, or `None` if it failed.
     pub fn connected(&self, spawned: Option<bool>, after: Duration) {
         let result = match spawned {
             Some(true) => "started",
@@ -116,12 +111,10 @@ impl Metrics {
         self.connects.get_or_create(&[("result", result)]).observe(after.as_secs_f64());
     }
 
-    /// A proposal was committed and applied.
     pub fn committed(&self, command: &'static str, after: Duration) {
         self.proposals.get_or_create(&[("command", command)]).observe(after.as_secs_f64());
     }
 
-    /// A free key was acquired.
     pub fn acquired(&self, by: HolderKind) {
         let holder = match by {
             HolderKind::Backend => "backend",
@@ -130,7 +123,6 @@ impl Metrics {
         self.acquisitions.get_or_create(&[("holder", holder)]).inc();
     }
 
-    /// Renewals were answered.
     pub fn renewed(&self, outcomes: &[RenewOutcome]) {
         let name = |outcome: &RenewOutcome| match outcome {
             RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => "renewed",
@@ -143,17 +135,16 @@ impl Metrics {
         }
     }
 
-    /// A program has given back a lock that it could not renew in time.
     pub fn lock_lost(&self) {
         self.lost_locks.inc();
     }
 
-    /// A backend has become ready, so long after its key was acquired.
+    /// Records a backend's time from acquiring its key to being ready.
     pub fn ready(&self, after: Duration) {
         self.ready_after.observe(after.as_secs_f64());
     }
 
-    /// A backend has reached a state.
+    /// Counts a failed start, if the reported `state` shows one.
     pub fn reported(&self, state: &BackendState) {
         if let Some(cause) = start_failure(state) {
             self.failed_starts.get_or_create(&[("cause", cause)]).inc();
@@ -202,12 +193,11 @@ impl Metrics {
     }
 }
 
-/// As the answer names it.
 fn code(kind: ApiErrorKind) -> String {
     format!("{kind:?}")
 }
 
-/// The name of a command's kind. Each of the frequent kinds has its own.
+/// Returns the metric label for a command. Only frequent kinds have their own.
 pub fn command_kind(command: &Command) -> &'static str {
     match command {
         _ if command.acquires() => "acquire",
@@ -217,7 +207,7 @@ pub fn command_kind(command: &Command) -> &'static str {
     }
 }
 
-/// Why a backend has ended before it was ready, unless its end was asked for.
+/// Returns the cause label if a backend terminated unasked before it was ready.
 fn start_failure(state: &BackendState) -> Option<&'static str> {
     let BackendState::Terminated { last_status, termination, reason, signal, .. } = state else {
         return None;

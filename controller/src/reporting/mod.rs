@@ -1,4 +1,4 @@
-//! What operators are shown: metrics, the audit log, changes of leader, and pauses of writes.
+//! Reporting for operators: metrics, the audit log, changes of leader, and pauses of writes.
 
 pub mod audit;
 pub mod certificates;

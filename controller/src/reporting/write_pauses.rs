@@ -1,7 +1,7 @@
 //! Tracks when a write last succeeded at this controller, and the pauses of writes since it started.
 //!
-//! An idle leader writes a tick each second, so silence means that writes fail, whatever the cause. A controller that was
-//! only cut off learns from the entries that it has missed that the others went on, and lists no pause.
+//! An idle leader writes a tick each second, so silence means that writes fail. A controller that was only
+//! partitioned sees from the missed entries that the others went on, and lists no pause.
 
 use holdfast_api::http::WritePause;
 use holdfast_api::time::WallTime;
@@ -21,7 +21,6 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 const PROBE_AFTER: Duration = Duration::from_millis(1_500);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Clones share the history.
 #[derive(Debug, Clone)]
 pub struct SeenWrites(Arc<Mutex<WriteHistory>>);
 
@@ -31,7 +30,7 @@ struct WriteHistory {
     written_at: Instant,
     /// The log position at that write. `None` until the replica has caught up after its start.
     applied: Option<AppliedTo>,
-    /// Oldest first, each with the cluster times of the writes around it.
+    /// The pauses, oldest first, each with the cluster times of the writes around it.
     pauses: VecDeque<(RangeInclusive<u64>, WritePause)>,
 }
 
@@ -39,7 +38,7 @@ impl WriteHistory {
     /// Records the log position of a replica that has caught up.
     fn notice(&mut self, applied: AppliedTo, now: Instant, wall: WallTime) {
         if let Some(before) = self.applied {
-            // The entries of an election have no cluster time, and are no writes.
+            // Ignore an election's entries, which do not advance cluster time and are not writes.
             if applied.cluster_time_ms == before.cluster_time_ms {
                 return;
             }
@@ -67,7 +66,6 @@ impl SeenWrites {
         Self(Arc::new(Mutex::new(history)))
     }
 
-    /// Follows the log forever.
     pub async fn watch(self, store: Store) {
         let notice = || self.0.lock().notice(store.applied(), Instant::now(), WallTime::now());
         let mut polls = tokio::time::interval(POLL_EVERY);
@@ -75,7 +73,8 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // The read catches up. It also keeps a leader that is cut off from appending a tick, which could hide the outage.
+            // Read first, to catch up and to keep a partitioned leader from appending a tick that hides the
+            // outage.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;
@@ -91,15 +90,14 @@ impl SeenWrites {
         }
     }
 
-    /// The time since the last write.
     pub fn silence(&self) -> Duration {
         self.0.lock().written_at.elapsed()
     }
 
-    /// The pauses, newest first. The long outages that the cluster has `recorded` add those from before this controller's start.
+    /// Returns the pauses seen here plus the `recorded` outages that this controller missed, newest first.
     pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
         let seen = &self.0.lock().pauses;
-        // The leader can date the end of an outage after the first write, but then the two overlap by the wall clock.
+        // Also match by wall-clock overlap, since the leader can date an outage's end after the first write.
         let is_new = |outage: &&Outage| {
             !seen.iter().any(|(times, WritePause { ended_at, length_ms })| {
                 let overlaps = outage.from_wall_ms < *ended_at

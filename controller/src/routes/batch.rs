@@ -59,7 +59,6 @@ enum CallKind {
 }
 
 impl CallKind {
-    /// Returns the kind and the body of a call.
     fn of<'a>(call: &BatchCall<'a>) -> Result<(Self, &'a RawValue), Failure> {
         match (call.acquire, call.release, call.connect) {
             (Some(body), None, None) => Ok((Self::Acquire, body)),
@@ -69,7 +68,7 @@ impl CallKind {
         }
     }
 
-    /// The plain route, whose access rules apply to the call.
+    /// Returns the call's standalone endpoint, whose access rules apply to it.
     fn endpoint(self) -> Result<&'static Endpoint, Failure> {
         static ENDPOINTS: LazyLock<[Option<Endpoint>; 3]> = LazyLock::new(|| {
             let (_, all) =
@@ -81,7 +80,6 @@ impl CallKind {
     }
 }
 
-/// The result of a call, until the whole batch responds.
 #[derive(Default)]
 struct CallOutcome {
     status: StatusCode,
@@ -123,7 +121,6 @@ impl CallOutcome {
     }
 }
 
-/// The parts of a request that all its calls share.
 struct BatchContext<'a> {
     app: &'a App,
     caller: &'a Caller,
@@ -164,7 +161,7 @@ impl BatchContext<'_> {
         self.admit_and_run(json).await.unwrap_or_else(CallOutcome::refused)
     }
 
-    /// Does for a call what the access layer does for a request: checks the caller, and logs the answer.
+    /// Authorises, runs and logs one call, as the access layer does for a whole request.
     async fn admit_and_run(&self, json: &RawValue) -> Result<CallOutcome, Failure> {
         let call: BatchCall = parse_envelope(json.get().as_bytes())?;
         let (kind, body) = CallKind::of(&call)?;

@@ -27,9 +27,8 @@ use holdfast_tls::Bundle;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;
 
-/// Longest name in a certificate.
 const TEXT_BYTES_MAX: usize = 255;
-/// By how much the issuer's clock may be ahead of ours.
+/// How far the issuer's clock may be ahead of this controller's.
 const CLOCK_SKEW_MS: u64 = 5 * 60_000;
 
 pub fn routes() -> Vec<Route> {
@@ -118,7 +117,7 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<Certifica
     Ok(Json(page.await?))
 }
 
-/// Refuses a certificate that visitors would refuse, or that is beyond a limit.
+/// Rejects a certificate that browsers would refuse, or that exceeds a limit.
 fn check_bundle(bundle: &Bundle, pem: &str, now_ms: u64) -> Result<(), Failure> {
     let problem = if bundle.names.is_empty() {
         "has a certificate without a DNS name in its subjectAltName, which browsers refuse".to_owned()

@@ -30,7 +30,7 @@ use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;
 
-/// Most rows that one request reads, of which it may show few.
+/// Maximum rows read for one filtered page.
 const ROWS_READ_MAX: usize = 10 * LIST_LIMIT_MAX;
 
 pub fn routes() -> Vec<Route> {
@@ -64,7 +64,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// The name as proxies compare it.
+/// Validates a host name, and returns it in lower case without a trailing dot.
 fn normalised(given: &str) -> Result<String, Failure> {
     let host = given.trim_end_matches('.').to_ascii_lowercase();
     if is_host_name(&host) {
@@ -83,7 +83,7 @@ fn normalised(given: &str) -> Result<String, Failure> {
     Err(Failure::invalid("host", problem))
 }
 
-/// Refuses a name at which proxies serve something else.
+/// Rejects a host name that equals or lies under the name of one of `clusters`.
 fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a String>) -> Result<(), Failure> {
     for cluster in clusters {
         if belongs_to_cluster(host, &host_name(cluster)) {
@@ -117,7 +117,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         caller.check_namespace(namespace)?;
     }
     let limit = query.limit()?;
-    // A cursor may name a host that the caller does not see.
+    // Cursors are encrypted, since they may name a host that the caller cannot see.
     let secret = app.cluster().await?.token_secret;
     let after = match query.cursor()? {
         Some(sealed) => unseal_position(&secret, &sealed).ok_or_else(bad_cursor)?,
@@ -167,7 +167,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
     check_may_change(&caller, &template, Some(&stored))?;
     check_files_owner(&view, &key, &template)?;
-    // What an administrator has set stays, also against a template that allows more.
+    // Also check the host's existing template, so that a more permissive one cannot override it.
     if let Some(known) =
         view.host(&host)?.filter(|it| it.key.namespace == key.namespace && it.key.name == key.name)
     {

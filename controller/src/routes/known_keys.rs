@@ -52,7 +52,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// `None` if nothing is left of the key but the record of its deleted files.
+/// Describes a held or sleeping key. Returns `None` if nothing is stored for it except deleted files.
 fn describe(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KnownKey>, StateError> {
     let KeyConfig { namespace, name, .. } = key;
     let view = &point.view;
@@ -91,7 +91,7 @@ async fn list(
     let mut end = None;
     if let Some(namespace) = namespace {
         let first = row_keys::pair(&namespace, &prefix);
-        // No UTF-8 has this byte.
+        // The byte 0xff never occurs in UTF-8, so this bound is above every name with the prefix.
         let last = [first.as_slice(), &[0xff]].concat();
         start = start.clamp(first, last.clone());
         end = Some(last);
@@ -125,7 +125,7 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     check_key(&name, &namespace)?;
     let key = KeyConfig { name, namespace, tag: String::new() };
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
-    // The key is suspended between the steps, so they must not end with the request.
+    // Finish even if the client disconnects, since the key is suspended between the steps.
     to_the_end(&app, delete_in_steps(app.clone(), key)).await?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }
@@ -141,7 +141,7 @@ async fn finish_deletion(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let point = app.read_back().await?;
     let is_held = holder(&point, key)?.is_some_and(|holder| !is_files_lock(&holder));
     let has_files = point.view.files(key)?.is_some_and(|files| !files.is_deleted());
-    // Another deletion's last step ends the suspension. What the key has after that belongs to a new key.
+    // If a concurrent deletion has ended the suspension, any remaining files belong to a new key.
     let is_suspended = point.view.key_rules(&key.namespace, &key.name)?.is_suspended;
     if is_held || (has_files && !is_suspended) {
         let message = "the key's backend has not ended yet, or the key was started or resumed meanwhile; \

@@ -29,20 +29,19 @@ use axum::http::Method;
 use cluster::{clock, health, members, metrics, reach, ready, snapshot};
 use holdfast_api::AccessRole;
 
-/// All paths on one listener.
 pub fn router(app: App) -> Router {
     let (paths, endpoints) = router_of(routes());
     let paths = with_refusals(paths).with_state(app.clone());
     guard(paths, endpoints, &app.settings, Some(&app))
 }
 
-/// Only `/pub`, for `--pub-listen`. Its responses omit the leader's URL, which is not for the internet.
+/// Builds the router for `--pub-listen`, which serves only `/pub` and does not reveal the leader's URL.
 pub fn public_router(app: App) -> Router {
     let (paths, _) = router_of(routes().filter(|route| route.path().starts_with("/pub/")));
     open(with_refusals(paths).with_state(app))
 }
 
-/// All routes, under the titles of their sections in the reference.
+/// Returns all routes, grouped by their sections in the API reference.
 fn sections() -> [(&'static str, Vec<Route>); 14] {
     let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
     [
@@ -115,7 +114,7 @@ fn routes() -> impl Iterator<Item = Route> {
     sections().into_iter().flat_map(|(_, routes)| routes)
 }
 
-/// Method, path, and the roles that may use it.
+/// Lists each endpoint's method, path and allowed roles.
 pub fn endpoint_roles() -> Vec<(Method, &'static str, Vec<AccessRole>)> {
     let (_, endpoints) = router_of(routes());
     endpoints

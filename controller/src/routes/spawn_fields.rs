@@ -13,10 +13,9 @@ use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 use utoipa::ToSchema;
 
-/// Most fields that one response names.
+/// Maximum unknown fields named in one error.
 const NAMED_MAX: usize = 16;
 
-/// The objects that a template can contain.
 #[derive(Default)]
 struct Layout {
     /// The JSON pointer and the field names of each object that has a fixed form.
@@ -33,7 +32,7 @@ impl Layout {
         if executable.get("command").is_some() { &OF_PROCESS } else { &OF_CONTAINER }
     }
 
-    /// The layout of the templates that do not have this kind of executable.
+    /// Builds the layout of templates from their schema, leaving out the executable kind `Other`.
     fn without<Other: ToSchema>() -> Self {
         let named = schemas_of::<TemplateConfig>().into_iter().filter(|(name, _)| *name != Other::name());
         let named = named.map(|(name, schema)| (format!("#/components/schemas/{name}"), json!(schema)));
@@ -63,7 +62,7 @@ impl Layout {
     }
 }
 
-/// Clients also write the fields that are not set.
+/// Returns false for `null` and `false`, which clients send for unset fields.
 pub fn is_set(value: &Value) -> bool {
     !matches!(value, Value::Null | Value::Bool(false))
 }
@@ -79,8 +78,8 @@ pub fn check_executable_fields(executable: &Value) -> Result<(), Failure> {
     check_fields(executable, object_at, "spawn_config.")
 }
 
-/// `object_at` finds a value by its pointer in a template, and `prefix` precedes each path in the refusal. The
-/// refusal quotes no value.
+/// Rejects unknown fields, without quoting values. `object_at` resolves a JSON pointer in a template, and
+/// `prefix` precedes each path in the error.
 fn check_fields<'a>(
     executable: &Value,
     object_at: impl Fn(&str) -> Option<&'a Value>,
@@ -132,7 +131,7 @@ fn dotted(pointer: &str, name: &str) -> String {
     format!("{}.{name}", pointer.replace('/', "."))[1..].to_owned()
 }
 
-/// The valid field, at any depth, that was most likely meant by `name` in the object at `pointer`.
+/// Returns the valid field, at any depth, that is most similar to the unknown field `name`.
 fn nearest(executable: &Value, pointer: &str, name: &str) -> String {
     // Without an executable, the template may be meant for either kind.
     let processes = executable.get("image").is_none().then_some(&*OF_PROCESS);
@@ -149,7 +148,7 @@ fn nearest(executable: &Value, pointer: &str, name: &str) -> String {
     scored.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, path)| path).unwrap_or_default()
 }
 
-/// Replaces secrets by `null`. A stored template may have unknown fields, such as `environment`, whose values may be secrets.
+/// Replaces a template's secrets with `null`, and also its unknown fields, which may hold secrets.
 pub fn hide_secrets(config: &mut Value) {
     let layout = Layout::of(&config["executable"]);
     for (pointer, known) in &layout.objects {

@@ -58,13 +58,12 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/ctrl/tokens`, in the order of names.
 async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTokenPage>, Failure> {
     let limit = query.limit()?;
     let cursor = query.cursor()?;
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
-        // There are few enough to read them all.
+        // Access tokens are few, so read them all and sort by name.
         let mut tokens: Vec<_> = point.view.access_tokens()?.into_iter().map(|(_, token)| token).collect();
         tokens.retain(|token| cursor.as_ref().is_none_or(|cursor| token.name > *cursor));
         tokens.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -91,8 +90,8 @@ pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
     Ok(answer.cluster_time_ms)
 }
 
-/// POST `/ctrl/tokens`. An `Idempotency-Key` does not count: the secret is not kept, so it can't be shown again. A repeated
-/// request is refused, since the name is in use.
+/// Creates an access token. Ignores any `Idempotency-Key`: the secret is not stored, so it cannot be
+/// replayed.
 async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAccessToken>, Failure> {
     let request: CreateAccessToken = write.json()?;
     request.check()?;

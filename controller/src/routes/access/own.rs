@@ -1,4 +1,4 @@
-//! What the caller's own access token allows.
+//! `GET /ctrl/access`: the permissions of the caller's own access token.
 
 use crate::app::App;
 use crate::http::caller::Caller;
@@ -17,7 +17,6 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/ctrl/access`: what the caller may do.
 async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
     let auth = match &app.settings.access {
         Access::Open | Access::Owner => "none",

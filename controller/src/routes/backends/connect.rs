@@ -29,7 +29,7 @@ struct RawAuth<'a> {
     auth: &'a RawValue,
 }
 
-/// Refuses an `auth` that parsing the body has changed.
+/// Rejects an `auth` with numbers that JSON parsing would round.
 pub fn check_numbers(auth: &Map<String, Value>, write: &Write) -> Result<(), Failure> {
     if !auth.is_empty()
         && let Ok(RawAuth { auth }) = serde_json::from_slice(&write.body)
@@ -77,7 +77,7 @@ async fn connect(
 ) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
     let connected = tokio::select! {
         connected = checked_connect(&app, &caller, clients, request_id.as_deref(), waited, write, None) => connected?,
-        // It may wait for long, and must not start anything for someone who was locked out meanwhile.
+        // Abort a waiting connect if the caller's access token is revoked or expires.
         () = caller.withdrawn(&app) => return Err(Failure::withdrawn()),
     };
     Ok(Replayable { body: Json(connected.body), replayed: connected.replayed })
@@ -113,7 +113,7 @@ pub async fn checked_connect(
         app.metrics.connected(spawned, began.elapsed());
     }
     let connected = match connected {
-        // The message would name a tag, a lock's holder or a backend that this token may not see.
+        // Replace the message, which could name a tag, holder or backend that this token may not see.
         Err(Failure { kind: kind @ ApiErrorKind::KeyHeld, .. }) if caller.templates().is_some() => {
             let message =
                 "the key belongs to another tag, template or program, or its backend is still terminating";

@@ -37,17 +37,16 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use utoipa::openapi::Type;
 
-/// Lines if the request names no number.
 pub const TAIL_DEFAULT: usize = 100;
 /// Largest response of a drone or of another controller that is not streamed.
 const COLLECTED_BYTES_MAX: usize = 1024 * 1024;
 /// How long the drone, or the controller with its session, may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for the last line to be sent before a response is aborted, which discards what is not sent.
+/// Delay before aborting a response, so that its last line is flushed first.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
-/// A drone that has been silent for longer is not asked, in milliseconds.
+/// A drone that has been silent for longer is not asked for output.
 const GONE_AFTER_MS: u64 = 60_000;
-/// Messages of a drone that wait for a slow reader: 16 KiB of output each.
+/// Messages buffered for a slow reader, each with up to 16 KiB of output.
 const WAITING_MAX: usize = 64;
 
 pub fn routes() -> Vec<Route> {
@@ -85,7 +84,6 @@ pub fn tail_in_query(query: &QueryArgs) -> Result<usize, Failure> {
     }
 }
 
-/// GET `/ctrl/b/{backend}/logs`: lines of text.
 async fn logs(
     reader: DroneReader,
     PathArgs(id): PathArgs<String>,
@@ -130,7 +128,7 @@ impl FromRequestParts<App> for DroneReader {
         let caller = Caller::from_request_parts(parts, app).await?;
         let Ok(Clients(mut client)) = Clients::from_request_parts(parts, app).await;
         if caller.token().is_none() && was_forwarded(&parts.headers) {
-            // Its address is that of a controller.
+            // A forwarded request has a controller's address, so apply no per-client limit.
             client = None;
         }
         Ok(Self { app: app.clone(), caller, client, uri: parts.uri.clone(), headers: parts.headers.clone() })
@@ -138,7 +136,7 @@ impl FromRequestParts<App> for DroneReader {
 }
 
 impl DroneReader {
-    /// The other controller that has the drone's session, unless this request was forwarded already.
+    /// Returns the other controller that has the drone's session, unless the request was already forwarded.
     pub fn member_to_ask(&self, drone: &DroneRecord) -> Option<u64> {
         let member = drone.session.controller;
         (member != self.app.store.id() && !was_forwarded(&self.headers)).then_some(member)
@@ -148,7 +146,7 @@ impl DroneReader {
         forward(&self.app, member, &self.uri, &self.headers, 2 * ANSWER_TIMEOUT).await
     }
 
-    /// Another controller's response to this request. `None` after any failure.
+    /// Forwards this request to `member`, and parses its JSON response. Returns `None` on any failure.
     pub async fn json_from<T: DeserializeOwned>(&self, member: u64) -> Option<T> {
         let response = self.forward_to(member).await.ok()?.filter(|it| it.status().is_success())?;
         let body = axum::body::to_bytes(response.into_body(), COLLECTED_BYTES_MAX);
@@ -171,7 +169,7 @@ impl DroneReader {
         Ok((lines, slot))
     }
 
-    /// All lines of a short text, from a drone with a session here. `None` after any failure.
+    /// Reads a short text from a drone connected to this controller. Returns `None` on any failure.
     pub async fn lines(&self, drone: &DroneRecord, source: TextSource) -> Option<Vec<String>> {
         let (mut messages, _slot) = self.begin(drone, WantedText::Other(Box::new(source)), TAIL_MAX).ok()?;
         let collect = async {
@@ -197,7 +195,7 @@ impl DroneReader {
         wanted: WantedText,
         tail: usize,
     ) -> Result<Response, Failure> {
-        // A reader keeps its connection for as long as it follows, like a status stream.
+        // A log reader holds its connection open, so it counts against the limit on status streams.
         let slot = self.app.open.status_streams.take()?;
         let response = self.open_stream(drone, wanted, tail).await?;
         let keep_slot = move |_: &_| {
@@ -275,7 +273,7 @@ fn respond(
     (UNBUFFERED, [(header::CONTENT_TYPE, content_type)], Body::from_stream(stream)).into_response()
 }
 
-/// The last message of output that is incomplete.
+/// Builds the final message of output that is incomplete.
 fn cut_short(reason: &str) -> LogLines {
     LogLines {
         last: true,
@@ -289,7 +287,7 @@ fn text(logs: &LogLines) -> String {
     logs.lines.iter().chain(&problem).flat_map(|line| [line.as_str(), "\n"]).collect()
 }
 
-/// Why it is not worth waiting for a drone. One that has been silent only briefly may be about to reconnect.
+/// Returns why the drone is not worth waiting for. A briefly silent drone may still reconnect.
 fn why_gone(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     drone: &DroneRecord,

@@ -1,4 +1,4 @@
-//! Backends: their status, their listing, their end, and their users' tokens.
+//! Routes that show, list and terminate backends, and revoke their connection tokens.
 
 pub mod connect;
 pub mod logs;
@@ -34,12 +34,12 @@ use std::time::Duration;
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
-/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page whose filter has no index.
+/// Maximum pages of [`LIST_LIMIT_MAX`] records scanned for a filter that has no index.
 pub const PAGES_READ_MAX: usize = 10;
-/// How long the controller with a drone's session may take. After that a backend is shown without its use.
+/// Timeout for fetching a backend's resource usage from the controller with its drone's session.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A recorded state as the status paths show it, which need no access token.
+/// Converts a backend's state to the message for the public status paths, which need no access token.
 pub fn public_status(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
     let status = status_message(time_ms, state);
     BackendStatusMessage { message: status.message.as_deref().map(public_message), ..status }
@@ -159,13 +159,12 @@ async fn status(
     Ok(Json(public_status(*time_ms, state)))
 }
 
-/// Which backends a listing has.
 struct Filter {
     prefix: String,
     namespace: Option<String>,
     key: Option<String>,
     template: Option<String>,
-    /// Backends that it may not see do not count towards a page.
+    /// The caller. Backends that it cannot see do not count towards a page.
     caller: Caller,
 }
 
@@ -192,8 +191,7 @@ impl Filter {
     }
 }
 
-/// A page of a listing. Only namespaces have an index. If very many backends fail another filter, the page
-/// can hold few or none although more follow.
+/// Reads a page of backends. Only namespaces are indexed, so other filters can yield a short page.
 fn page<R: ReadState>(
     view: &View<R>,
     filter: &Filter,
@@ -276,7 +274,7 @@ async fn list(
     Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
 }
 
-/// The drone of a backend that is ready, or about to be.
+/// Returns the backend's drone if the backend is ready or waiting to be.
 fn running_on(app: &App, backend: &BackendRecord) -> Result<Option<DroneRecord>, StateError> {
     match backend.state().address() {
         Some(_) => app.store.local().view.drone(backend.drone.id),
@@ -295,11 +293,11 @@ async fn terminate(
     write.no_body()?;
     caller.check_backend(&app, id).await?;
     let command = Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External };
-    // Plane answers `null`.
+    // Respond with `null`, as Plane does.
     Ok(update(&app, command, write).await?.with_body(Json(())))
 }
 
-/// POST `/ctrl/revoke`, where Plane's own client asks. It reads `null` only.
+/// Like [`revoke`], but responds with `null`, which Plane's client requires.
 async fn revoke_for_plane(app: State<App>, write: Write) -> Result<Replayable<Json<()>>, Failure> {
     Ok(revoke(app, write).await?.with_body(Json(())))
 }
@@ -316,7 +314,7 @@ async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<
     }
     let command = Command::RevokeTokens { backend_id: request.backend_id, user: request.user.clone() };
     let revoked = update(&app, command, write).await?;
-    // The user's key URLs lead to this backend too.
+    // Also revoke the user's key URLs, which lead to this backend too.
     if let Some(BackendRecord { key, template: Some(_), .. }) = backend {
         let command = Command::RevokeKeyTokens {
             namespace: key.namespace,

@@ -1,4 +1,4 @@
-//! What only a running backend's drone knows: its last probe, and the files that make its saves slow.
+//! Routes that ask a running backend's drone for its last probe, or for the files that slow its saves.
 
 use super::logs::DroneReader;
 use crate::app::Consistency;

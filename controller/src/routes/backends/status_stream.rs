@@ -25,13 +25,13 @@ use std::collections::VecDeque;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::openapi::Type;
 
-/// The status that `Last-Event-ID` names. If it names none, the stream starts at the beginning.
+/// Parses the status in `Last-Event-ID`. Without a valid one, the stream starts at the beginning.
 fn last_event(headers: &HeaderMap) -> Option<BackendStatus> {
     let id = headers.get("last-event-id")?.to_str().ok()?;
     BackendStatus::deserialize(StrDeserializer::<ValueError>::new(id)).ok()
 }
 
-/// The recorded states above `last`, oldest first.
+/// Returns the backend's recorded states after status `last`, oldest first.
 fn after(backend: &BackendRecord, last: Option<BackendStatus>) -> VecDeque<(u64, BackendState)> {
     backend
         .history
@@ -103,13 +103,13 @@ async fn status_stream(
 ) -> Result<Response, Failure> {
     let id = backend_in_path(&id)?.to_owned();
     let slots = (app.open.status_streams.take()?, app.status_streams.begin(clients)?);
-    // Before the read, so that no change after it is missed.
+    // Subscribe before reading, so that no change is missed.
     let subscription = app.wakeups.subscribe(Topic::Backend(id.clone()));
     let backend = app.read(query.consistency()?).await?.view.backend(&id)?;
     let backend = backend.ok_or_else(|| Failure::unknown_backend(&id))?;
     let last = last_event(&headers);
     if last == Some(BackendStatus::Terminated) {
-        // Nothing follows. An EventSource would ask again every few seconds, unless it gets this.
+        // A 204 stops an `EventSource` from reconnecting every few seconds.
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let due = after(&backend, last);

@@ -84,7 +84,7 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     Ok(steps)
 }
 
-/// Whether something besides the owner of a key's files has started the key lately, or is set to start it.
+/// Returns true if anything other than the template that owns the key's files starts the key.
 fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) -> Result<bool, StateError> {
     let owner = files.checkpoints.template;
     let KeyConfig { namespace, name, .. } = key;

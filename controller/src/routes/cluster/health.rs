@@ -24,16 +24,14 @@ use holdfast_state::files::BackupReads;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long a majority may take to confirm the leader.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
-/// How long another member may take to send its view.
 const VIEW_DEADLINE: Duration = Duration::from_secs(1);
 const VIEW_BYTES_MAX: usize = 1 << 20;
 /// How long a request waits for the verdict on the fleet.
 const FLEET_DEADLINE: Duration = Duration::from_secs(3);
-/// The same for a scrape, whose other metrics must not be late.
+/// How long a scrape waits for the fleet's verdict. Short, so that the other metrics are not late.
 const SCRAPE_DEADLINE: Duration = Duration::from_millis(500);
-/// A new leader needs this long to hear from the others, in milliseconds.
+/// How long a new leader needs to hear from the other members.
 const NEW_LEADER_MS: u64 = 3_000;
 
 pub fn routes() -> Vec<Route> {
@@ -77,7 +75,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     Ok(Json(verdict([members].into_iter().chain(files).chain(fleet).chain([pauses]))))
 }
 
-/// The verdict without the other controllers' views of the members, since Prometheus scrapes those itself.
+/// Computes the verdict for a scrape. Omits the other controllers' views, which Prometheus scrapes itself.
 pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>)> {
     let own = own_view(app, Consistency::Local).await.ok()?;
     let reached = reached_members(app, &own);
@@ -90,7 +88,7 @@ pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>
     Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
 
-/// A member that does not respond to this one would only delay the response.
+/// Returns the other members that currently respond. Asking the rest would only cause delay.
 fn reached_members(app: &App, own: &ClusterInfo) -> Vec<u64> {
     own.round_trips.iter().map(|trip| trip.member).filter(|id| *id != app.store.id()).collect()
 }
@@ -103,7 +101,7 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-/// Returns `point` only while writes succeed. Otherwise no heartbeat is recorded, and all drones would look silent.
+/// Judges the members. Passes `point` on only while writes succeed, or all drones would look silent.
 fn judge_members(
     app: &App,
     own: ClusterInfo,
@@ -118,7 +116,7 @@ fn judge_members(
     (verdict([Health::new(Vec::from_iter(failure), Vec::new()), members]), point)
 }
 
-/// Without a leader there is no `point` and no verdict, since a stale state makes all drones look silent.
+/// Judges the fleet. Returns `None` without a `point`, since a stale state makes all drones look silent.
 async fn judge_fleet(
     app: &App,
     point: Option<ReadPoint>,
@@ -126,7 +124,7 @@ async fn judge_fleet(
     wait: Duration,
 ) -> Option<(Health, Option<CertificateVerdict>)> {
     let point = point?;
-    // It is one row, and so is not cached.
+    // The backups are a single row, so their verdict is not cached.
     let backups =
         point.view.backups().map_or_else(unreadable, |record| backups::judge(record, WallTime::now()));
     let members = app.store.status().members;

@@ -14,11 +14,10 @@ use holdfast_raft_store::{MemberChange, MemberRole};
 use std::time::Duration;
 use utoipa::PartialSchema;
 
-/// How long an operator's order to the cluster may take. Clients wait 6 s for a response, and must treat an order without one
-/// as possibly done.
+/// Timeout of an operator's cluster command. Clients wait 6 s, and then must assume an unknown outcome.
 pub const ORDER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The response to an order that has failed. If there is no leader, it says why.
+/// Converts `error` to a response, adding the reason if there is no leader.
 pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
     let mut failure = error.into();
     if failure.kind == ApiErrorKind::NoLeader
@@ -29,7 +28,7 @@ pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
     failure
 }
 
-/// A controller that waits to become a member serves it too.
+/// Describes `cluster init`, which a controller also serves before it is a member.
 pub fn init_operation() -> Operation {
     Operation::post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
             .about("Send it to one of the listed members, and retry only on that member.")
@@ -66,7 +65,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// POST `/ctrl/cluster/init` at a member, which refuses it: its cluster exists already.
+/// Refuses `cluster init`, since this controller already belongs to a cluster.
 async fn init(State(app): State<App>, write: Write) -> Failure {
     match write.json::<InitCluster>() {
         Ok(_) => app.store.refuse_init().into(),
@@ -74,8 +73,7 @@ async fn init(State(app): State<App>, write: Write) -> Failure {
     }
 }
 
-/// POST `/ctrl/cluster/members`: adds the process that waits at an address as a learner, which becomes a voter when it
-/// has caught up; or changes a member's address.
+/// Adds a waiting controller as a learner, which is promoted once it catches up, or changes an address.
 async fn set(
     State(app): State<App>,
     query: QueryArgs,
@@ -98,7 +96,6 @@ async fn set(
     Ok(changed)
 }
 
-/// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.
 async fn remove(
     State(app): State<App>,
     PathArgs(id): PathArgs<u64>,

@@ -40,7 +40,7 @@ use utoipa::openapi::Type;
 
 /// How long a scrape waits for the state. If the disk is stuck, the other metrics are still shown.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
-/// Most backends of silent drones whose ttl one scrape reads. The others count as having the cluster's lease.
+/// Maximum backends of silent drones whose ttl a scrape reads. The rest are assumed to have the default.
 const TTLS_READ_MAX: usize = 10_000;
 
 #[derive(Debug)]
@@ -55,7 +55,6 @@ impl Default for Scrape {
 type Labels = Vec<(&'static str, String)>;
 
 impl Scrape {
-    /// A value that goes up and down.
     pub fn gauge<N>(&mut self, name: &str, help: &str, value: N)
     where
         N: EncodeGaugeValue + Debug + Send + Sync + 'static,
@@ -63,7 +62,6 @@ impl Scrape {
         self.0.register(name, help, ConstGauge::new(value));
     }
 
-    /// Values that go up and down, one for each set of labels.
     pub fn gauges(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (Labels, i64)>) {
         let family = Family::<Labels, Gauge>::default();
         for (labels, value) in samples {
@@ -72,7 +70,6 @@ impl Scrape {
         self.0.register(name, help, family);
     }
 
-    /// As [`Self::gauges`], with a single label.
     fn gauges_by<L: ToString, N: TryInto<i64>>(
         &mut self,
         label: &'static str,
@@ -85,7 +82,7 @@ impl Scrape {
         self.gauges(name, help, samples.into_iter().map(sample));
     }
 
-    /// Whether something is so, and why.
+    /// Adds a gauge that is 1 if there is a `reason`, with the reason as its label.
     pub fn reason(&mut self, name: &str, help: &str, reason: Option<&str>) {
         self.gauges_by("reason", name, help, [(reason.unwrap_or_default(), reason.is_some())]);
     }
@@ -189,13 +186,13 @@ fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
     scrape.0.register("member_round_trip_seconds", help, round_trips);
 }
 
-/// Each cause is shown, so that a query sees zeros.
+/// Exports why there is no leader. Every cause gets a series, so that queries see zeros.
 fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
     let help = "Why this replica knows no usable leader: 1 for the cause that holds";
     scrape.gauges_by("cause", "no_leader", help, NoLeader::CAUSES.map(|each| (each, cause == Some(each))));
 }
 
-/// Each kind is shown, so that a query sees zeros.
+/// Exports the health verdict. Every kind of problem gets a series, so that queries see zeros.
 fn verdict(scrape: &mut Scrape, health: &Health) {
     let help = "Whether this controller finds none of the problems that `holdfast cluster status` reports";
     scrape.gauge("healthy", help, u32::from(health.healthy));
@@ -209,7 +206,7 @@ fn certificates(scrape: &mut Scrape, mut of: CertificateVerdict) {
     scrape.gauges_by("state", "certificates", help, of.counts);
     let value = i64::from(!of.faults.is_empty());
     if of.faults.is_empty() {
-        // So that a query sees a zero.
+        // Export a placeholder series, so that queries see a zero.
         of.faults.push(Default::default());
     }
     let faults = of.faults.into_iter().map(|(name, why)| (vec![("name", name), ("reason", why)], value));
@@ -249,12 +246,12 @@ struct StateCounts {
     keys: u64,
     templates: TemplateCounts,
     alarms: AlarmCounts,
-    /// Backends that have not terminated.
+    /// Number of backends that have not terminated.
     backends: u64,
     drones: BTreeMap<&'static str, i64>,
-    /// Seconds since the last sign of life of the most silent drones, with their clusters and names.
+    /// The longest-silent drones, as (seconds of silence, cluster, name).
     silent_s: Vec<(u64, String, String)>,
-    /// Backends of drones that have not renewed a key when it was due.
+    /// Number of backends whose drone has missed a renewal.
     leases_expiring: u64,
     files_stores: Vec<FilesStoreRecord>,
     files_unsaved: u64,
@@ -350,7 +347,7 @@ impl StateCounts {
     }
 }
 
-/// `None` if the state can't be read now. No more than one scrape waits for a stuck disk.
+/// Reads the state's counts, or returns `None` on failure. Only one scrape at a time can block on the disk.
 async fn state_counts(app: &App) -> Option<StateCounts> {
     let reading = app.metrics.reading_state.clone().try_lock_owned().ok()?;
     let local = app.store.local();
@@ -448,7 +445,7 @@ async fn metrics(State(app): State<App>) -> Scrape {
     let mut scrape = Scrape::default();
     let status = app.store.status();
     let of_store = app.store.metrics();
-    // Without a leader the state here may be out of date, and all drones would look silent.
+    // Skip the counts without a leader, since a stale state makes all drones look silent.
     let counts = async { if of_store.leader.is_some() { state_counts(&app).await } else { None } };
     let (counts, health) = tokio::join!(counts, for_scrape(&app));
     if let Some(counts) = counts {

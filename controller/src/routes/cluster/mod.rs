@@ -36,7 +36,7 @@ use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
 use utoipa::openapi::Type;
 
-/// How long the leader may take to answer in place of this controller.
+/// Timeout of a request forwarded to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for a majority to confirm the leader. The hand-over gets the rest of [`ORDER_DEADLINE`].
@@ -128,7 +128,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/ctrl/cluster`. With `from=leader` it is the leader's view, which alone has the lag of each member.
+/// Describes the cluster. `from=leader` forwards the request, since only the leader knows members' lag.
 async fn cluster(
     State(app): State<App>,
     query: QueryArgs,
@@ -181,7 +181,7 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
             .map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail }),
         superseded_by: point.view.successors()?.superseded_by,
         other_clusters: app.store.other_clusters().into_iter().map(other_cluster).collect(),
-        // A damaged record must not hide the members. The verdict reports it.
+        // Ignore read errors, so that a damaged record cannot hide the members. The health check reports it.
         key_store_only: !has_domain && has_platform(&point.view, point.now_ms).is_ok_and(|has| !has),
         disk_warning: app.store.disk_warning(),
     })
@@ -209,7 +209,7 @@ fn agreement(of: ChecksumStatus) -> ChecksumAgreement {
     }
 }
 
-/// POST `/ctrl/cluster/checksum`: the operator chooses a checksum when no majority of replicas agrees.
+/// Accepts the checksum that the operator chose when no majority of replicas agrees.
 async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let checksum: Checksum = write.json()?;
     let value = checksum.number()?;
@@ -218,7 +218,7 @@ async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<Dr
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
-/// POST `/ctrl/cluster/format-level`: raises the format level once every member knows the new one.
+/// Raises the format level, if every member supports the new one.
 async fn raise_format_level(
     State(app): State<App>,
     query: QueryArgs,
@@ -252,11 +252,11 @@ async fn raise_max_ttl(State(app): State<App>, write: Write) -> Updated {
     update(&app, Command::RaiseMaxTtl { max_ttl_ms }, write).await
 }
 
-/// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: this member, which must lead, hands over.
+/// Transfers leadership from this member, which must be the leader.
 async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let TransferLeader { to } = write.optional_json()?;
     let began = Instant::now();
-    // Without a majority no successor can be elected, and this member's view of the leader may be stale.
+    // Confirm the leadership first, since without a majority no successor can be elected.
     app.store.linearizable(CONFIRM_DEADLINE).await.map_err(|error| explained(&app, error))?;
     let left = ORDER_DEADLINE.saturating_sub(began.elapsed());
     let status = app.store.status();
@@ -276,7 +276,7 @@ async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<Dr
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
-/// The request is not forwarded, since the client may have meant this member.
+/// Returns the error for a transfer sent to a follower. It is not forwarded, as it may mean this member.
 fn not_the_leader(status: &ReplicaStatus) -> Failure {
     let this = format!("member {} is not the leader, so it has nothing to hand over", status.id);
     match &status.leader {

@@ -60,7 +60,7 @@ async fn reach(State(app): State<App>) -> Json<Reach> {
             None => unasked.push(member.id),
         }
     }
-    // A program that has just moved also has a dead session, which is left out.
+    // Drop the dead session of a program that has just moved to another controller.
     let identity = |program: &ProgramReach| (program.kind, program.cluster.clone(), program.name.clone());
     programs.sort_by_cached_key(|program| (identity(program), program.verdict == ReachVerdict::Unknown));
     programs.dedup_by(|later, first| {

@@ -1,4 +1,4 @@
-//! What monitors ask of this process: whether it lives, whether it can serve, and its version.
+//! The liveness, readiness and version endpoints.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -42,7 +42,6 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/pub/health`: 200 while the process lives.
 async fn health() -> Json<Value> {
     Json(json!({"status": "ok"}))
 }
@@ -76,7 +75,7 @@ async fn check(app: &App) -> Result<(), String> {
     }
 }
 
-/// The refusal, which is also an [`ApiError`](holdfast_api::ApiError).
+/// Builds the 503 response of the readiness check. It also parses as an [`ApiError`](holdfast_api::ApiError).
 pub fn not_ready(reason: &str) -> Response {
     let body: Value = json!({
         "ready": false,

@@ -15,7 +15,6 @@ use holdfast_api::schemas::of_type;
 use tokio::sync::mpsc;
 use utoipa::openapi::Type;
 
-/// Log index that the backup is of.
 const INDEX_HEADER: HeaderName = HeaderName::from_static("x-holdfast-index");
 
 pub fn routes() -> Vec<Route> {
@@ -32,9 +31,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/ctrl/snapshot`: the state of one instant, everything acknowledged before the request included (with
-/// `consistency=local`, as this replica has it). A body that was cut off lacks its last part, and every reader refuses
-/// it.
+/// Streams a consistent backup, which by default includes all writes acknowledged before the request. A
+/// truncated backup lacks its last part, so every reader rejects it.
 async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Response, Failure> {
     app.read(query.consistency()?).await?;
     let backup = app.store.backup().await?;
@@ -51,7 +49,7 @@ async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> R
     Ok(response)
 }
 
-/// What is sent there until `end`.
+/// Streams `chunks` until `end` resolves.
 fn until<T: Send>(
     mut chunks: mpsc::Receiver<T>,
     end: impl Future<Output = ()> + Send,

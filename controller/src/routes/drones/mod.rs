@@ -1,4 +1,4 @@
-//! Drones: Plane's cluster state, our listing, draining.
+//! Routes that list drones, drain them, and declare them lost.
 
 mod silence;
 pub mod sockets;
@@ -30,18 +30,18 @@ use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
 const SCAN_DRONES: usize = 1000;
-/// Most drones that one page reads to find those of a cluster. Its cursor continues from there.
+/// Maximum drones scanned for one page that is filtered by cluster.
 const PAGE_READS_MAX: usize = 10_000;
 
 type Rows = Vec<(i32, DroneRecord)>;
 
-/// Whether a drone was heard of recently enough to get backends if it were not draining.
+/// Returns true if the drone could get backends if it were not draining.
 fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
     let undrained = DroneRecord { draining: false, stopping: false, ..drone.clone() };
     is_eligible(&undrained, now_ms, demand, None).is_some()
 }
 
-/// Before the cluster is formed there are no drones to judge.
+/// Returns the requirements on drones, or defaults before the cluster is formed.
 pub fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
     Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
@@ -104,7 +104,7 @@ pub fn info(
     }
 }
 
-/// Up to `limit` drones after the id `after`, optionally of one `cluster`, and the next page's cursor.
+/// Returns up to `limit` drones after id `after`, optionally of one `cluster`, and the next cursor.
 fn page<R: ReadState>(
     view: &View<R>,
     cluster: Option<&str>,
@@ -136,8 +136,7 @@ fn page<R: ReadState>(
     }
 }
 
-/// The proxies of a cluster that are connected to some controller. One that has just changed its controller may still be
-/// in two lists: the newer one counts.
+/// Merges the controllers' lists of the proxies of `cluster`. For a proxy in two lists, the newer wins.
 fn proxies(mut lists: Vec<(u64, ProxiesRecord)>, cluster: &str, now_ms: u64) -> Vec<NodeState> {
     lists.retain(|(_, list)| now_ms.saturating_sub(list.at_ms) <= PROXIES_KEEP_MS);
     lists.sort_by_key(|(_, list)| list.at_ms);
@@ -213,7 +212,7 @@ async fn cluster_state(
     let point = app.read(query.consistency()?).await?;
     let state = scan(move || {
         let demand = &demand(&point.view)?;
-        // Plane's shape has no pages.
+        // Read all drones, since Plane's format has no paging.
         let (rows, _) = page(&point.view, Some(&cluster), 0, usize::MAX, usize::MAX)?;
         let stores = &point.view.files_stores()?;
         let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand, stores)).collect();
@@ -246,7 +245,7 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
     Ok(Json(page.await?))
 }
 
-/// Refuses names that no drone can have.
+/// Fails with `NotFound` if `cluster` or `drone` is not a valid name.
 fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
     if check_cluster("cluster", cluster).is_ok() && check_drone_name("drone", drone).is_ok() {
         return Ok(());
@@ -261,7 +260,7 @@ pub async fn drain(
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,
 ) -> Updated {
-    // Plane has no body here.
+    // The body is optional, since Plane's client sends none.
     let request: DrainRequest = write.optional_json()?;
     request.check()?;
     check_drone(&cluster, &drone)?;
@@ -269,7 +268,7 @@ pub async fn drain(
     let deadline_in_ms = request.deadline_ms;
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
     let mut drained = update(&app, command, write).await?;
-    // The keys are counted after the backends, so that a backend that ends in between is not missed.
+    // Count unsaved keys after backends, so that a backend that ends in between is not missed.
     let point = app.read_back().await?;
     let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
         Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
@@ -280,7 +279,7 @@ pub async fn drain(
     Ok(drained)
 }
 
-/// POST `/ctrl/c/{cluster}/d/{drone}/lost`: the operator's word that the drone's machine is dead.
+/// Declares a drone's machine dead on the operator's word, or undoes that.
 async fn lost(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
@@ -302,7 +301,7 @@ async fn lost(
     done
 }
 
-/// Repeats the command until the keys of all backends are free.
+/// Declares the drone lost, repeating the command until all its backends' keys are free.
 async fn declare_lost(
     app: &App,
     cluster: String,
@@ -342,8 +341,8 @@ async fn declare_lost(
     }
 }
 
-/// Whether that incarnation was declared lost. If not, a replayed response is about an earlier drone of that
-/// name, whose keys are all free, or its successor would not have got the name.
+/// Returns true if `incarnation` is on record as lost. If not, a replay concerns an earlier drone of that
+/// name, whose keys were all freed before the name was reused.
 async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))

@@ -14,9 +14,9 @@ use holdfast_state::files::FileReads;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
-/// A heartbeat that is recorded this soon after the request may have been sent before it, in milliseconds.
+/// A heartbeat recorded this soon after the request may have been sent before it.
 const IN_FLIGHT_MS: u64 = 500;
-/// Longest wait, in milliseconds. It is below the timeout of a client's attempt. Only Plane's drones need longer to fall silent.
+/// Longest wait for a drone to fall silent. Below a client's timeout; only Plane's drones need longer.
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ fn hearing(drone: &DroneRecord, demand: &Demand, asked_ms: u64, now_ms: u64) -> 
     }
 }
 
-/// Returns once that incarnation may be declared lost. Fails with `ChangeUnsafe` if it is being heard from.
+/// Waits until the drone may be declared lost. Fails with `ChangeUnsafe` if it still sends heartbeats.
 pub(super) async fn confirm(
     app: &App,
     cluster: &str,
@@ -51,7 +51,7 @@ pub(super) async fn confirm(
         let view = &point.view;
         let is_replay = idempotency.map_or(Ok(None), |it| view.idempotency(&it.key))?.is_some();
         let drone = view.drone_by_name(cluster, name)?.filter(|(_, drone)| drone.incarnation == incarnation);
-        // The state machine responds to a replay or to another incarnation without touching the current drone.
+        // Skip the check for a replay or another incarnation, which leave the current drone untouched.
         let Some((_, drone)) = drone.filter(|_| !is_replay) else { return Ok(()) };
         if view.is_declared_lost(&drone)? {
             return Ok(());

@@ -1,5 +1,4 @@
-//! The WebSockets of drones, proxies and DNS servers. What happens on them is in [`crate::session`] and
-//! [`crate::proxies`].
+//! Opens the WebSockets that [`crate::session`] and [`crate::proxies`] serve.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -30,17 +29,15 @@ use utoipa::PartialSchema;
 
 /// Slack that lets an oversized message be refused with a reason instead of a broken connection.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
-/// Bytes that one read of a socket asks for. The library fills as many with zeroes before each read and keeps as many
-/// for each client. With its default, 128 KiB, that would cost more than everything else that is done with a frame.
+/// Size of a socket's read buffer. The library zeroes it before each read, so its default of 128 KiB would
+/// dominate the cost of a frame.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// The buffer never shrinks, so each client keeps this much memory plus its largest message.
+/// Size of a socket's write buffer. It never shrinks, so a client keeps this plus its largest message.
 const WRITE_BUFFER_BYTES: usize = 8 * 1024;
 
-/// A request to open a WebSocket.
 pub struct Upgrade {
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
     early_bytes: Arc<EarlyBytes>,
-    /// The value of [`PADDING_HEADER`].
     padding: Option<HeaderValue>,
 }
 
@@ -57,7 +54,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
 }
 
 impl Upgrade {
-    /// Opens the socket if there is a slot for it, and has it served.
+    /// Takes one of `slots`, upgrades the connection, and runs `serve` on the socket.
     fn serve<F: Future<Output = ()> + Send + 'static>(
         self,
         app: &App,
@@ -73,9 +70,8 @@ impl Upgrade {
             return Err(Failure::stopping());
         }
         let slot = slots.take()?;
-        // The library's bounds can't be changed once the socket is open, so they are those of a client that is known.
-        // Until then the listener reads less: a handshake, and the head of its frame or the excess for which it is
-        // refused with a reason.
+        // The library's size limits are fixed once the socket is open. Until the handshake is done, the
+        // listener therefore enforces a tighter limit: one handshake plus one read buffer.
         let early_bytes = self.early_bytes;
         early_bytes.limit(Some(handshake::BYTES_MAX + READ_BUFFER_BYTES));
         let size = BODY_BYTES_MAX + OVERSIZE_ROOM_BYTES;
@@ -88,7 +84,7 @@ impl Upgrade {
         let mut response = upgrade.on_upgrade(move |socket| async move {
             tokio::select! {
                 () = serve(early_bytes, socket) => {}
-                // The connection is closed, and the client learns the reason when it comes back.
+                // Close the socket if its token is revoked. The client learns the reason when it reconnects.
                 () = caller.withdrawn(&app) => {
                     let name = caller.token().map(|token| token.name.as_str());
                     tracing::info!(name, "closed a socket, since its access token was revoked or has expired");

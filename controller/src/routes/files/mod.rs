@@ -1,4 +1,4 @@
-//! Keys' files and their stores, as the state has them.
+//! Routes that show the recorded state of keys' files and their stores.
 
 pub mod backups;
 pub mod checkpoints;
@@ -31,7 +31,7 @@ use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
 
-/// Reads the body that five routes share, and refuses those of its optional fields that this route does not `take`.
+/// Parses a `FilesRequest`, which several routes share, and rejects optional fields not in `takes`.
 fn read_request(write: &Write, takes: &[&str]) -> Result<FilesRequest, Failure> {
     let request: FilesRequest = write.json()?;
     let given = [
@@ -69,7 +69,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// As [`named_key`], but backups and moves may also name the key of a template's code.
+/// Like [`named_key`], but also accepts the key of a template's code, for backups and moves.
 fn stored_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let is_for_code = query.has("namespace", CODE_NAMESPACE) && sees_code(caller);
     match query.text("name")? {
@@ -103,7 +103,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
         caller.check_namespace(namespace)?;
         let first = row_keys::pair(namespace, &prefix);
-        // No UTF-8 has this byte.
+        // The byte 0xff never occurs in UTF-8, so this bound is above every name with the prefix.
         let last = [first.as_slice(), &[0xff]].concat();
         (start, end) = (start.clamp(first, last.clone()), Some(last));
     }
