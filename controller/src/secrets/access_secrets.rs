@@ -1,15 +1,15 @@
-//! The secrets of access tokens: how they are stored, and the one that an operator chooses.
+//! Hashes the secrets of access tokens, and reads the bootstrap token.
 
 use holdfast_api::written::read_text;
 use sha2::{Digest, Sha256};
 use std::path::Path;
 
 pub const SECRET_BYTES_MAX: usize = 256;
-/// Shortest secret that an operator may choose, in characters: 32 random bytes in base64. The state has a plain hash of it, which
-/// must not help to guess it.
+/// Minimum length of a secret that an operator chooses: 32 random bytes in base64. The state stores an
+/// unsalted hash, so the secret must resist brute force.
 const CHOSEN_SECRET_LENGTH_MIN: usize = 43;
 
-/// The hash of a secret, under which the state has its access token.
+/// Returns the hash of `secret`, by which the state stores its access token.
 pub fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }

@@ -23,46 +23,45 @@ use sha2::{Digest, Sha256};
 
 /// Version of this layout, and the first byte of a token.
 const VERSION: u8 = 2;
-/// First byte of a sealed position in a listing.
+/// First byte of an encrypted listing cursor.
 const POSITION: u8 = 128;
 /// First byte of the token of a key URL.
 pub(super) const KEY_URL: u8 = 3;
 const NONCE_BYTES: usize = 24;
-/// How static tokens begin, as Plane's do. It can't be the beginning of another token.
+/// Prefix of static tokens, as in Plane. No other token can begin with it.
 const STATIC_PREFIX: &str = "s.";
-/// Longest `auth` object of a connect request, in bytes of JSON: it stands in every URL.
+/// Maximum size of a connect's `auth` as JSON. It is part of every URL.
 pub const AUTH_BYTES_MAX: usize = 4096;
 pub const TOKEN_BYTES_MAX: usize = 8192;
 
-/// The content of an issued token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload {
     #[serde(rename = "b")]
     pub backend_id: String,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Given to the backend with each request.
+    /// Application data that is passed to the backend with each request.
     #[serde(rename = "a", default, skip_serializing_if = "Map::is_empty")]
     pub auth: Map<String, Value>,
-    /// Shows the backend that a request came through a proxy.
+    /// Proves to the backend that a request came through a proxy.
     #[serde(rename = "s")]
     pub secret: String,
     /// The [`holdfast_state::access::issuer_id`] of the caller's access token. Absent before version 0.4.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// Cluster time in milliseconds.
+    /// Expiry, in milliseconds of cluster time.
     #[serde(rename = "x")]
     pub expires_at_ms: u64,
-    /// Log index as of which it was issued. A later revocation ends it.
+    /// The log index at which the token was issued. A later revocation voids it.
     #[serde(rename = "i")]
     pub issued_index: u64,
 }
 
-/// A parsed token. An issued one is known to be this cluster's. The state says whether it is still valid.
+/// A parsed token. An issued token is authenticated, but only the state says whether it is still valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
     Issued(Payload),
-    /// Perhaps the static token of this backend: [`is_same`] tells.
+    /// Claims to be this backend's static token. Verify it with [`is_same`].
     Static {
         backend_id: String,
     },
@@ -87,7 +86,7 @@ pub fn issue(secret: &[u8; 32], payload: &Payload) -> Result<String, NotIssued> 
     seal(secret, VERSION, &text)
 }
 
-/// Encrypts a text that begins with this byte. As another kind it can't be read.
+/// Encrypts `text`. The `kind` byte is authenticated, so the result cannot be read as another kind.
 pub(super) fn seal(secret: &[u8; 32], kind: u8, text: &[u8]) -> Result<String, NotIssued> {
     let nonce: [u8; NONCE_BYTES] = rand::random();
     let sealed = XChaCha20Poly1305::new(&(*secret).into())
@@ -118,7 +117,7 @@ pub fn new_static(backend_id: &str) -> String {
     format!("{STATIC_PREFIX}{backend_id}.{}", ids::secret())
 }
 
-/// Reads a token. `None`: this cluster has not made it.
+/// Parses a token. Returns `None` if it is malformed, or was issued by another cluster.
 pub fn read(secret: &[u8; 32], token: &str) -> Option<Token> {
     if token.len() > TOKEN_BYTES_MAX {
         return None;
@@ -130,7 +129,7 @@ pub fn read(secret: &[u8; 32], token: &str) -> Option<Token> {
     serde_json::from_slice(&unseal(secret, VERSION, token)?).ok().map(Token::Issued)
 }
 
-/// Compares two secrets. Their hashes are compared, so the time that it takes says nothing about them.
+/// Compares two secrets by their hashes, so that the timing reveals nothing about them.
 pub fn is_same(one: &str, other: &str) -> bool {
     Sha256::digest(one) == Sha256::digest(other)
 }

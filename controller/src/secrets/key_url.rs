@@ -20,7 +20,7 @@ pub struct KeyToken {
     pub auth: Map<String, Value>,
     #[serde(rename = "s")]
     pub secret: String,
-    /// The digest of the access token that asked for it.
+    /// The digest of the access token that requested the URL.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     #[serde(rename = "x")]
@@ -30,7 +30,7 @@ pub struct KeyToken {
 }
 
 impl KeyToken {
-    /// `None` if this cluster has not issued it.
+    /// Decrypts `token`. Returns `None` if this cluster did not issue it.
     pub fn read(secret: &[u8; 32], token: &str) -> Option<Self> {
         let token = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX)?;
         serde_json::from_slice(&unseal(secret, KEY_URL, token)?).ok()
@@ -41,7 +41,7 @@ impl KeyToken {
         Starter::Url { user: self.user.clone(), issuer: self.issuer.clone(), issued_index, expires_at_ms }
     }
 
-    /// The URL under a key domain.
+    /// Returns the key URL under `domain`, with this token encrypted in its query.
     pub fn url(&self, secret: &[u8; 32], domain: &str) -> Result<String, NotIssued> {
         let text = serde_json::to_vec(self).map_err(|error| NotIssued(error.to_string()))?;
         let token = seal(secret, KEY_URL, &text)?;
@@ -55,13 +55,13 @@ impl KeyToken {
     }
 }
 
-/// The origin of a key's host. Browsers accept its `Secure` cookie without TLS only below `localhost`.
+/// Returns the origin for a key's host. HTTP is used only below `localhost`, where `Secure` cookies work.
 pub fn origin(host: &str) -> String {
     let is_plain = host_name(host).ends_with(".localhost") && host.contains(':') && !host.ends_with(":443");
     format!("{}://{host}", if is_plain { "http" } else { "https" })
 }
 
-/// `LABEL.DOMAIN`.
+/// Returns the key's host name, `LABEL.DOMAIN`.
 pub fn host(key: &KeyConfig, domain: &str) -> String {
     format!("{}.{domain}", label(key)).to_ascii_lowercase()
 }

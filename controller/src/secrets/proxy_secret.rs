@@ -1,12 +1,12 @@
 //! The secret by which a backend recognises requests from a proxy: `HOLDFAST_PROXY_SECRET`.
 //!
-//! It is derived, and not stored, so all controllers agree on it. The secret in a backend's record would not
-//! do, because the connect that starts the backend is told that one.
+//! It is derived from the cluster's secret, so all controllers agree on it. The secret in the backend's
+//! record is unsuitable, because the client that starts the backend receives it.
 
 use holdfast_tables::{ReadState, StateError, View};
 use sha2::{Digest, Sha256};
 
-/// The secret of the backend with this unique fencing token. `None` until the cluster is formed.
+/// Derives the proxy secret of the backend with `fencing_token`. `None` until the cluster is formed.
 pub fn of<R: ReadState>(view: &View<R>, fencing_token: u64) -> Result<Option<String>, StateError> {
     Ok(view.cluster()?.map(|cluster| {
         // All inputs have the same length, so none is an extension of another.

@@ -1,4 +1,4 @@
-//! The socket of a client, and how much is read of it before the client is known.
+//! A client's socket, with a limit on the bytes read before the client is identified.
 
 use parking_lot::Mutex;
 use std::io;
@@ -9,8 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A limit on the bytes that are read from a connection whose client is not known yet. Further bytes stay in the socket's
-/// buffer, and the client waits. Each request has its connection's limit among its extensions.
+/// Limits the bytes read from a connection before its client is identified. The rest stays in the socket's
+/// buffer, as backpressure. Each request carries its connection's limit as an extension.
 #[derive(Default)]
 pub struct EarlyBytes(Mutex<Early>);
 
@@ -63,14 +63,13 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// The next byte, which stays to be read; 0 at the end of the connection.
+    /// Returns the next byte without consuming it, or 0 at the end of the stream.
     pub async fn peek(&self) -> io::Result<u8> {
         let mut byte = 0;
         self.stream.peek(std::slice::from_mut(&mut byte)).await?;
         Ok(byte)
     }
 
-    /// A socket that reads no more than `early` allows.
     pub fn new(stream: TcpStream, early: Arc<EarlyBytes>, slot: OwnedSemaphorePermit) -> Self {
         Self { stream, early, _slot: slot }
     }

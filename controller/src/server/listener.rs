@@ -40,41 +40,38 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How long a connection may wait for its client. Longer than the 90 s for which HTTP clients commonly keep an idle
-/// connection in their pool, used or not: a request that meets a connection which is just being closed has an unknown
-/// outcome.
+/// Idle timeout of a connection. It exceeds the 90 s for which HTTP clients commonly pool connections, since
+/// a request that races with the close has an unknown outcome.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
-/// What a byte of a body adds to that time, so that an upload of 1 kB/s is not cut off.
+/// Each byte of a body extends the idle deadline by this much, so that an upload of 1 kB/s survives.
 const TIME_PER_BODY_BYTE: Duration = Duration::from_millis(1);
-/// Largest head of a request, and most bytes that are read ahead of what is handled.
+/// Maximum size of a request's head, and of the read-ahead buffer.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long an evicted connection may take to close.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
-/// Pause after a connection could not be accepted, in which open files may become free.
+/// Pause after a failed `accept`, so that file descriptors can become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
-/// Most connections, however many files may be open. All drones, streams, watches and waiting connects fit.
+/// Upper limit on connections, enough for all drones, streams, watches and waiting connects.
 const CONNECTIONS_MAX: u64 = 49_152;
-/// Fewest connections, however few files may be open.
+/// Lower limit on connections, however low the open-file limit is.
 const CONNECTIONS_MIN: u64 = 16;
 /// A connection is closed after this time if its peer accepts no data or is gone.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An extension of each request on a connection that the user who runs this controller has opened.
+/// A request extension that marks a connection opened by the user who runs this controller.
 #[derive(Clone, Copy)]
 pub struct FromOwner;
 
-/// Bounds of one listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Connections at once.
     pub connections: usize,
     pub idle: Duration,
 }
 
 impl Limits {
-    /// Those of a controller: as many connections as the limit of open files leaves beside its replica.
+    /// Derives the limits from the process's open-file limit, less the replica's reserve.
     pub fn of_process() -> Self {
         let limit = holdfast_raft_store::open_files::limit();
         let left = limit.saturating_sub(holdfast_raft_store::open_files::reserve(limit));
@@ -83,8 +80,7 @@ impl Limits {
     }
 }
 
-/// Serves `router` until `stopping` is cancelled; then accepts nothing more and waits until all requests are answered.
-/// Upgraded connections are not waited for. With `tls` it serves HTTPS alone.
+/// Serves `router` until `stopping` is cancelled, then drains requests, but not upgraded connections.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<ServerTls>,
@@ -165,12 +161,12 @@ impl Refusals {
 struct Connections {
     limits: Limits,
     slots: Arc<Semaphore>,
-    /// Those that wait for their clients, by deadline and id.
+    /// The idle connections, by deadline and id.
     waiting: Mutex<BTreeMap<(Instant, u64), Arc<Notify>>>,
 }
 
 impl Connections {
-    /// A slot for a new connection, if need be that of a waiting one.
+    /// Takes a slot for a new connection, evicting the longest-idle connection if there is none.
     async fn slot(&self) -> Option<OwnedSemaphorePermit> {
         if let Ok(slot) = self.slots.clone().try_acquire_owned() {
             return Some(slot);
@@ -184,7 +180,7 @@ impl Connections {
 struct Connection {
     id: u64,
     all: Arc<Connections>,
-    /// Until when it may wait for its client. `None` while it is busy.
+    /// When the connection times out waiting for its client. `None` while it is busy.
     deadline: Mutex<Option<Instant>>,
     /// The handler has not asked for the body yet, as when an upload waits for a permit.
     is_body_unread: AtomicBool,
@@ -245,7 +241,7 @@ impl Drop for Connection {
     }
 }
 
-/// The body of a request. Its connection is busy from the end of it on.
+/// A request body that marks its connection as busy once it is fully read.
 struct RequestBody {
     body: Incoming,
     connection: Arc<Connection>,
@@ -286,7 +282,7 @@ impl HttpBody for RequestBody {
     }
 }
 
-/// The body of a response. Its connection is busy until it is written.
+/// A response body that marks its connection as idle once it is written.
 struct ResponseBody {
     body: Body,
     connection: Arc<Connection>,
@@ -318,7 +314,7 @@ impl HttpBody for ResponseBody {
     }
 }
 
-/// The handshake, if there is TLS. None if it has failed, or if the connection must end before it is done.
+/// Runs the TLS handshake, if TLS is on. Returns `None` on failure, eviction, timeout or shutdown.
 async fn secure(
     socket: Socket,
     from: SocketAddr,
@@ -379,7 +375,7 @@ async fn serve_connection(
     let mut stopped = false;
     loop {
         tokio::select! {
-            // A request that has arrived comes before everything that would end the connection.
+            // Poll the connection first, so that a request that has arrived wins over closing it.
             biased;
             served = &mut serving => {
                 if let Err(error) = served {
@@ -394,7 +390,7 @@ async fn serve_connection(
                 }
                 Some(deadline) if deadline <= Instant::now() => break,
                 Some(deadline) => timer.as_mut().reset(deadline),
-                // The next deadline is later than this by what the response still takes.
+                // The connection is busy, so its next deadline is at least one idle timeout away.
                 None => timer.as_mut().reset(Instant::now() + idle),
             },
             () = stopping.cancelled(), if !stopped => {

@@ -1,4 +1,4 @@
-//! The flags for TLS, of the HTTP API and between controllers, and how a connection to the API begins.
+//! The TLS flags for the HTTP API and for peers, and the API's TLS handshake.
 
 use crate::secrets::ids;
 use crate::server::client_stream::Socket;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// What clients of the API can agree on.
+/// The ALPN protocols of the API.
 const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
 /// See the module.
@@ -40,30 +40,28 @@ pub struct TlsFlags {
     peer_ca: Option<PathBuf>,
 }
 
-/// The certificates in use. None of both: plain TCP.
+/// The TLS configuration. A `None` field means plain TCP.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    /// Of the HTTP API.
     pub api: Option<ServerTls>,
-    /// The same without `--client-ca`, if there is one.
+    /// Like `api`, but without client certificates. Set only with `--client-ca`.
     without_client_ca: Option<ServerTls>,
-    /// For connections between controllers.
     pub peers: Option<PeerTls>,
 }
 
 impl Tls {
-    /// For clients in the internet, who have no certificates.
+    /// Returns the configuration for `--pub-listen`, whose clients have no certificates.
     pub fn public(&self) -> Option<ServerTls> {
         self.without_client_ca.clone().or_else(|| self.api.clone())
     }
 
-    /// For [`holdfast_tls::keep_fresh`].
+    /// Returns all certificates, for reloading by [`holdfast_tls::keep_fresh`].
     pub fn certificates(&self) -> Vec<Arc<dyn Reload>> {
         let api = self.api.iter().chain(&self.without_client_ca).map(ServerTls::certificates);
         api.chain(self.peers.iter().map(PeerTls::certificates)).collect()
     }
 
-    /// The files with the certificates in use, and when these expire, in seconds since 1970.
+    /// Returns each certificate file's expiry, as Unix time in seconds.
     pub fn expiries(&self) -> BTreeMap<String, u64> {
         let expiry = |certificate: &Arc<dyn Reload>| {
             let (file, expiry) = certificate.expiry();
@@ -113,19 +111,18 @@ impl TlsFlags {
     }
 }
 
-/// Names the first flag that is missing.
 fn missing(given: &[(&'static str, bool)], with: &str) -> FieldError {
     let missing = given.iter().find(|(_, is_given)| !is_given).map_or("tls-cert", |(flag, _)| flag);
     FieldError::new(missing, format!("must be given together with {with}"))
 }
 
-/// The TLS handshake with an API client. A plain HTTP request gets an HTTP error that explains the refusal.
+/// Runs the TLS handshake with an API client. A plain HTTP request gets an explanatory HTTP error.
 pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<Stream<Socket>> {
     if !socket.peek().await?.is_ascii_uppercase() {
         return tls.accept(socket).await;
     }
-    // By this error clients try the next controller, as they must while TLS is switched on for one after another. By the
-    // header, drones, proxies and the Rust client try this one again with TLS.
+    // `NoLeader` makes clients try the next controller, as needed during a TLS rollout. The header makes
+    // drones, proxies and the Rust client retry this one with TLS.
     let message = "this controller accepts only TLS: use https:// in its URL".to_owned();
     let body =
         serde_json::to_string(&ApiError { id: ids::error_id(), kind: ApiErrorKind::NoLeader, message })?;
@@ -133,7 +130,7 @@ pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<St
     let response =
         format!("{head}\r\n{TLS_ONLY_HEADER}: true\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     socket.write_all(response.as_bytes()).await?;
-    // If the request stayed unread, the system would reset the connection, and the answer could be lost.
+    // Drain the request, or closing would reset the connection and could lose the response.
     tokio::io::copy(&mut socket.take(BODY_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
     Err(io::Error::other("it connects without TLS"))
 }

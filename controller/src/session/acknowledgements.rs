@@ -8,7 +8,7 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
 use holdfast_state::entry::Outcome;
 
-/// Acknowledgements that wait for an entry. If one does not fit, its action is sent again.
+/// Capacity of the queue of acknowledgements. If one is dropped, its action is resent.
 const QUEUED_MAX: usize = 8192;
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl Acknowledgements {
         }
     }
 
-    /// The next proposal, if one can begin now.
+    /// Starts proposing the queued acknowledgements, unless a proposal is in flight.
     pub fn next(
         &mut self,
         drone: &Drone,
@@ -54,11 +54,11 @@ impl Acknowledgements {
     }
 }
 
-/// Tells all replicas that the drone has closed its socket: by an acknowledgement of nothing, which changes no state.
+/// Announces to all replicas that the drone closed its socket, by an empty acknowledgement.
 pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let app = drone.app.clone();
     let session = drone.session.clone();
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
-    // If it is lost, the missing heartbeats say the same.
+    // Do not retry: if the entry is lost, missing heartbeats have the same effect.
     async move { drop(app.proposals.batcher.propose_once(command, Urgency::Now).await) }
 }

@@ -1,4 +1,4 @@
-//! Actions for the drone: which ones to send now, and which ones again.
+//! Sends a drone its pending actions, and resends unacknowledged ones.
 //!
 //! Actions are in log order. A new one always follows the newest that was sent, so it is found without
 //! scanning older ones, and is sent first. Unacknowledged actions are resent a page at a time, and never
@@ -20,18 +20,17 @@ use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// After how long an unacknowledged action is sent again.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
-/// Most new actions, and most repeated ones, that one pass queues. At worst that is a few dozen MiB.
+/// Maximum new actions, and maximum resent ones, queued per pass. At worst that is a few dozen MiB.
 pub const PER_TURN_MAX: usize = 128;
-/// Pages of older actions that one pass reads.
+/// Maximum pages of older actions read per resend pass.
 const RESEND_PAGES_MAX: usize = 4;
-/// Backends without a key that wait to be ended. A whole list of them fits beside others.
+/// Capacity of the queue of keyless backends to terminate. Fits a whole backend list, with room to spare.
 const UNHELD_QUEUED_MAX: usize = 2 * BACKENDS_LISTED_MAX;
-/// Ids of actions that are not in the state begin so. Log indexes are never 0.
+/// Prefix of the ids of actions that are not in the state. No real action has log index 0.
 const UNRECORDED: &str = "ak-0-";
 
-/// Whether the state has an action of this id, so that its acknowledgement must be recorded.
+/// Returns true if the action is in the state, so that its acknowledgement must be recorded.
 pub fn is_recorded(action_id: &str) -> bool {
     !action_id.starts_with(UNRECORDED)
 }
@@ -39,12 +38,12 @@ pub fn is_recorded(action_id: &str) -> bool {
 #[derive(Default)]
 pub struct Actions {
     tracker: Tracker,
-    /// Whether new actions may be due that found no room.
+    /// Whether more new actions may be due than the outbox had room for.
     has_more: bool,
-    /// Backends that the drone has although they hold no key.
+    /// Backends that the drone runs although they hold no key, queued for termination.
     unheld: VecDeque<String>,
     unheld_ended: u64,
-    /// Backends whose actions were still on their way at the previous pass of repetitions.
+    /// Backends whose actions were still in transit at the previous resend pass.
     were_underway: HashSet<String>,
 }
 
@@ -64,7 +63,7 @@ impl Actions {
         send(due, local.now_ms, drone)
     }
 
-    /// Sends the new actions that found no room before.
+    /// Sends new actions that were held back because the outbox was full.
     pub fn send_more(&mut self, drone: &mut Drone) -> Result<(), End> {
         while self.has_more && !drone.outbox.is_busy() {
             self.send_new(drone)?;
@@ -72,7 +71,7 @@ impl Actions {
         Ok(())
     }
 
-    /// Sends unacknowledged actions again, except those that a slow link has not delivered yet, or only just.
+    /// Resends unacknowledged actions, except those that are or recently were still in transit.
     pub fn send_again(&mut self, drone: &mut Drone) -> Result<(), End> {
         let local = drone.app.store.local();
         let mut due = self.tracker.again(Instant::now(), room(drone), |after, limit| {
@@ -87,14 +86,13 @@ impl Actions {
         send(due, local.now_ms, drone)
     }
 
-    /// Queues backends that the drone must end because they hold no key.
     pub fn end_unheld(&mut self, backend_ids: Vec<String>) {
         let room = UNHELD_QUEUED_MAX.saturating_sub(self.unheld.len());
         self.unheld.extend(backend_ids.into_iter().take(room));
     }
 
-    /// Tells the drone to end backends that hold no key. These actions are not in the state and not repeated: the
-    /// drone's next renewal, list or report of such a backend leads here again.
+    /// Orders the drone to kill backends that hold no key. These actions are neither stored nor resent, since
+    /// the drone's next renewal, list or report of such a backend queues it again.
     pub fn send_unheld(&mut self, drone: &mut Drone) -> Result<(), End> {
         while !drone.outbox.is_busy() {
             let Some(backend_id) = self.unheld.pop_front() else { break };
@@ -105,7 +103,7 @@ impl Actions {
     }
 }
 
-/// The order to end a backend that holds no key, the `number`th of its session.
+/// Builds the action that kills a keyless backend. `number` makes its id unique within the session.
 pub fn end_unheld(drone_id: i32, backend_id: String, number: u64) -> MessageToDrone {
     MessageToDrone::Action(ActionMessage {
         action_id: format!("{UNRECORDED}{number}"),
@@ -117,12 +115,10 @@ pub fn end_unheld(drone_id: i32, backend_id: String, number: u64) -> MessageToDr
     })
 }
 
-/// How many actions may be queued now.
 fn room(drone: &Drone) -> usize {
     if drone.outbox.is_busy() { 0 } else { PER_TURN_MAX }
 }
 
-/// Queues actions that are due at the cluster time `now_ms`.
 fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> {
     for action in due {
         let (lane, deadline) = match &action.record.action {
@@ -135,7 +131,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // A pass of repetitions sends it. To wait for room instead would delay the smaller actions behind it.
+        // Leave the action to a resend pass, since waiting for room would delay smaller actions behind it.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -161,10 +157,10 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
     Ok(())
 }
 
-/// Log index and number within that entry.
+/// An action's position: its log index, and its number within that entry.
 pub type At = (u64, u32);
 
-/// The place before `at`; none before the first of all.
+/// Returns the preceding position, or `None` for the very first.
 fn before((index, sub): At) -> Option<At> {
     match sub.checked_sub(1) {
         Some(sub) => Some((index, sub)),
@@ -172,19 +168,18 @@ fn before((index, sub): At) -> Option<At> {
     }
 }
 
-/// The actions that a session has sent.
+/// Tracks which actions a session has sent, and when.
 #[derive(Debug, Default)]
 pub struct Tracker {
     newest: Option<At>,
-    /// Where the next pass of repetitions continues.
+    /// Where the next resend pass continues.
     resend_after: Option<At>,
     /// The actions that may still be due, with the times at which they were sent.
     sent: BTreeMap<At, Instant>,
 }
 
 impl Tracker {
-    /// New due actions, at most `room`. `look(after, limit)` reads due actions in order; fewer than `limit` means that
-    /// there are no more.
+    /// Returns up to `room` due actions that were not sent yet. `look(after, limit)` reads a page of them.
     pub fn fresh<E>(
         &mut self,
         now: Instant,
@@ -209,7 +204,7 @@ impl Tracker {
         Ok(due)
     }
 
-    /// Sent actions that are still due and were not acknowledged in time, at most `room`.
+    /// Returns up to `room` sent actions that are still due and were not acknowledged in time.
     pub fn again<E>(
         &mut self,
         now: Instant,
@@ -239,7 +234,7 @@ impl Tracker {
                 *sent = now;
                 due.push(action);
                 if due.len() == room {
-                    // The next pass continues behind this one, so that every action gets its turn.
+                    // Resume after this action in the next pass, so that no action starves.
                     self.resend_after = Some(at);
                     return Ok(due);
                 }
@@ -252,7 +247,7 @@ impl Tracker {
         Ok(due)
     }
 
-    /// Forgets sent actions that `page` would hold if they were still due.
+    /// Forgets sent actions within the range of `page` that are missing from it, and so are not due.
     fn forget_all_but(&mut self, page: &[DueAction], page_end: Option<At>) {
         let after = self.resend_after;
         let kept: BTreeSet<At> = page.iter().map(|a| (a.index, a.sub)).collect();
@@ -263,14 +258,14 @@ impl Tracker {
     }
 }
 
-/// Whether an action may be sent twice on one session. A drone of Plane's may start a backend for each spawn that
-/// reaches it, so that needs an entry first (`drones/registration.rs` in `holdfast-state`).
+/// Returns true if `action` may be resent on this session. Plane's drone may start a backend for every spawn,
+/// so resending one needs a log entry (`drones/registration.rs` in `holdfast-state`).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
         || planted(Bug::PlaneSpawnResentUnrecorded)
 }
 
-/// An action as the drone gets it. The error is an executable that is not JSON, which no controller accepts.
+/// Builds the drone's message for an action. Fails only if the stored executable is not JSON.
 pub fn message(
     drone_id: i32,
     due: DueAction,
@@ -298,7 +293,7 @@ pub fn message(
                 proxy_secret,
                 visitor_origins,
                 provenance,
-                // No backend gets an idle limit later.
+                // An idle limit cannot be added later, so the drone need not report activity without one.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()
             };

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Most waits of one session: one for each backend, and one that is about to replace it.
 const WAITS_MAX: usize = 2 * BACKENDS_LISTED_MAX;
-/// How long a change may wait for its turn among those of all drones.
+/// How long an alarm change may wait for a permit, which all drones share.
 const TURN_DEADLINE: Duration = Duration::from_secs(2);
 
 pub struct Replied {
@@ -35,7 +35,7 @@ pub struct Replied {
 pub struct Alarms {
     /// Queries that wait for room in the outbox.
     queued: VecDeque<Numbered<AlarmQuery>>,
-    /// Reads and changes that are queued or in flight.
+    /// Number of reads and changes that are queued or in flight.
     open: usize,
     /// Waits in flight, by backend.
     waits: HashMap<String, AbortHandle>,
@@ -60,7 +60,7 @@ impl Alarms {
         Ok(())
     }
 
-    /// The next query's work, if it can begin now. Its result is `None` if it is a wait that was replaced.
+    /// Starts the next query, unless the outbox is busy. A wait that is replaced resolves to `None`.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Option<Replied>> + Send + use<>> {
         let Numbered { id, body } = self.queued.pop_front_if(|_| !drone.outbox.is_busy())?;
         let waiter = is_wait(&body).then(|| body.backend.clone());
@@ -105,12 +105,12 @@ impl Claimant {
         match action {
             AlarmAction::Read {} => self.read().await,
             AlarmAction::Wait {} => self.wait().await,
-            // Boxed, or each of thousands of waits would be as large.
+            // Box the future, so that it does not bloat each of thousands of waits.
             AlarmAction::Change { sequence, time } => Box::pin(self.change(sequence, time)).await,
         }
     }
 
-    /// The backend's key, and its alarm unless that is of another template.
+    /// Checks that the backend holds its key, and returns the key and any alarm of the same template.
     fn stored_at(
         &self,
         ReadPoint { view, now_ms, .. }: &ReadPoint,
@@ -127,8 +127,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// The reply to a read or a wait, which lets the backend change an alarm that was set during its run. The
-    /// reply to a change does not, or a repeated change would end the alarm that the first one had left.
+    /// Builds the reply to a read or wait, and marks the alarm as read, so that the backend may change it.
+    /// Changes do not mark it, or a retried change would end an alarm that its first attempt left alone.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {
@@ -155,7 +155,7 @@ impl Claimant {
         loop {
             let mut stored = self.stored_at(&self.app.store.local());
             if stored == Err(AlarmFailure::NotHolder) {
-                // This replica may only lack the last renewal.
+                // Confirm by a linearizable read, since this replica may just lack the last renewal.
                 stored = self.stored_now().await;
             }
             let (key, alarm) = stored?;
@@ -177,11 +177,11 @@ impl Claimant {
             Outcome::Refused(refusal) => return Err(AlarmFailure::Refused(refusal.to_string())),
             _ => {}
         }
-        // This also keeps the backend's next wait from finding the alarm that it had before.
+        // Wait for the entry to be applied, so that the backend's next wait cannot see the old alarm.
         self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)?;
         let stored = self.stored_at(&self.app.store.local());
         stored.map(|(_, alarm)| alarm.map(describe)).map_err(|failure| match failure {
-            // `NotHolder` would promise that nothing was changed.
+            // Do not return `NotHolder`, which promises that nothing was changed.
             AlarmFailure::NotHolder => AlarmFailure::Failed(format!("{failure}, but the change was made")),
             other => other,
         })

@@ -1,6 +1,6 @@
 //! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_state::drones::Listing`).
 //!
-//! The drone gets no action until then. So the routed ports that it has asked for are sent before the first page is compared.
+//! The drone gets no action until then, so it receives any routed ports before its first spawn.
 
 use super::drone::Drone;
 use crate::app::App;
@@ -17,7 +17,7 @@ use holdfast_tables::StateError;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// Our drones send one page at a time. A drone that does not wait for acknowledgements must fill its pages.
+/// Maximum queued pages. Our drones send one at a time; one that pipelines must fill its pages.
 const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
@@ -25,18 +25,17 @@ pub struct BackendList {
     /// The address whose routed ports are still to be found.
     asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
-    /// The earlier pages, compared with the state. While a page is in flight, its comparison has them.
+    /// The comparison of the earlier pages with the state. `None` while a page is in flight.
     listing: Option<Listing>,
     is_in_flight: bool,
-    /// Backends on all pages so far.
+    /// Number of backends on all pages so far.
     backends: usize,
     has_last_page: bool,
     is_in_effect: bool,
 }
 
-/// A step of the list that is done.
+/// The result of one step in processing the list.
 pub enum Compared {
-    /// The ports that the drone has asked for.
     Ports(RoutedPorts),
     /// More pages follow.
     Page(Box<Listing>),
@@ -45,17 +44,17 @@ pub enum Compared {
 }
 
 impl BackendList {
-    /// That of a drone which must send one.
+    /// Creates the state for a drone that must send its list of backends.
     pub fn awaited(asks_ports_at: Option<IpAddr>) -> Self {
         Self { asks_ports_at, ..Self::default() }
     }
 
-    /// That of a resumed session or of a drone of Plane's, which send none.
+    /// Creates the state for a resumed session or Plane's drone, which send no list.
     pub fn not_needed() -> Self {
         Self { has_last_page: true, is_in_effect: true, ..Self::default() }
     }
 
-    /// Whether the drone may get actions.
+    /// Returns true once the list has taken effect, so that the drone may get actions.
     pub fn is_in_effect(&self) -> bool {
         self.is_in_effect
     }
@@ -79,7 +78,7 @@ impl BackendList {
         Ok(())
     }
 
-    /// The next comparison, if one can begin now.
+    /// Starts the lookup of routed ports or the comparison of the next page, unless one is in flight.
     pub fn next(
         &mut self,
         drone: &Drone,
@@ -132,9 +131,8 @@ async fn find_ports(app: App, ip: IpAddr) -> Result<Compared, End> {
     Ok(Compared::Ports(found.await.map_err(|error| StateError::Read(format!("routed ports: {error}")))??))
 }
 
-/// Compares a page with the state here. After the last page it has the differences of the whole list recorded. A
-/// repetition of that is harmless: once the last entry is applied, the others are ignored. The drone does not send its
-/// list again on this session, so every failure ends the session.
+/// Compares a page with the local state, and after the last page proposes the differences, which is
+/// idempotent. Any failure ends the session, since the drone sends its list only once per session.
 async fn compare(
     app: App,
     drone_id: i32,
@@ -146,7 +144,7 @@ async fn compare(
     let view = app.store.local().view;
     let is_last = page.last;
     let compare = move || -> Result<Listing, End> {
-        // Also if the session ends meanwhile.
+        // Hold the permit until the comparison ends, even if the session ends first.
         let _turn = turn;
         let mut listing = match listing {
             Some(listing) => listing,

@@ -10,7 +10,7 @@ use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_types::PendingRequests;
 use tokio::sync::oneshot;
 
-/// Most jobs of one session that may be without a result.
+/// Maximum pending code jobs per session.
 const JOBS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -28,7 +28,6 @@ impl CodeJobs {
         self.pending.remove_if(oneshot::Sender::is_closed);
         let lane = Lane::of_size(if let CodeJob::Put(piece) = &job { piece.data.len() } else { 0 });
         if self.pending.len() >= JOBS_MAX || drone.outbox.is_full(lane) {
-            // Here and below, the caller may have given up.
             let _ = to.send(Err(FilesFailure::Failed("it has too much to do; try again".to_owned())));
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! The results of the drone's own checks.
 //!
-//! The drone sends each change once and gets no acknowledgement. The session keeps the latest and compares it with the drone's
-//! record now and then, which makes up for a proposal that was lost or overtaken.
+//! The drone sends each change once, without an acknowledgement. The session periodically reconciles the
+//! latest condition with the drone's record, which repairs lost or reordered proposals.
 
 use super::drone::Drone;
 use crate::websocket::End;
@@ -16,7 +16,6 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
 use std::time::Duration;
 
-/// How long a proposal may wait for its outcome.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub type Proposed = Result<Outcome, ProposeError>;
@@ -44,7 +43,7 @@ pub struct Condition {
     /// The record may differ from `latest`.
     is_due: bool,
     is_in_flight: bool,
-    /// One proposal per tick is the limit.
+    /// Whether this tick has had its one proposal.
     has_proposed: bool,
 }
 
@@ -57,18 +56,17 @@ impl Condition {
         (self.latest, self.is_due) = (Some(condition), true);
     }
 
-    /// The URL of the drone's store for files.
     pub fn files_store(&self) -> Option<&str> {
         self.latest.as_ref()?.files_store()
     }
 
-    /// `compares`: the record is to be read even if nothing has changed.
+    /// Allows the next proposal. If `compares`, the record is checked even without a change.
     pub fn tick(&mut self, compares: bool) {
         self.has_proposed = false;
         self.is_due |= compares;
     }
 
-    /// The next proposal, if one is needed and can begin now.
+    /// Starts a proposal if the recorded condition differs from the latest, at most once per tick.
     pub fn next(
         &mut self,
         drone: &Drone,

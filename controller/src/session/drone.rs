@@ -19,19 +19,20 @@ pub struct Drone {
     pub session: String,
     /// Random name of the drone's process.
     pub incarnation: String,
-    /// Random name of its data directory. Plane's drones have none.
+    /// Random id of the drone's data directory. Plane's drones have none.
     pub data_id: Option<String>,
     /// See [`super::registration::Origin::is_admin`].
     pub is_admin: bool,
-    /// The timeline that the cluster was formed with, which never changes. A key may have another.
+    /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
-    /// The longest ttl that the drone was told of, or a lower one.
+    /// The ttl ceiling that the drone was sent, or a lower one.
     pub ceiling_ms: u64,
-    /// The format level before the drone registered, or a lower one. A higher level may record more of its handshake.
+    /// The format level when the drone registered, or a lower one. A higher level may record more handshake
+    /// data.
     pub format_level: u32,
-    /// A response to renewals may be split into several messages. Drones without `own_leases` may expect one.
+    /// Whether a renewal response may be split into several messages. Requires `own_leases`.
     pub takes_parts: bool,
-    /// The drone knows the messages about commands in its backends. Plane's drone does not.
+    /// Whether the drone can run commands in its backends. Plane's drone cannot.
     pub takes_exec: bool,
     pub prober: Prober,
     pub outbox: DroneOutbox,
@@ -50,7 +51,7 @@ impl Drone {
         message: &MessageToDrone,
     ) -> Result<(), End> {
         match serde_json::to_string(message) {
-            // The drone would close every session that sends it, and each next session would send it again.
+            // Drop an oversized message, or the drone would close every session that resends it.
             Ok(text) if text.len() > DRONE_MESSAGE_BYTES_MAX => {
                 tracing::error!(bytes = text.len(), "a message is too large for a drone and is not sent");
                 Ok(())
@@ -73,8 +74,8 @@ impl Drone {
         }
     }
 
-    /// Logs that `what` was not recorded. The drone gets no response, so it resends the message. Fails if the
-    /// session cannot continue: this controller has stopped, or the outcome is impossible for the command.
+    /// Logs that `what` was not recorded; the drone will resend it. Fails the session if this controller has
+    /// stopped, or if the outcome is impossible for the command.
     pub fn not_recorded(&self, what: &str, answer: Result<Outcome, ProposeError>) -> Result<(), End> {
         match answer {
             Ok(outcome) => {

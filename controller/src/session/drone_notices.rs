@@ -1,7 +1,7 @@
 //! The drone's notices: that it is shutting down, and which of its backends have connections.
 //!
-//! One notice of a session is in flight at a time, so they take effect in their order. What does not fit in the queue
-//! is dropped: the drone repeats a notice until it is acknowledged.
+//! A session has one notice in flight at a time, which keeps their order. A notice that does not fit in the
+//! queue is dropped, since the drone resends it until it is acknowledged.
 
 use super::drone::Drone;
 use crate::app::App;
@@ -17,9 +17,9 @@ use holdfast_tables::{ReadState, StateError, View};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Activity messages of one session that wait for an entry.
+/// Capacity of a session's queue of activity messages.
 const QUEUED_MAX: usize = 4;
-/// How long a notice may wait for its outcome. At a follower that takes two round trips.
+/// Timeout of a notice's proposal, which takes two round trips at a follower.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(ACTIVITIES_MAX <= ACTIVITIES_PER_ENTRY_MAX);
 
@@ -43,7 +43,6 @@ pub struct Proposed {
 }
 
 impl Notices {
-    /// The drone is shutting down.
     pub fn stopping(&mut self) {
         self.is_stopping = true;
     }
@@ -54,7 +53,7 @@ impl Notices {
         }
     }
 
-    /// The next proposal, if one can begin now. Acknowledges notices that need none.
+    /// Starts the next notice's proposal, if possible. Acknowledges at once notices that need none.
     pub fn next(
         &mut self,
         drone: &mut Drone,
@@ -100,7 +99,7 @@ impl Notices {
         };
         let mut items = Vec::new();
         for item in backends {
-            // A drone reports every backend whose spawn lacked `no_idle_limit`, which an old journal may.
+            // Skip backends without an idle limit, which a drone with an old journal may still report.
             if view.backend(&item.backend)?.is_none_or(|backend| backend.limits.max_idle_seconds.is_some()) {
                 items.push(report(item));
             }
@@ -116,7 +115,7 @@ impl Notices {
         Ok(Some(Notice { command, acknowledgement }))
     }
 
-    /// Acknowledges the notice, with the idle backends that the drone is to look at again.
+    /// Acknowledges the notice, naming the idle backends that the drone must report again later.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<(), End> {
         self.is_in_flight = false;
         let mut acknowledgement = proposed.acknowledgement;
@@ -138,7 +137,7 @@ fn report(item: ActivityItem) -> ActivityReport {
     ActivityReport { backend_id: item.backend, token: item.token, idle_ms }
 }
 
-/// Never retries, because the backend may be busy again by then. The drone sends a new notice instead.
+/// Proposes a notice once. A retry could be stale, so the drone sends a new notice instead.
 async fn propose(app: App, command: FromDrone, acknowledgement: MessageToDrone) -> Proposed {
     let answer = within(TIMEOUT, app.proposals.batcher.propose_once(command, Urgency::Now)).await;
     Proposed { acknowledgement: Box::new(acknowledgement), answer }

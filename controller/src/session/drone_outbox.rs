@@ -1,7 +1,7 @@
-//! Messages to a drone, and in which order they leave ([`holdfast_link::flow_control`]).
+//! Queues and prioritises messages to a drone ([`holdfast_link::flow_control`]).
 //!
-//! Responses to renewals go straight to the socket's [`Outbox`]. All else waits for the window first, and there a spawn is
-//! overtaken by smaller messages.
+//! Renewal responses go straight to the socket's [`Outbox`]. Other messages wait for the flow-control window,
+//! where small ones overtake spawns.
 
 use crate::websocket::{BUSY_BYTES, BUSY_MESSAGES, End, Outbox};
 use axum::extract::ws::Message;
@@ -9,9 +9,9 @@ use holdfast_link::flow_control::{Frame, Lane, Outgoing, SendQueue};
 use std::time::Instant;
 use tokio::sync::mpsc;
 
-/// While so many bytes wait in all lanes together, the session begins nothing that brings more.
+/// Total queued bytes at which the session applies backpressure.
 const ALL_LANES_BYTES_MAX: usize = 6 * BUSY_BYTES;
-/// A drone that is not seen to read for so many ticks, while something waits, is gone.
+/// Ticks without read progress, while messages are queued, after which the drone counts as gone.
 const STALLED_TICKS_MAX: u64 = 5;
 /// The drone gets one more tick per this many bytes in flight, since it cannot pong in mid-message.
 const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
@@ -20,9 +20,9 @@ const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
 pub struct DroneOutbox {
     socket: Outbox,
     queue: SendQueue,
-    /// The drone sends and joins messages in parts.
+    /// Whether the drone supports messages split into parts.
     pub has_parts: bool,
-    /// What the drone had read at the last tick.
+    /// Bytes that the drone had confirmed at the last tick.
     confirmed_bytes: u64,
     stalled_ticks: u64,
 }
@@ -35,7 +35,7 @@ impl DroneOutbox {
         Self { socket: Outbox::new(out), queue, has_parts, confirmed_bytes: 0, stalled_ticks: 0 }
     }
 
-    /// The session has renewed the keys that were due when it began.
+    /// Releases held-back spawns. Called once the session has renewed the keys that were due at its start.
     pub fn release_large(&mut self) {
         self.queue.hold_large(false);
     }
@@ -58,7 +58,7 @@ impl DroneOutbox {
         self.queue.pong(payload, Instant::now());
     }
 
-    /// Sends what the window allows.
+    /// Sends as many queued messages as the flow-control window allows.
     pub fn flush(&mut self) -> Result<(), End> {
         let now = Instant::now();
         while let Some(frame) = self.queue.next(now) {
@@ -71,28 +71,27 @@ impl DroneOutbox {
         self.socket.flush()
     }
 
-    /// Waits until the writer has room for a message that waits for it.
+    /// Waits until the writer can take a queued message. Never resolves if none is queued.
     pub async fn room(&self) -> Result<(), End> {
         if self.socket.is_empty() { std::future::pending().await } else { self.socket.room().await }
     }
 
-    /// Drops what waits.
     pub fn clear(&mut self) {
         self.socket.clear();
         self.queue = SendQueue::new(self.has_parts);
     }
 
-    /// Whether the socket does not even take the responses to renewals.
+    /// Returns true if the socket is too backed up even for renewal responses.
     pub fn is_congested(&self) -> bool {
         self.socket.is_busy()
     }
 
-    /// Whether the link is still busy with an earlier response to a renewal.
+    /// Returns true if an earlier renewal response is still in transit.
     pub fn is_jammed(&self) -> bool {
         self.queue.is_jammed(Instant::now())
     }
 
-    /// Whether so much waits that the session should begin nothing that brings more, except renewals.
+    /// Returns true if the session should start no more work, except renewals, until the queues drain.
     pub fn is_busy(&self) -> bool {
         self.is_congested() || self.is_full(Lane::FIRST) || self.queue.waiting_bytes() >= ALL_LANES_BYTES_MAX
     }
@@ -102,12 +101,12 @@ impl DroneOutbox {
         messages >= BUSY_MESSAGES || bytes >= BUSY_BYTES
     }
 
-    /// The backends whose actions are still on their way.
+    /// Returns the backends whose actions are still in transit.
     pub fn underway(&self) -> impl Iterator<Item = &str> {
         self.queue.underway()
     }
 
-    /// Call it once per tick. The error is that the drone has stopped reading.
+    /// Fails if the drone has stopped reading. Call this once per tick.
     pub fn check_progress(&mut self) -> Result<(), End> {
         let before = std::mem::replace(&mut self.confirmed_bytes, self.queue.confirmed_bytes());
         let is_waiting = !self.socket.is_empty() || self.queue.waiting_bytes() > 0;

@@ -13,9 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// Most queries of one session that wait for a response. A command has two at a time.
+/// Maximum pending queries per session. A command has two at a time.
 const QUERIES_MAX: usize = 4_096;
-/// The same for one backend.
 const BACKEND_QUERIES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +33,8 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     waiting: PendingRequests<PendingQuery>,
-    /// The first caller of each command that the drone has responded about, and the time of the last
-    /// response. A new session learns them from the next polls; a command without polls is abandoned.
+    /// Each command's first caller, and the time of its last response. A new session relearns them from
+    /// polls.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 
@@ -69,7 +68,6 @@ impl ExecQueries {
             let id = self.waiting.insert(PendingQuery { command, caller, to });
             return Self::push(id, query, lane, drone);
         };
-        // Here and below, the caller may have given up.
         let _ = to.send(Err(failure));
         Ok(())
     }

@@ -40,7 +40,7 @@ impl Files {
         }
     }
 
-    /// The next query's work, if it can begin now. `store` is the one in the drone's condition.
+    /// Starts the next query, unless the outbox is busy. `store` is the drone's reported store.
     pub fn next(
         &mut self,
         drone: &Drone,
@@ -48,7 +48,7 @@ impl Files {
     ) -> Option<impl Future<Output = Replied> + Send + use<>> {
         let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
         self.in_flight += 1;
-        // There may be thousands of jobs, and most queries need none.
+        // Search the jobs only if the query needs one, since there may be thousands.
         let needs_job = matches!(
             body,
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }
@@ -93,14 +93,13 @@ impl Files {
         to: oneshot::Sender<JobResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        // Every wait for a job is bounded, so one that the drone never finishes comes to the front.
+        // Prune abandoned jobs from the front. All callers time out, so every such job gets there.
         while let Some((&oldest, (_, caller))) = self.jobs.first_key_value()
             && caller.is_closed()
         {
             self.jobs.remove(oldest);
         }
         if self.jobs.len() >= JOBS_MAX {
-            // Here and below, the caller may have given up.
             let _ = to.send(Err(FilesFailure::Failed(format!("it has {JOBS_MAX} jobs already"))));
             return Ok(());
         }

@@ -40,7 +40,7 @@ pub enum Frame {
     Message(MessageFromDrone),
     /// The tag of a message that a newer drone may know. It is ignored.
     Unknown(String),
-    /// Why this is not a message. The session is closed with this reason.
+    /// A malformed message. The session is closed with this reason.
     Bad(String),
 }
 
@@ -59,11 +59,11 @@ pub fn read(text: &(impl AsRef<[u8]> + ?Sized)) -> Frame {
     }
 }
 
-/// Tells a newer drone's message from one that is wrong.
+/// Classifies an unparsable frame as an unknown kind from a newer drone, or as malformed.
 fn explain(text: &[u8], error: &serde_json::Error) -> Frame {
     let tag = match serde_json::from_slice::<Value>(text) {
         Ok(Value::Object(object)) if object.len() == 1 => object.into_iter().next().map(|(tag, _)| tag),
-        // A kind without content.
+        // A message without a payload is just its tag.
         Ok(Value::String(tag)) => Some(tag),
         Ok(_) => None,
         Err(error) => return Frame::Bad(format!("the message is not JSON: {error}")),
@@ -98,7 +98,7 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
             _ => Ok(()),
         },
         MessageFromDrone::AlarmQuery(query) => check_backend("AlarmQuery.backend", &query.body.backend),
-        // Some of them wait for each slow reader.
+        // Limit the size of output, since several such messages are buffered for each slow reader.
         MessageFromDrone::Logs(LogLines { lines, problem, .. }) => {
             match lines.iter().chain(problem).map(|line| line.len() + 1).sum::<usize>() {
                 ..=LOGS_BYTES_MAX => Ok(()),

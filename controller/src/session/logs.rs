@@ -1,4 +1,4 @@
-//! Output of backends, on its way from the drone to those who read it over HTTP.
+//! Passes backends' output from the drone to HTTP readers.
 //!
 //! No reader delays the session: lines that a slow one has no room for are replaced by a notice, and its
 //! last message reports the gap as a problem.
@@ -11,10 +11,10 @@ use holdfast_types::PendingRequests;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// Stands for lines that a reader had no room for.
+/// The notice that replaces lines dropped for a slow reader.
 const SKIPPED: &str = "[holdfast: lines were dropped here, because they were not read in time]";
 
-/// The readers of one session, by the numbers that the drone knows them by.
+/// A session's log readers, by request id.
 #[derive(Debug, Default)]
 pub struct Logs {
     readers: PendingRequests<Reader>,
@@ -24,7 +24,7 @@ pub struct Logs {
 struct Reader {
     to: mpsc::Sender<LogLines>,
     has_skipped: bool,
-    /// Lines were dropped at any time.
+    /// Whether any lines were ever dropped for this reader.
     has_gap: bool,
 }
 
@@ -41,7 +41,7 @@ impl Logs {
         }))
     }
 
-    /// Passes lines on.
+    /// Delivers lines from the drone to their reader, dropping them if its buffer is full.
     pub fn take(&mut self, mut logs: LogLines) {
         let Some(reader) = self.readers.get_mut(logs.id) else { return };
         let (id, last) = (logs.id, logs.last);
@@ -54,7 +54,7 @@ impl Logs {
         match reader.to.try_send(logs) {
             Ok(()) => reader.has_skipped = false,
             Err(TrySendError::Full(_)) => (reader.has_skipped, reader.has_gap) = (true, true),
-            // `tidy` tells the drone.
+            // The reader is gone. `tidy` will notify the drone.
             Err(TrySendError::Closed(_)) => return,
         }
         if last {
@@ -62,7 +62,7 @@ impl Logs {
         }
     }
 
-    /// Tells the drone of readers that have gone.
+    /// Removes disconnected readers, and tells the drone to stop sending their output.
     pub fn tidy(&mut self, drone: &mut Drone) -> Result<(), End> {
         let gone = self.readers.remove_if(|reader| reader.to.is_closed());
         gone.into_iter().try_for_each(|(id, _)| drone.send(&MessageToDrone::ReadLogs(ReadLogs::end(id))))

@@ -11,19 +11,16 @@
 //!
 //! Invariants:
 //!
-//! 1. A session acts only on what its own replica has applied since the registration: the replica waits for that entry
-//!    before the drone gets the handshake. So an older session in the state never looks like a newer one, and the lease
-//!    durations that a session reads are never older than the keys that its drone holds.
-//! 2. Deadlines that answer a renewal start at that request's own `local_time`, and are never sent once the soft one of
-//!    them has passed.
-//! 3. State reports are proposed one batch at a time, in the order in which they came, and acknowledged after they are
-//!    applied.
-//! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again. A
-//!    repetition of a renewal or report that still waits is dropped.
+//! 1. The drone gets the handshake only after this replica has applied its registration. So an older session
+//!    never looks newer, and the lease durations read are never older than the drone's keys.
+//! 2. A renewal's deadlines count from that request's `local_time`, and are never sent after the soft one.
+//! 3. State reports are proposed in order, one batch at a time, and acknowledged after they are applied.
+//! 4. Every queue is bounded. A message that does not fit gets no response, and the drone resends it. A
+//!    duplicate of a queued renewal or report is dropped.
 //! 5. A spawn goes only to the incarnation that it was made for or, for Plane's drones, once to the session.
 //! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
 //!    (`holdfast_state::drones::Listing`).
-//! 7. What a drone has sent before it closed its socket is recorded, and its next session at this controller waits for that.
+//! 7. Messages that a drone sent before closing its socket are recorded before its next session here starts.
 //! 8. The response to a renewal waits for at most one window of other messages, or for one message if the drone takes no parts.
 
 mod acknowledgements;
@@ -47,7 +44,7 @@ mod serve;
 mod session;
 mod spawn_context;
 
-/// What a session decides, for the simulation.
+/// The session's IO-free decision logic, exported for the simulation.
 #[doc(hidden)]
 pub mod decisions {
     pub use super::actions::{Tracker, end_unheld, is_recorded, message};

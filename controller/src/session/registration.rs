@@ -29,24 +29,22 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// How long everything between a drone's handshake and the answer may take. Shorter than the time for which
-/// drones wait: a session that is registered after the drone has gone to another controller would
-/// replace the one there.
+/// Timeout of a registration. It is shorter than the drone's, since a late registration would replace the
+/// session that the drone has since opened at another controller.
 const REGISTER_DEADLINE: Duration = Duration::from_millis(1800);
-/// Frames that a drone may send before the answer to its handshake. More are left unread meanwhile.
+/// Maximum frames buffered before the handshake is answered. Further frames stay unread until then.
 const EARLY_FRAMES_MAX: usize = 64;
 
-/// What is known of a drone before it sends anything.
+/// The facts about a drone that are known from its HTTP request, before its handshake.
 pub struct Origin {
     pub cluster: String,
     pub pool: String,
-    /// The only name that the drone may have, if its access token is for one.
+    /// The name that the drone's access token is restricted to, if any.
     pub only_name: Option<String>,
-    /// The drone has an administrator's token, or the controller asks for none.
+    /// Whether the drone has an administrator's token, or the controller requires no token.
     pub is_admin: bool,
-    /// IP address of the connection.
     pub address: String,
-    /// The address of its backends, if it asks which ports there are still routed to.
+    /// The IP address of the drone's backends, if it asks which of their ports may still be routed to.
     pub asks_ports_at: Option<IpAddr>,
 }
 
@@ -73,15 +71,15 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
     }
 }
 
-/// The latest session of the same drone name, as the state has it at the controller that registers a new one.
+/// How the recorded session of a drone's name relates to the session that is registering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Earlier {
-    /// The name is free, or the same incarnation is reconnecting. Or both drones are Plane's, which send no
-    /// incarnation, and reconnect while the old socket is still open and answers pings.
+    /// The name is free, or the same incarnation reconnects. Plane's drones send no incarnation and reconnect
+    /// while the old socket is open, so any two of them count as the same.
     Own,
-    /// Another incarnation's session, here.
+    /// Another incarnation has a session at this controller.
     Here,
-    /// Another incarnation's session, at another controller: its heartbeats show whether it is alive.
+    /// Another incarnation has a session at another controller.
     Elsewhere,
 }
 
@@ -104,7 +102,7 @@ async fn while_open<T>(
     tokio::pin!(work);
     loop {
         tokio::select! {
-            // Nothing is begun for a drone that is gone.
+            // Poll the socket first, so that no work starts for a drone that is gone.
             biased;
             frame = stream.next(), if early.len() < EARLY_FRAMES_MAX => match frame {
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(End::Gone),
@@ -143,14 +141,14 @@ pub async fn register(
         out: handshake.reach.then(|| out.downgrade()),
     };
     let Origin { asks_ports_at, is_admin, .. } = origin;
-    // A resumed session would get actions before the ports.
+    // Do not resume the session, or the drone would get actions before the routed ports.
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
     // This replica may not have applied the entry that forms the cluster yet.
     let format_level = app.store.local().view.format_level()?.max(FORMAT_LEVEL_MIN);
     let condition = Condition::new(handshake.condition.clone());
-    // Otherwise the drone would learn it only after the registration's whole deadline.
+    // Redirect the drone at once if this replica lags, instead of letting the registration time out.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
         return Err(End::go_elsewhere("this controller lags behind the cluster"));
     }
@@ -165,14 +163,14 @@ pub async fn register(
     let live = app.sessions.enter(&session);
     let mut early = Vec::new();
     let registered = async {
-        // What the drone has sent in its last session counts only until the next is registered.
+        // End the drone's old session first, since its pending messages are void after this registration.
         if let Some((_, old)) = app.store.local().view.drone_by_name(&origin.cluster, &name)?
             && earlier(Some(&old), &incarnation, app.store.id()) == Earlier::Own
         {
             app.sessions.end(&old.session.id).await;
         }
         let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
-        // Invariant 1 of the session.
+        // Wait until this replica has applied the registration (invariant 1).
         app.store.wait_applied(index, remaining(end)).await.map_err(End::go_elsewhere)?;
         Ok(id)
     };
@@ -181,7 +179,7 @@ pub async fn register(
     let cluster = app.store.local().view.cluster()?;
     let cluster = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?;
     let lease = cluster.lease;
-    // Before the first look at the actions that are due.
+    // Subscribe before the first read of the due actions, so that none is missed.
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
     let record = app.store.local().view.drone(id)?;
     let resumed = !is_plane && record.is_some_and(|it| it.session.id == session && it.session.is_listed);
@@ -207,7 +205,7 @@ pub async fn register(
         outbox: DroneOutbox::new(out.clone(), parts),
     };
     let mut addresses = addresses_of.map(|cluster| app.addresses.subscribe(cluster));
-    // No backend may start before the drone has them.
+    // Send the cluster's addresses first, since no backend may start without them.
     if let Some(addresses) = &mut addresses {
         let first = tokio::time::timeout(BEHIND_MAX, addresses.next()).await;
         drone.send(&first.map_err(|_| End::go_elsewhere("the cluster's addresses cannot be read here"))?)?;
@@ -215,12 +213,11 @@ pub async fn register(
     Ok((Session::new(drone, live, subscription, clock, list, condition, addresses), early))
 }
 
-/// Registers the session before `end`. Returns the drone's number and the entry's log index.
+/// Proposes the registration, with the deadline `end`. Returns the drone's id and the entry's log index.
 ///
-/// A proposal that was handed to a leader can't be called back. If that leader is cut off just then, its entry may be
-/// committed after the drone has given up here and has registered at another controller, and then replaces that newer
-/// session. The drone is closed with `CLOSE_NAME_TAKEN` there and registers again, after a pause of up to a second (its
-/// `BACKOFF`). Nothing is lost: renewals, reports and actions are repeated.
+/// A timed-out proposal may still commit, and replace a newer session at another controller. The drone is
+/// then closed with `CLOSE_NAME_TAKEN`, and registers again within a second. Nothing is lost, since renewals,
+/// reports and actions are resent.
 async fn propose(
     app: &App,
     origin: Origin,
@@ -246,8 +243,8 @@ async fn propose(
         digest: if handshake.own_leases { handshake.backends_digest } else { None },
         condition: handshake.condition.unwrap_or_default(),
     };
-    // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
-    // reports would then count, and could free the key of a backend that the later process runs.
+    // Never retry a registration. A late duplicate could revive this session after a newer process has
+    // registered, and its stale reports could then free the key of a running backend.
     let propose =
         |register| app.proposals.proposer.propose(Command::RegisterDrone(register), None, remaining(end));
     let check_owner = |register: &RegisterDrone| match is_owned_elsewhere(&app.store.local().view, register)?
@@ -255,17 +252,18 @@ async fn propose(
         true => Err(End::name_taken(OWNED_ELSEWHERE)),
         false => Ok(()),
     };
-    // No linearizable read comes first. Between distant controllers the drone would not wait for both.
+    // Check only the local state. A linearizable read could exceed the deadline on a distant controller.
     check_owner(&register)?;
     let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
-        // With an older record this controller could take a live drone's name.
+        // Catch up first, since a stale record could let this drone take a live drone's name.
         app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::go_elsewhere)?;
         check_owner(&register)?;
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
-            // A drone that was reloaded must not wait until the name lapses: a short lease would end first.
+            // Let a reloaded drone take its name at once, since a short lease would expire before the name
+            // does.
             (Earlier::Elsewhere, Some(old)) => {
                 old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
             }

@@ -1,7 +1,7 @@
 //! The drone's renewals of its keys.
 //!
-//! Plane's drones ask for each key by itself. Such requests must not cost an entry each, so an entry takes all that
-//! wait. Each is answered by itself, with deadlines from its own `local_time` (invariant 2 of the session).
+//! Plane's drones renew each key separately, so all waiting requests are batched into one entry. Each gets
+//! its own response, with deadlines from its own `local_time` (invariant 2 of the session).
 //!
 //! A drone retries if the response is late. An overloaded cluster that renewed for each retry would never
 //! catch up, so the response to the first request also serves its retries.
@@ -27,21 +27,20 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
-/// Most keys that wait for an entry. Beyond this the oldest requests are dropped, and the drone retries.
+/// Maximum queued keys. Beyond this the oldest requests are dropped, and the drone retries.
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
 /// A request counts as a retry if its key has been pending this long. Drones retry after 0.3 to 2 s.
 const REPETITION_AFTER: Duration = Duration::from_millis(250);
-/// A part is then about 16 KiB. A socket keeps the memory of the largest message that it has sent.
+/// Maximum keys per part of a response, about 16 KiB. A socket keeps the memory of its largest message.
 const KEYS_PER_PART_MAX: usize = 128;
-/// Proposals in flight.
 pub const IN_FLIGHT_MAX: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The drone's clock when it asked, in milliseconds.
+    /// The drone's clock when it sent the request.
     local_time_ms: i64,
     received: Instant,
-    /// Whether it has Plane's form, for one key.
+    /// Whether the request has Plane's single-key form.
     single: bool,
     keys: Vec<RenewKey>,
 }
@@ -62,14 +61,13 @@ impl Request {
     }
 }
 
-/// Requests that wait for an entry.
+/// A session's queue of renewal requests.
 #[derive(Debug, Default)]
 pub struct Renewals {
     requests: VecDeque<Request>,
     keys: usize,
     in_flight: usize,
-    /// Since when the renewal of each backend's key waits or is in flight, by the map's own hash of its id. If two ids collided,
-    /// the one would wait for the other's answer.
+    /// When each backend's pending renewal arrived, by the hash of its id. A collision only delays a renewal.
     unanswered: HashMap<u64, Instant>,
 }
 
@@ -89,7 +87,7 @@ impl Renewals {
         if had_keys && request.keys.is_empty() {
             return;
         }
-        // An empty request counts too, since it is answered.
+        // Count an empty request as one key, since it also gets a response.
         self.keys += request.keys.len().max(1);
         self.requests.push_back(request);
         let mut dropped = 0;
@@ -109,12 +107,11 @@ impl Renewals {
         self.unanswered.hasher().hash_one(&key.id)
     }
 
-    /// Whether no request waits for its response.
     pub fn is_idle(&self) -> bool {
         self.unanswered.is_empty()
     }
 
-    /// These requests are answered now or never.
+    /// Marks the keys of `requests` as not pending, so that a retry is accepted.
     fn forget(&mut self, requests: &[Request]) {
         for key in keys(requests) {
             self.unanswered.remove(&self.hash(key));
@@ -124,7 +121,7 @@ impl Renewals {
         }
     }
 
-    /// The next proposal, if one can begin now.
+    /// Starts the next proposal, unless too many are in flight or the socket is congested.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.in_flight >= IN_FLIGHT_MAX || self.requests.is_empty() || drone.outbox.is_congested() {
             return None;
@@ -147,7 +144,7 @@ impl Renewals {
         taken
     }
 
-    /// Answers the requests. Returns the backends that the drone has although they hold no key.
+    /// Sends the responses. Returns the drone's backends that hold no key.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
         self.in_flight -= 1;
         self.forget(&proposed.requests);
@@ -176,8 +173,7 @@ impl Renewals {
     }
 }
 
-/// Renews the keys of some requests, in commands that share entries with other sessions. It retries through a leader
-/// change, while the leases can still be saved.
+/// Renews the keys of `requests`, retrying across changes of leader while the leases can still be saved.
 async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
     let left = give_up_at(&requests, &lease).map_or(Duration::MAX, |until| until - Instant::now());
     let answer = within(left, async {
@@ -200,12 +196,11 @@ async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseCo
     Proposed { answer: answer.await, requests }
 }
 
-/// Keys of some requests, in order.
 pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
     requests.iter().flat_map(|request| &request.keys)
 }
 
-/// Plans how the [`keys`] of some requests are renewed. A drone that sends them singly never renews a round.
+/// Plans how the [`keys`] of `requests` are renewed. Single-key requests never use a round.
 pub fn plan(
     view: &View<impl ReadState>,
     drone_id: i32,
@@ -219,14 +214,14 @@ pub fn plan(
     }
 }
 
-/// Until when a renewal can still help, counted from the youngest request: a drone asks at `renew_at`, so the rest of
-/// its lease remains; and after `soft_terminate` the new deadlines would be void.
+/// Returns when to stop retrying: once the newest request's old lease has run out, or the soft deadline of
+/// its new lease would have passed.
 pub fn give_up_at(requests: &[Request], lease: &LeaseConfig) -> Option<Instant> {
     let rest_ms = lease.hard_terminate_ms.saturating_sub(lease.renew_ms).min(lease.soft_terminate_ms);
     requests.iter().map(|request| request.received).max()?.checked_add(Duration::from_millis(rest_ms))
 }
 
-/// What the drone gets, and what follows.
+/// The responses to a drone, and the backends that it must terminate.
 #[derive(Debug, Default, PartialEq)]
 pub struct Answers {
     pub messages: Vec<MessageToDrone>,
@@ -234,7 +229,7 @@ pub struct Answers {
     pub unheld: Vec<String>,
 }
 
-/// The responses at `now`. `outcomes` has one for each key in order, with the timeline that `apply` used.
+/// Builds the responses to `requests` at `now`. `outcomes` has one entry per key, in order.
 pub fn answers(
     requests: &[Request],
     outcomes: &[RenewOutcome],
@@ -247,7 +242,8 @@ pub fn answers(
         let age = now.saturating_duration_since(request.received);
         let late_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let late_ms = if planted(Bug::LeaseBeginsWithTheAnswer) { late_ms } else { 0 };
-        // The key was still extended, which is harmless: the drone ends the backend on the older timeline.
+        // Withhold a lease whose soft deadline has passed. The drone then follows its old deadlines, which is
+        // safe.
         let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
             .keys

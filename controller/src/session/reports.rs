@@ -18,7 +18,7 @@ use holdfast_state::entry::{Outcome, ReportOutcome};
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
-/// Reports that wait for an entry. One that does not fit is not acknowledged, and the drone sends it again.
+/// Capacity of the queue of reports. A report that does not fit is dropped, and the drone resends it.
 const QUEUED_MAX: usize = 8192;
 
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl Reports {
         }
     }
 
-    /// The next proposal, if one can begin now.
+    /// Starts proposing the queued reports, unless a proposal is in flight or the outbox is busy.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.queue.is_empty() || drone.outbox.is_busy() {
             return None;
@@ -60,7 +60,7 @@ impl Reports {
         self.queue.drain(..count).collect()
     }
 
-    /// These reports are acknowledged now, or only after a repetition.
+    /// Marks `batch` as not pending, so that a resent report is accepted.
     fn forget(&mut self, batch: &[BackendReport]) {
         self.is_in_flight = false;
         for report in batch {
@@ -68,7 +68,7 @@ impl Reports {
         }
     }
 
-    /// Acknowledges the reports. Returns the backends that the drone has although they hold no key.
+    /// Acknowledges the reports. Returns the drone's backends that hold no key.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
         self.forget(&proposed.batch);
         let outcomes = match proposed.answer {
@@ -88,14 +88,13 @@ impl Reports {
     }
 }
 
-/// Counts a state that was recorded.
+/// Updates the metrics for a newly recorded state.
 fn measure(app: &App, event: &BackendEvent) {
     app.metrics.reported(&event.state);
     if event.state.status() != BackendStatus::Ready {
         return;
     }
     let local = app.store.local();
-    // A metric is not worth an error.
     if let Ok(Some(backend)) = local.view.backend(&event.backend_id)
         && let Some((scheduled_at_ms, _)) = backend.history.first()
     {
@@ -103,7 +102,7 @@ fn measure(app: &App, event: &BackendEvent) {
     }
 }
 
-/// All states of these reports, in order. `apply` reads and writes a backend's record once for its consecutive states.
+/// Flattens `batch` to its states, in order. `apply` updates a backend once for consecutive states.
 pub fn reports(batch: &[BackendReport]) -> Vec<StateReport> {
     let mut all = Vec::with_capacity(batch.iter().map(BackendReport::state_count).sum());
     for report in batch {
@@ -116,7 +115,7 @@ pub fn reports(batch: &[BackendReport]) -> Vec<StateReport> {
     all
 }
 
-/// The latest state of each report, with its outcome. `outcomes` has one for every state.
+/// Pairs each report's latest state with its outcome. `outcomes` has one entry per state.
 fn with_outcomes<'a>(
     batch: &'a [BackendReport],
     outcomes: &'a [ReportOutcome],
@@ -125,7 +124,7 @@ fn with_outcomes<'a>(
     batch.iter().map_while(move |report| Some((&report.event, outcomes.nth(report.earlier.len())?)))
 }
 
-/// Answers reports whose states had these outcomes.
+/// Builds the acknowledgements for `batch`, and lists the backends that must be terminated.
 pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
     let mut answers = Answers::default();
     for (event, outcome) in with_outcomes(batch, outcomes) {
@@ -134,7 +133,7 @@ pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
             continue;
         }
         let status = event.state.status();
-        // After an overload, hundreds of thousands of ends are reported later than their keys have expired.
+        // Do not log late reports of termination, of which an overload causes hundreds of thousands.
         if *outcome != ReportOutcome::Ended || status < BackendStatus::Terminating {
             tracing::warn!(backend = %event.backend_id, %status, ?outcome, "a report of a backend that must not run");
         }
@@ -155,7 +154,7 @@ async fn propose(app: App, drone_id: i32, session: String, batch: Vec<BackendRep
     Proposed { batch, answer }
 }
 
-/// Whether one of these reports has waited at the drone, frees a key that a connect may wait for, or has a status stream waiting.
+/// Returns true if a report was already delayed by the drone, frees a key, or has a subscriber waiting.
 fn is_urgent(wakeups: &Wakeups, batch: &[BackendReport]) -> bool {
     batch.iter().any(|BackendReport { event, held_ms, .. }| {
         *held_ms > 0

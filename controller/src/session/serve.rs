@@ -11,9 +11,9 @@ use tracing::field::Empty;
 
 /// Serves a drone until its session ends. The `early_bytes` limit is lifted once the drone is registered.
 pub async fn serve(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
-    // An error span, so that every log line that is shown names its drone.
+    // Use an error-level span, so that log lines of every level name the drone.
     let span = tracing::error_span!("drone", cluster = origin.cluster, name = Empty, drone_id = Empty);
-    // The process does not end before its drones were told to go elsewhere.
+    // Track the session, so that shutdown waits until its drone is sent to another controller.
     let tasks = app.tasks.clone();
     let served = async {
         let mut connection = Connection::open(&app.tasks, socket);

@@ -1,4 +1,4 @@
-//! The loop of one session: it reads the drone's messages, begins what they ask for and sends what is due.
+//! The event loop of a drone's session: reads its messages, starts the work, and sends responses.
 
 use super::acknowledgements::{self, Acknowledgements};
 use super::actions::{self, Actions};
@@ -36,35 +36,33 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 
-/// How often a drone hears of this controller, and unacknowledged actions are looked at.
+/// How often a session pings its drone and resends unacknowledged actions.
 const TICK: Duration = Duration::from_secs(1);
-/// New actions and a new session wake the session. It reads the state unasked only at every so many ticks.
+/// Ticks between polls of the state. Polling is only a fallback, since changes wake the session.
 const TICKS_PER_READ: u64 = 10;
 /// Sessions tick in groups: waking a thread costs more than a tick, but one big group would delay requests.
 const TICK_GROUPS: u32 = 20;
-/// What the ticks of all sessions count from.
+/// The common origin of all sessions' ticks.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
-/// A drone that sends no byte for so long, not even the answer to a ping, is gone.
+/// A drone that sends nothing for this long, not even a pong, counts as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Fewest ticks of silence. After a stall of this controller, the drone's frames may just be unread.
+/// Minimum silent ticks before a drone counts as gone, in case this controller itself has stalled.
 const SILENT_TICKS_MIN: u32 = 4;
 /// A drone requests its due renewals within this many ticks of a new session, counting the one at its start.
 const FIRST_RENEWAL_TICKS: u64 = 3;
-/// How long proposals may fail for want of a leader before the drone is sent to another controller. Each of them has
-/// looked for a leader for a while itself.
+/// How long proposals may keep failing without a leader before the drone is sent to another controller.
 const FAILING_MAX: Duration = Duration::from_secs(1);
-/// How long this replica may lack an entry that the leader has applied before the drone is sent to another controller:
-/// the drone's actions come from the state here.
+/// How long this replica may lag before the drone, whose actions it serves, is sent elsewhere.
 pub(super) const BEHIND_MAX: Duration = Duration::from_secs(2);
-/// How long a session that has ended continues to record what its drone has sent.
+/// How long a closed session keeps recording the messages that its drone had sent.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
-/// Frames that it still reads: as many as the queues of reports and acknowledgements hold.
+/// Maximum frames drained from a closed session: the capacity of the report and acknowledgement queues.
 const LAST_FRAMES_MAX: usize = 16_384;
-/// Frames that are read in one turn before what they ask for is begun.
+/// Maximum frames read in one turn of the loop, before their work is started.
 const FRAMES_PER_TURN_MAX: usize = 256;
 
-// A session begins nothing new while its outbox is busy. What can still come are the answers to all proposals in flight
-// and the actions of one turn, new and repeated: they fit.
+// A session with a busy outbox starts no new work. Check that the responses to all proposals in flight, plus
+// one turn's new and resent actions, still fit.
 const _: () = assert!(
     BUSY_MESSAGES
         + renewals::IN_FLIGHT_MAX * RENEWALS_PER_ENTRY_MAX
@@ -76,14 +74,14 @@ const _: () = assert!(
 pub struct Session {
     drone: Drone,
     live: LiveSession,
-    /// For changes of the drone's actions and of its session.
+    /// Signals changes of the drone's actions and of its session.
     subscription: Subscription,
     clock: DroneClock,
     has_heartbeat: bool,
-    /// The drone has pinged since the last tick, and so has had a pong.
+    /// Whether the drone has pinged since the last tick. The pong then makes a ping unnecessary.
     has_pinged: bool,
     ticks: u64,
-    /// Ticks since the last byte.
+    /// Ticks since the drone last sent a byte.
     silent_ticks: u32,
     parts: Parts,
     renewals: Renewals,
@@ -103,7 +101,7 @@ pub struct Session {
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
 }
 
-/// Work that has ended.
+/// The result of a future in `in_flight`.
 enum Done {
     Renewals(renewals::Proposed),
     Reports(reports::Proposed),
@@ -115,14 +113,14 @@ enum Done {
     Page(Result<Compared, End>),
 }
 
-/// Time until the next tick of a drone's group, `elapsed` after [`TICKS_FROM`].
+/// Returns the time until the next tick of the drone's group, `elapsed` after [`TICKS_FROM`].
 fn until_tick(drone_id: i32, elapsed: Duration) -> Duration {
     let phase = TICK * (drone_id.cast_unsigned() % TICK_GROUPS) / TICK_GROUPS;
     TICK - Duration::from_nanos_u128((elapsed + TICK - phase).as_nanos() % TICK.as_nanos())
 }
 
 impl Session {
-    /// A session that was registered. `subscription` began before the drone's actions were first read.
+    /// Creates a registered session. `subscription` must predate the first read of the drone's actions.
     pub fn new(
         drone: Drone,
         live: LiveSession,
@@ -179,7 +177,7 @@ impl Session {
 
     /// Records the acknowledgements, reports and notices that the drone has sent, without responding.
     async fn record_last_words(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
-        // A write may have failed before they were read.
+        // Drain the frames that have arrived, since a failed write may have ended the session first.
         for _ in 0..LAST_FRAMES_MAX {
             let Some(frame) = tokio::task::unconstrained(stream.next()).now_or_never() else { break };
             if self.frame(frame).is_err() {
@@ -233,7 +231,7 @@ impl Session {
                     SessionRequest::End => Err(End::replaced()),
                 },
                 _ = tick.tick() => {
-                    // Bytes have arrived, but no whole frame.
+                    // Count a partly received frame as a sign of life.
                     if bytes.take_has_read() && self.silent_ticks > 0 {
                         self.hear();
                     }
@@ -245,7 +243,7 @@ impl Session {
         }
     }
 
-    /// Reads a frame and those that have come with it.
+    /// Handles `first`, and any further frames that have already arrived.
     fn frames(
         &mut self,
         first: Option<Result<Message, axum::Error>>,
@@ -260,7 +258,6 @@ impl Session {
     }
 
     fn frame(&mut self, frame: Option<Result<Message, axum::Error>>) -> Result<(), End> {
-        // Half a frame or a broken connection ends the session and nothing else.
         let Some(Ok(frame)) = frame else { return Err(End::Gone) };
         self.hear();
         match frame {
@@ -312,7 +309,7 @@ impl Session {
                 self.drone.app.proposals.heartbeat(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
-            // It was sent before the drone had the previous response, so it is nearly always a repetition.
+            // Drop a renewal sent before the drone got the previous response: it is nearly always a retry.
             MessageFromDrone::RenewKeys(_) if self.drone.outbox.is_jammed() => {}
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
             MessageFromDrone::BackendEvent(event) => self.queue_report(event.into()),
@@ -344,14 +341,14 @@ impl Session {
         self.reports.push(report);
     }
 
-    /// Begins and sends what can be begun and sent now.
+    /// Starts all work that is ready, and flushes the outbox.
     fn advance(&mut self) -> Result<(), End> {
         loop {
             self.begin()?;
             let limits = |drone: &Drone| (drone.outbox.is_busy(), drone.outbox.is_congested());
             let before = limits(&self.drone);
             self.drone.outbox.flush()?;
-            // What had to wait for the outbox can begin now. Nothing else might wake this session for it.
+            // Repeat if the flush freed room, since nothing else may wake the session for blocked work.
             if limits(&self.drone) == before {
                 return Ok(());
             }
@@ -382,9 +379,9 @@ impl Session {
         Ok(())
     }
 
-    /// Acknowledgements do not linger once the session `has_ended`, since the next session would void what is not recorded.
+    /// Starts proposing acknowledgements, reports and notices. If the session `has_ended`, they are urgent.
     fn begin_records(&mut self, has_ended: bool) -> Result<(), End> {
-        // Acknowledgements linger, so they must come first to share the entry of an urgent report.
+        // Queue the acknowledgements first, so that they share the entry of an urgent report.
         if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
             self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
         }
@@ -420,7 +417,7 @@ impl Session {
     }
 
     fn ping(&mut self) {
-        // While many messages wait, a ping would only wait behind them.
+        // Skip the ping on a congested socket, where it would only queue up.
         if !self.drone.outbox.is_congested() {
             self.drone.outbox.ping();
         }

@@ -9,7 +9,7 @@ use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::templates::{TemplateReads, VersionReads};
 use holdfast_tables::{ReadState, StateError, View};
 
-/// [`RunOptions`] describes the fields.
+/// The send-time part of a spawn's [`RunOptions`], which describes the fields.
 #[derive(Debug, Default)]
 pub struct SpawnContext {
     pub(super) proxy_secret: Option<String>,
@@ -36,7 +36,7 @@ impl SpawnContext {
     }
 }
 
-/// Those of the key's own host names and of its key URLs, or else that of a connect's URL.
+/// Returns the origins of the key's host names and key URLs, or else the origin of a connect's URL.
 fn visitor_origins<R: ReadState>(
     view: &View<R>,
     names: &ClusterNames,

@@ -1,4 +1,4 @@
-//! The addresses at which a controller listens, and those that it tells others.
+//! Parses and validates a controller's listen addresses and advertised addresses.
 
 use holdfast_api::FieldError;
 use holdfast_api::address::advertised_url;
@@ -39,7 +39,7 @@ impl ListenFlag {
 pub fn advertise_url(text: &str) -> Result<String, FieldError> {
     const FLAG: &str = "advertise-url";
     let url = advertised_url(FLAG, text)?;
-    // `Url` would also drop a default port, and clients compare URLs as text.
+    // Leave an ASCII URL unchanged: `Url` would drop a default port, and clients compare URLs as text.
     if url.is_ascii() {
         return Ok(url);
     }

@@ -24,25 +24,19 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-/// The variable that names the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_CONTROLLER_CONFIG";
-/// Marks a data directory that was first used with `--auth owner`, which then stays its default. Without this file the
-/// default is `none`, because other users may depend on a controller that an earlier release has set up.
+/// A file that marks a data directory first used with `--auth owner`, which then stays its default. Without
+/// it the default is `none`, since other users may depend on an older controller.
 pub const OWNER_MARK: &str = "auth-owner";
-/// With a shorter election time-out a slow disk looks like a dead leader.
+/// Allowed election timeouts. With a shorter one, a slow disk would look like a dead leader.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=60_000;
-/// Log entries between two snapshots.
 const SNAPSHOT_EVERY: RangeInclusive<u64> = 100..=10_000_000;
-/// Changes of keys that can be kept for watches: at most 1 GB of the longest names.
+/// Allowed number of key events kept for watches: at most 1 GB with the longest names.
 const KEY_HISTORY: RangeInclusive<u32> = 16..=500_000;
-/// How long terminated backends can be kept: at most a week.
 const TERMINATED_KEEP_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 60 * 60 * 1000;
-/// Connects in progress of one client.
 const CONNECTS_PER_CLIENT: RangeInclusive<usize> = 1..=1_000_000;
-/// Up to ten years.
 const FILES_KEEP_MS: RangeInclusive<u64> = 0..=315_360_000_000;
 const FILES_SCRUB_MS: RangeInclusive<u64> = 1_000..=315_360_000_000;
-/// Largest disk reserve, in bytes (1 TiB).
 const DISK_RESERVE_BYTES_MAX: u64 = 1 << 40;
 
 /// One replica of Holdfast: a Raft member, the key state machine, and the HTTP API.
@@ -199,7 +193,7 @@ pub struct Flags {
     /// Log format: text, or one JSON object per line
     #[arg(long, value_name = "text|json", default_value_t)]
     pub log_format: Format,
-    // Last, because a heading applies to all flags that follow.
+    // These flags come last, because a help heading applies to all flags that follow.
     #[command(flatten, next_help_heading = "Options for --join")]
     join_access: ControllerAccess,
     #[command(flatten, next_help_heading = "Options for TLS")]
@@ -229,10 +223,10 @@ impl AuthMode {
     }
 }
 
-/// Who may use `/ctrl`.
+/// The access mode of `/ctrl`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
-    /// Everyone.
+    /// Anyone may use it, without authentication.
     Open,
     /// The user who runs the controller, as [`holdfast_sockets::is_from_owner`] decides.
     Owner,
@@ -240,13 +234,13 @@ pub enum Access {
     Forward(Url),
     /// Holders of access tokens.
     Tokens {
-        /// Holds the token that may form a cluster.
+        /// The file with the token that may form a cluster.
         bootstrap_file: Option<PathBuf>,
     },
 }
 
 fn forward_url(text: &str) -> Result<Url, FieldError> {
-    // Without the value: it may hold a secret.
+    // Keep the URL out of the error, since it may hold a secret.
     let wrong = |problem| Err(FieldError::new("forward-auth", problem));
     match Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host()) {
         Some(url) if !url.username().is_empty() || url.password().is_some() => wrong(
@@ -257,7 +251,7 @@ fn forward_url(text: &str) -> Result<Url, FieldError> {
     }
 }
 
-/// Who may use `/ctrl`. A flag of one mode stands for that mode, and is refused with another.
+/// Determines the access mode. A mode's own flag implies that mode, and conflicts with any other.
 fn access(
     mode: Option<AuthMode>,
     default: AuthMode,
@@ -285,7 +279,7 @@ fn access(
     }
 }
 
-/// Makes it absolute. A restore needs an empty data directory, and the replica must outlive that.
+/// Resolves `--files-dir` to an absolute path outside `data_dir`, which a restore needs to be empty.
 fn files_dir(dir: &Path, data_dir: &Path) -> Result<PathBuf, FieldError> {
     let resolve = |path: &Path| {
         let path = std::path::absolute(path)
@@ -316,26 +310,22 @@ fn origin_url(text: &str) -> Result<Url, FieldError> {
     url.ok_or_else(|| FieldError::new("allowed-origin", format!("must be http://HOST:PORT, got {text:?}")))
 }
 
-/// What a controller runs with. Everything in it was checked.
+/// The validated settings of a controller.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// For the replica.
     pub store: StoreConfig,
-    /// For this controller's replica of the built-in store, if it keeps one.
+    /// Settings of this controller's replica of the built-in store, if it keeps one.
     pub files: Option<ReplicaSettings>,
-    /// Where to serve HTTP.
     pub listen: SocketAddr,
-    /// Where to serve `/pub` alone.
+    /// The address that serves only `/pub`.
     pub pub_listen: Option<SocketAddr>,
-    /// Where clients and drones reach this replica; without a slash at the end.
+    /// The URL at which clients and drones reach this controller, without a trailing slash.
     pub advertise_url: String,
-    /// Controllers to ask for admission while this one has no name. Empty if an operator adds it.
+    /// Controllers to ask for membership. Empty if an operator adds this controller.
     pub join: Vec<ControllerUrl>,
-    /// What `--id`, `--initial-cluster` and `--lease` say.
     pub expected: Expected,
-    /// How to connect to them and to the other members; by default as the system does.
+    /// TLS settings for connections to other controllers' APIs. By default, the system's.
     pub controllers_tls: Option<ClientTls>,
-    /// The certificates of this controller.
     pub tls: Tls,
     /// Where the other replicas reach this one, `HOST:PORT`.
     pub advertise_peer: String,
@@ -343,15 +333,14 @@ pub struct Settings {
     pub default_cluster: Option<String>,
     /// `key_domain` of a template that names none.
     pub default_key_domain: Option<String>,
-    /// Who may use `/ctrl`.
     pub access: Access,
-    /// Read for each request of a machine that joins or renews its certificate.
+    /// The directory with the CAs, read whenever a machine joins or renews its certificate.
     pub authority_dir: Option<PathBuf>,
     /// Origins whose pages may use `/ctrl`, besides the advertised URL.
     pub allowed_origins: Vec<Url>,
     /// Whether `/metrics` needs the permission that `/ctrl` needs.
     pub protects_metrics: bool,
-    /// Where administrative acts are recorded, if not in the log.
+    /// The file for the audit log. Without it, audit lines go to the regular log.
     pub audit_log: Option<PathBuf>,
     /// Most concurrent connects, status streams and watches, each per access token or address.
     pub connects_per_client: usize,
@@ -362,7 +351,7 @@ fn is_loopback(address: SocketAddr) -> bool {
 }
 
 impl Flags {
-    /// Reads them from the command line, the environment, and the settings file.
+    /// Reads the flags from the command line, the environment, and the settings file.
     pub fn read(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
@@ -370,9 +359,9 @@ impl Flags {
         holdfast_settings::read(CONFIG_VARIABLE, args, env)
     }
 
-    /// Fills in what follows from other flags, and checks that they fit together.
+    /// Derives defaults from other flags, and checks that the flags are consistent.
     pub fn settle(self) -> Result<Settings, FieldError> {
-        // A member must be able to restart, and its cluster may well be on one machine.
+        // Check addresses only on first start, so that a member of a one-machine cluster can restart.
         if !has_log(&self.data_dir) {
             let mut listeners = [&self.listen, &self.peer_listen].into_iter().chain(&self.pub_listen);
             listeners.try_for_each(ListenFlag::check_name)?;
@@ -420,11 +409,11 @@ impl Flags {
         };
         let advertise_peer = match self.advertise_peer {
             Some(address) => address,
-            // Only a controller that joins tells it.
+            // The peer address must be reachable only with `--join`, which sends it to the cluster.
             None if self.join.is_empty() || says_where(peer_listen) => peer_listen.to_string(),
             None => return Err(missing("advertise-peer", "peer-listen", peer_listen)),
         };
-        // A shared settings file may have the list, but a controller that joins must never form a cluster.
+        // Ignore `--initial-cluster` with `--join`, since a joining controller must never form a cluster.
         let members = if self.join.is_empty() { self.initial_cluster } else { None };
         members.as_ref().map(|members| members.address_of(self.id)).transpose()?;
         let was_open = has_log(&self.data_dir) && !self.data_dir.join(OWNER_MARK).exists();

@@ -1,4 +1,4 @@
-//! What `--id`, `--initial-cluster` and `--lease` say of a controller and its cluster.
+//! The expectations that `--id`, `--initial-cluster` and `--lease` set for a controller and its cluster.
 
 use holdfast_api::address::check_host_port;
 use holdfast_api::{FieldError, LeaseConfig};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub struct Members(BTreeMap<u64, String>);
 
 impl Members {
-    /// Reads `1=HOST:PORT,2=HOST:PORT`.
+    /// Parses `1=HOST:PORT,2=HOST:PORT`.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let wrong = |problem: String| FieldError::new("initial-cluster", problem);
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
@@ -33,7 +33,7 @@ impl Members {
         Ok(Self(members))
     }
 
-    /// The peer address of this controller, which must be listed.
+    /// Returns the peer address of member `id`. Fails if it is not listed.
     pub fn address_of(&self, id: Option<u64>) -> Result<&str, FieldError> {
         let id = id.ok_or_else(|| FieldError::new("id", "must be given with --initial-cluster"))?;
         let missing =
@@ -41,17 +41,16 @@ impl Members {
         self.0.get(&id).map(String::as_str).ok_or_else(missing)
     }
 
-    /// Each id with its address.
     pub fn iter(&self) -> impl Iterator<Item = (&u64, &String)> {
         self.0.iter()
     }
 
-    /// The lowest id, so that lists in different orders agree.
+    /// Returns the lowest id, which does not depend on the order of the list.
     pub fn first(&self) -> u64 {
         self.0.keys().next().copied().unwrap_or_default()
     }
 
-    /// As an init takes them. An id is named only if it differs from the member's place.
+    /// Formats the members for `cluster init`. An id is included only if it differs from the position.
     pub fn for_init(&self) -> Vec<String> {
         let member = |(place, (id, addr)): (u64, (&u64, &String))| match place == *id {
             true => addr.clone(),
@@ -61,24 +60,21 @@ impl Members {
     }
 }
 
-/// What the flags say of this controller and its cluster.
+/// The values of `--id`, `--initial-cluster` and `--lease`.
 #[derive(Debug, Clone, Default)]
 pub struct Expected {
-    /// `--id`.
     pub id: Option<u64>,
-    /// `--initial-cluster`.
     pub members: Option<Members>,
-    /// `--lease`.
     pub lease: Option<LeaseConfig>,
 }
 
 impl Expected {
-    /// The members, if this is the first of them.
+    /// Returns the members if this controller has the lowest id, and so forms the cluster.
     pub fn led_members(&self) -> Option<&Members> {
         self.members.as_ref().filter(|members| Some(members.first()) == self.id)
     }
 
-    /// Refuses a cluster that was formed with other durations.
+    /// Fails if `--lease` differs from the durations that the cluster was `formed` with.
     pub fn check_lease(&self, formed: Option<LeaseConfig>) -> Result<(), FieldError> {
         match self.lease.zip(formed) {
             Some((given, formed)) if given != formed => {
@@ -91,7 +87,7 @@ impl Expected {
         }
     }
 
-    /// Refuses another member's data directory, and what this replica knows of another lease.
+    /// Fails if `--id` or `--lease` contradicts the data directory.
     pub fn check(&self, store: &Store) -> Result<(), FieldError> {
         if let Some(given) = self.id.filter(|given| *given != store.id()) {
             let problem = format!(

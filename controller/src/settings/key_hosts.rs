@@ -10,7 +10,7 @@ use holdfast_tables::{ReadState, StateError, View};
 const LABEL_ENDINGS: [char; 8] = ['a', 'e', 'i', 'm', 'q', 'u', 'y', '4'];
 const TEMPLATES_PER_READ: usize = 32;
 
-/// Whether the key URLs of some key could have this host.
+/// Returns true if `host` could be the host of some key's key URLs.
 pub fn is_reserved<R: ReadState>(
     view: &View<R>,
     names: &ClusterNames,
@@ -32,7 +32,7 @@ pub fn is_reserved<R: ReadState>(
     }
 }
 
-/// The record of a host name. It does not count if a later key domain has made the name a reserved one.
+/// Returns the record of `host`, unless a key domain added later has made that name reserved.
 pub fn find<R: ReadState>(
     view: &View<R>,
     names: &ClusterNames,

@@ -1,4 +1,4 @@
-//! The flags of a controller, and what follows from them.
+//! The controller's flags and settings.
 
 mod addresses;
 pub mod config;

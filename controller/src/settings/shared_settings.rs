@@ -1,4 +1,4 @@
-//! What requests need of the settings in `--authority-dir`, which can change while the controller runs.
+//! Follows the shared settings in `--authority-dir`, which can change while the controller runs.
 
 use holdfast_api::machines::{PLACEHOLDER_DOMAIN, SettingsVersion, SharedSettings, connect_host};
 use holdfast_joining::AuthorityDir;
@@ -7,18 +7,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Time between two checks for a change.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The default is that of a cluster that `holdfast init` has not set up, and changes no name.
+/// The cluster's names and stores from the shared settings. The default maps every name to itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNames {
     pub version: SettingsVersion,
-    /// As drones, proxies and records have it.
+    /// The cluster's name, as drones, proxies and records use it.
     cluster: String,
-    /// The current one first.
+    /// The cluster's domains, the current one first.
     domains: Vec<String>,
-    /// The stores that `holdfast files move` has left.
+    /// The stores that `holdfast files move` has moved away from.
     pub former_stores: BTreeSet<String>,
     /// Where the machines' timers write backups.
     pub backup_target: Option<String>,
@@ -40,12 +39,12 @@ impl ClusterNames {
         self.domains.iter().any(|domain| domain != PLACEHOLDER_DOMAIN)
     }
 
-    /// The domains that serve the keys of a template with this `key_domain`. New URLs get the first.
+    /// Returns the domains that serve keys of a template with `key_domain`. New URLs use the first.
     pub fn key_domains(&self, key_domain: String) -> Vec<String> {
         if self.domains.contains(&key_domain) { self.domains.clone() } else { vec![key_domain] }
     }
 
-    /// The host in new URLs of a cluster's connects.
+    /// Returns the host to put into new connect URLs for `cluster`.
     pub fn public_host(&self, cluster: String) -> String {
         match self.domains.first() {
             Some(domain) if cluster == self.cluster => connect_host(domain),
@@ -53,7 +52,7 @@ impl ClusterNames {
         }
     }
 
-    /// All hosts under which such URLs are served.
+    /// Returns all hosts that serve connect URLs for `cluster`.
     pub fn hosts(&self, cluster: String) -> Vec<String> {
         if cluster != self.cluster {
             return vec![cluster];
@@ -62,7 +61,7 @@ impl ClusterNames {
     }
 }
 
-/// The origin of a connect's URL: `https` if the cluster has no port or port 443.
+/// Returns the origin of a connect URL, with `https` if the cluster has no port or port 443.
 pub fn connect_origin(cluster: &str, subdomain: Option<&str>) -> String {
     let port = cluster.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.ends_with(']'));
     let scheme = if port.is_none_or(|port| port == "443") { "https" } else { "http" };
@@ -72,8 +71,8 @@ pub fn connect_origin(cluster: &str, subdomain: Option<&str>) -> String {
     }
 }
 
-/// Reads the directory once, and returns the task that keeps the result current. An unusable directory
-/// changes nothing; the machine's own checks report it.
+/// Reads the settings in `dir`, and returns them with a task that polls for changes. An unusable directory is
+/// ignored, since the machine's own checks report it.
 pub fn follow(dir: Option<PathBuf>) -> (watch::Receiver<ClusterNames>, impl Future<Output = ()>) {
     let (sender, receiver) = watch::channel(ClusterNames::default());
     let mut last_settings = None;

@@ -1,4 +1,4 @@
-//! What the routes, the drones' sessions and the leader's loop share about alarms.
+//! Alarm helpers shared by the routes, the drones' sessions and the leader's loop.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -11,7 +11,7 @@ use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View};
 use std::time::Duration;
 
-/// How far a follower's wall clock may be from the leader's. The log has that only to within a second.
+/// Maximum skew between a follower's and the leader's wall clocks. The log's offset is accurate to 1 s.
 const SKEW_MS_MAX: u64 = 2_000;
 /// How long this replica may take to apply an entry that it has proposed.
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
     AlarmInfo { at: rfc3339(alarm.at_ms), due, template: alarm.template, awaits_save: false }
 }
 
-/// The alarm that operators see: the key's own, or else one that has ended and waits for a save.
+/// Returns the key's alarm for display, or else its ended alarm that still waits for a save.
 pub fn shown_alarm<R: ReadState>(
     view: &View<R>,
     namespace: &str,
@@ -38,8 +38,8 @@ pub fn shown_alarm<R: ReadState>(
     }))
 }
 
-/// An alarm's time in milliseconds since 1970. The leader rings by its own clock, so a follower whose clock disagrees with that does
-/// not count `in_seconds`. `point` must be linearizable, since only then is its time the present.
+/// Converts an alarm's `time` to Unix milliseconds. A follower whose clock differs from the leader's refuses
+/// relative times. `point` must be a linearizable read, so that its time is current.
 pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
     let own = WallTime::now();
     let at_ms = time.resolve(own.wall_ms())?;

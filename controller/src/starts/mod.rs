@@ -1,4 +1,4 @@
-//! Starting templates, and the leader's loop that does so for kept keys.
+//! Starts keys from templates, and runs the leader's loop that starts kept keys.
 //!
 //! Nothing here decides who holds a key. A start is only a proposal, which `apply` checks again, so one from a deposed leader or a
 //! stale replica does no harm.
@@ -37,16 +37,14 @@ use unsaved_alarms::keep_settling;
 
 /// Time between two passes in which the leader starts kept keys.
 pub const START_INTERVAL: Duration = Duration::from_millis(100);
-/// Time until the next pass, if keys whose alarms are due had to wait for starts in flight. A drone would
-/// otherwise get at most [`STARTS_PER_DRONE_MAX`] in each [`START_INTERVAL`] however fast it is, and fewer
-/// since a start counts for all of its candidates.
+/// The shorter interval used while keys with due alarms wait for starts in flight. Otherwise even a fast
+/// drone would get at most [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
 /// Most starts of one pass. They take at most half of the lane that they share with connects.
 const STARTS_PER_PASS_MAX: usize = 128;
-/// Most starts in flight at one drone. After a mass failure it must go on renewing its other keys: each that lapsed would be one
-/// more to start.
+/// Maximum starts in flight per drone, so that it can keep renewing its other keys after a mass failure.
 const STARTS_PER_DRONE_MAX: usize = 16;
-/// The most of those that one namespace has, so that another's start need not wait for one of them.
+/// Limits a namespace's starts in flight at one drone, so that one tenant cannot take every slot.
 const STARTS_PER_NAMESPACE_MAX: usize = 12;
 /// A start is in flight until its program runs, or this long, so that slow pulls block no other template.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
@@ -59,12 +57,12 @@ pub struct PlacedStart {
     pub candidates: Vec<i32>,
     pub memory_bytes: u64,
     pub trial_version: Option<u64>,
-    /// Why there are no candidates.
+    /// The reason why `candidates` is empty, if it is.
     pub shortage: Option<Shortage>,
 }
 
 impl PlacedStart {
-    /// The command, with these random parts.
+    /// Builds the `Start` command with the given backend id and secret.
     pub fn with_ids(self, by: Starter, backend_id: String, secret_token: String) -> Command {
         let Self { key, template, candidates, memory_bytes, trial_version, .. } = self;
         let start =
@@ -72,7 +70,7 @@ impl PlacedStart {
         Command::Start(Box::new(start))
     }
 
-    /// The command, with fresh random parts.
+    /// Builds the `Start` command with a random backend id and secret.
     pub fn command(self, by: Starter) -> Command {
         self.with_ids(by, ids::backend_id(), ids::secret())
     }
@@ -87,14 +85,14 @@ pub async fn propose(app: &App, command: Command) -> Result<Answer, Failure> {
     Ok(answer)
 }
 
-/// Whether no key can be acquired at present: after a restore, or until an operator decides.
+/// Returns true if acquisitions are blocked by a restore's quarantine, a checksum split or a successor.
 pub fn are_frozen<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
     Ok(view.quarantine_left_ms(now_ms)?.is_some()
         || view.checksums()?.split.is_some()
         || view.successors()?.superseded_by.is_some())
 }
 
-/// What starts are placed by.
+/// Chooses the version and the drones for starts from templates.
 pub struct Placer<'a, R: ReadState, F> {
     pub view: &'a View<R>,
     pub drones: &'a DroneList,
@@ -106,8 +104,8 @@ pub struct Placer<'a, R: ReadState, F> {
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
-    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can
-    /// take keeps no key down, but it waits for the final save of the key's files.
+    /// Chooses the version and the drones for a start of a free key. Falls back from a trial version that no
+    /// drone can take, unless the start only waits for the final save of the key's files.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -167,7 +165,7 @@ impl StartsInFlight {
         self.0.entry(drone).or_default().push(namespace.to_owned());
     }
 
-    /// Adds a start if the drone has room for it.
+    /// Adds a start if the drone is below its limits, and returns whether it was added.
     fn admit(&mut self, drone: i32, namespace: &str) -> bool {
         let all = self.0.get(&drone).map_or(&[][..], Vec::as_slice);
         let own = all.iter().filter(|of| *of == namespace).count();
@@ -179,7 +177,7 @@ impl StartsInFlight {
     }
 }
 
-/// Only the keys of the starts in flight are left in `started`.
+/// Returns the starts that are still in flight, and removes all others from `started`.
 fn in_flight<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -199,19 +197,18 @@ fn in_flight<R: ReadState>(
     Ok(load)
 }
 
-/// What one pass of starts leaves to the next.
+/// The state that one pass of starts carries over to the next.
 #[derive(Debug, Default)]
 pub struct StartLoop {
     /// The keys of recent starts.
     started: Vec<KeyConfig>,
-    /// By queue and template: the cursor of [`KeptFiles::next_due`], and what lies further back.
+    /// By queue and template: the cursor of [`KeptFiles::next_due`], and the keys found behind the front.
     cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,
     is_hurried: bool,
 }
 
-/// The starts of one pass. Templates take turns at random, so one without a drone, or with many failing keys,
-/// blocks no other. So do the namespaces of each template. Keys that an operator keeps come before those that
-/// only their alarm keeps.
+/// Returns the starts of one pass. Templates, and each template's namespaces, take turns at random, so that
+/// none starves another. Keys that an operator keeps come before keys with due alarms.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
@@ -252,12 +249,12 @@ pub fn due_starts<R: ReadState>(
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
-                // `apply` has such a key wait for the next version, so it is proposed once.
+                // Propose the start once anyway, so that `apply` parks the key until the next version.
                 if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;
                 }
-                // The template's other keys have the same shortage, unless they have files.
+                // Skip the template's other keys, which have the same shortage unless they have files.
                 if files.is_none() {
                     break;
                 }
@@ -274,7 +271,7 @@ pub fn due_starts<R: ReadState>(
     Ok(starts)
 }
 
-/// The commands that release the versions whose trials have passed.
+/// Returns the commands that release the versions whose trials have passed.
 pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, StateError> {
     let mut passed = Vec::new();
     for (name, trial) in view.trials()? {
@@ -311,7 +308,7 @@ async fn keep_starting(app: App) {
     }
 }
 
-/// Starts can wait for seconds behind connects, which must not delay the alarms of running backends.
+/// Rings alarms during a pass of starts, which can be stuck behind connects for seconds.
 async fn keep_ringing(app: &App) -> ! {
     loop {
         tokio::time::sleep(START_INTERVAL).await;
@@ -321,7 +318,7 @@ async fn keep_ringing(app: &App) -> ! {
 
 async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, StateError> {
     let local = app.store.local();
-    // What is not released now is found again in the next pass.
+    // Ignore failures, since the next pass finds the same trials again.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0
         && (local.view.alarm_counts()?.rung == 0
@@ -336,7 +333,7 @@ async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, Stat
         due_starts(&local.view, &drones, &presence, &mut carried, &mut rand::rng()).map(|due| (due, carried))
     });
     let (due, carried) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
-    // A key that is not started stays due.
+    // Ignore failures, since a key that was not started stays due.
     join_all(due.into_iter().map(|due| propose(app, due.command(Starter::Leader)))).await;
     Ok(carried)
 }

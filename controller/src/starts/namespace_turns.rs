@@ -10,14 +10,14 @@ use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
 
-/// Entries that one pass walks through.
+/// Maximum queue entries scanned per pass.
 const WALKED_MAX: usize = 4_096;
 const NAMESPACES_MAX: usize = 4_096;
 const KEYS_PER_NAMESPACE_MAX: usize = 8;
-/// Remembered namespaces that one pass considers.
+/// Maximum remembered namespaces sampled per pass.
 const DRAWN_MAX: usize = 16;
 
-/// The keys of one template in one queue that are due.
+/// Selects the due keys of one template in one queue.
 pub struct DueRange<'a> {
     pub queue: StartQueue,
     pub template: &'a str,
@@ -28,12 +28,12 @@ pub struct DueRange<'a> {
 #[derive(Debug, Default)]
 pub struct NamespaceTurns {
     cursor: Vec<u8>,
-    /// Entries of the queue, by namespace. They may have left it since.
+    /// Remembered queue entries, by namespace. They may have left the queue since.
     found: BTreeMap<String, Vec<Vec<u8>>>,
 }
 
 impl NamespaceTurns {
-    /// Up to `limit` keys, alternating between namespaces: from `front`, and from `rest` if there are more.
+    /// Returns up to `limit` keys from `front` and from `rest`, round-robin by namespace.
     pub fn mix<R: ReadState>(
         &mut self,
         view: &View<R>,

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two scans.
 pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
 /// Most unsaved alarms that one scan examines. The next scan continues after them.
 const EXAMINED_MAX: usize = 4096;
@@ -23,21 +22,20 @@ const EXAMINED_MAX: usize = 4096;
 const PROPOSALS_MAX: usize = 64;
 /// Delay between the end of an alarm and the request for a save. A job exits meanwhile, and is saved anyway.
 const SAVE_DELAY_MS: u64 = 1_000;
-/// Most saves that are waited for at a time, and for how long each is.
+/// Maximum saves awaited at a time.
 const SAVES_MAX: usize = 1024;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What to do about one unsaved alarm.
+/// The action to take for one unsaved alarm.
 #[derive(Debug)]
 pub struct Settlement {
-    /// The key, without a tag.
     pub key: KeyConfig,
     /// The token of a running backend that must be saved first, and the log index at which the alarm ended.
     pub save: Option<(u64, u64)>,
 }
 
 impl Settlement {
-    /// The command to propose, after the save if one is needed.
+    /// Returns the command to propose, after the save if one is needed.
     pub fn command(&self) -> Command {
         let KeyConfig { namespace, name, .. } = self.key.clone();
         Command::Alarm(AlarmCommand::Settle {
@@ -48,7 +46,7 @@ impl Settlement {
     }
 }
 
-/// Scans the unsaved alarms after `cursor`. Successive calls go round all of them.
+/// Returns the settlements for a page of unsaved alarms after `cursor`, which wraps around.
 pub fn settlements<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -79,7 +77,7 @@ pub fn settlements<R: ReadState>(
 /// The keys whose saves are being waited for, as namespace and name.
 type Saving = Arc<parking_lot::Mutex<BTreeSet<(String, String)>>>;
 
-/// Settles unsaved alarms while this controller leads. What fails is found again by a later scan.
+/// Settles unsaved alarms while this controller leads. A later scan retries any failure.
 pub async fn keep_settling(app: App) {
     let mut cursor = Vec::new();
     let saving = Saving::default();
@@ -114,7 +112,7 @@ async fn propose(app: &App, settlement: Settlement) {
     }
 }
 
-/// A save can take long, and must not delay the alarms whose files are lost.
+/// Saves and then settles in a background task, so that a slow save does not delay other alarms.
 fn begin_save(app: &App, saving: &Saving, settlement: Settlement) {
     let id = (settlement.key.namespace.clone(), settlement.key.name.clone());
     let mut keys = saving.lock();

@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// Messages on the way to the writer. More wait in the outbox.
+/// Capacity of the channel to the writer. Further messages wait in the outbox.
 const OUT_QUEUE_MAX: usize = 128;
-/// How long what is queued may take to be sent when the connection is closed.
+/// Timeout for flushing queued messages when the connection is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other side may take to answer a close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const CLOSE_REASON_BYTES_MAX: usize = 123;
 
 pub struct Connection {
     pub stream: SplitStream<WebSocket>,
-    /// To the writer. A close frame ends it.
+    /// The channel to the writer task. A close frame ends that task.
     pub out: mpsc::Sender<Message>,
     writer: JoinHandle<()>,
 }
@@ -32,13 +32,13 @@ impl Connection {
         Self { stream, out, writer: tasks.spawn(write(sink, queue)) }
     }
 
-    /// Sends what is queued, and then the reason if the end has one.
+    /// Flushes the queued messages, and sends a close frame if `end` has a reason.
     pub async fn close(self, end: &End) {
         let Self { mut stream, out, mut writer } = self;
         let told = if let End::Close { code, reason } = end {
             let reason = truncated(reason, CLOSE_REASON_BYTES_MAX);
             let frame = Message::Close(Some(CloseFrame { code: *code, reason: reason.into() }));
-            // Full for so long means that the other side does not read.
+            // Give up if the channel stays full, which means that the peer is not reading.
             out.send_timeout(frame, SEND_TIMEOUT).await.is_ok()
         } else {
             false
@@ -55,15 +55,14 @@ impl Connection {
     }
 }
 
-/// Sends the messages. Ends with their queue, after a close frame, or when the connection breaks.
+/// Writes queued messages until the queue closes, a close frame is sent, or the connection breaks.
 ///
-/// A message may take any time on a slow link. The kernel breaks a connection on which no byte gets through
-/// ([`crate::server::listener`]).
+/// There is no timeout, since the kernel breaks a stalled connection ([`crate::server::listener`]).
 async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receiver<Message>) {
     while let Some(message) = queue.recv().await {
         let mut next = Some(message);
         let mut closing = false;
-        // One flush for all that is queued.
+        // Write all queued messages before a single flush.
         while let Some(message) = next.take() {
             closing = matches!(message, Message::Close(_));
             if sink.feed(message).await.is_err() {
@@ -73,8 +72,8 @@ async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receive
                 next = queue.try_recv().ok();
             }
         }
-        // tungstenite wakes the last waker of a flush for incoming frames too, and a second ready task wakes
-        // another thread. So this task's waker is given only to a flush that has to wait.
+        // Try the flush without a waker first. tungstenite also wakes a flush's last waker for incoming
+        // frames, which would needlessly wake another thread.
         let flushed = match sink.flush().now_or_never() {
             Some(flushed) => flushed,
             None => sink.flush().await,
@@ -86,7 +85,6 @@ async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receive
     let _ = tokio::time::timeout(SEND_TIMEOUT, sink.close()).await;
 }
 
-/// At most `bytes_max` bytes of `text`, cut between characters.
 pub fn truncated(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }

@@ -1,4 +1,4 @@
-//! The first frame in each direction.
+//! The handshake, which is the first frame in each direction.
 
 use super::end::End;
 use crate::app::App;
@@ -11,9 +11,7 @@ use holdfast_api::names::check_text;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// Longest handshake, in bytes.
 pub const BYTES_MAX: usize = 64 * 1024;
-/// How long the other side may take to send its handshake.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest incarnation, data id, version or git hash, in bytes.
 pub const TEXT_BYTES_MAX: usize = 128;
@@ -44,7 +42,7 @@ async fn first_text(stream: &mut SplitStream<WebSocket>) -> Result<String, End> 
     }
 }
 
-/// Reads a handshake. The error is for the close frame.
+/// Parses and checks a handshake. The error is the reason for the close frame.
 pub fn read<H: DeserializeOwned>(
     text: &str,
     check: impl Fn(&H) -> Result<(), FieldError>,
@@ -62,7 +60,7 @@ pub fn check_version(version: &VersionInfo) -> Result<(), FieldError> {
     check_text("version.git_hash", &version.git_hash, TEXT_BYTES_MAX)
 }
 
-/// The controller's handshake, for a session that is not resumed.
+/// Builds the controller's handshake, with `resumed` unset.
 pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
     let cluster = app.store.local().view.cluster()?;
     Ok(ControllerHandshake {

@@ -1,4 +1,4 @@
-//! What the WebSockets of drones, proxies and DNS servers have in common.
+//! Code shared by the WebSockets of drones, proxies and DNS servers.
 //!
 //! ```text
 //!                 ┌─ Connection ─────────────────────────────┐

@@ -1,26 +1,23 @@
-//! Messages to the other side of a socket, in order, until the writer takes them.
+//! Buffers a socket's outgoing messages, in order, until its writer takes them.
 //!
 //! ```text
 //!   session ──push──▶ [ waiting ] ──flush──▶ (channel) ──▶ writer ═══▶ socket
 //! ```
 //!
-//! One entry can bring thousands of answers at once, far more than the channel holds, and the other side is not to blame
-//! for that. So they wait here. The session ends at the bound, which is never reached by a session that begins nothing new
-//! while its outbox [is busy](Outbox::is_busy).
+//! One log entry can produce thousands of responses at once, far more than the channel holds. Exceeding the
+//! bound ends the session, which cannot happen if it respects [`Outbox::is_busy`].
 
 use super::end::End;
 use axum::extract::ws::Message;
 use std::collections::VecDeque;
 use tokio::sync::mpsc;
 
-/// Most messages that wait for the channel.
 pub const WAITING_MAX: usize = 24 * 1024;
-/// While so many messages wait, the session begins nothing that brings more.
+/// Number of queued messages at which the session applies backpressure.
 pub const BUSY_MESSAGES: usize = 1024;
-/// While so many bytes wait, the session begins nothing that brings more.
+/// Number of queued bytes at which the session applies backpressure.
 pub const BUSY_BYTES: usize = 8 * 1024 * 1024;
 
-/// Length of a frame's payload.
 fn bytes_of(message: &Message) -> usize {
     match message {
         Message::Text(text) => text.len(),
@@ -41,7 +38,7 @@ impl Outbox {
         Self { out, waiting: VecDeque::new(), waiting_bytes: 0 }
     }
 
-    /// Adds a message. The error is that too many wait.
+    /// Queues a message. Fails if [`WAITING_MAX`] messages are already queued.
     pub fn push(&mut self, message: Message) -> Result<(), End> {
         if self.waiting.len() >= WAITING_MAX {
             tracing::warn!(waiting = self.waiting.len(), "the other side takes less than it asks for");
@@ -68,12 +65,11 @@ impl Outbox {
         Ok(())
     }
 
-    /// Waits until the channel has room. The error is that of [`Self::flush`].
+    /// Waits until the channel has room. Fails if the connection's writer has ended.
     pub async fn room(&self) -> Result<(), End> {
         self.out.reserve().await.map(drop).map_err(|_| End::Gone)
     }
 
-    /// Drops what waits.
     pub fn clear(&mut self) {
         self.waiting.clear();
         self.waiting_bytes = 0;
@@ -83,7 +79,7 @@ impl Outbox {
         self.waiting.is_empty()
     }
 
-    /// Whether so much waits that the session should begin nothing that brings more.
+    /// Returns true if the session should start no more work until the queue drains.
     pub fn is_busy(&self) -> bool {
         self.waiting.len() >= BUSY_MESSAGES || self.waiting_bytes >= BUSY_BYTES
     }

@@ -1,4 +1,4 @@
-//! A conversation in which the other side asks and the controller answers, as with proxies and DNS servers.
+//! A request-response loop over a WebSocket, for proxies and DNS servers.
 //!
 //! Plane's programs know one URL only. So a session ends only when this controller stops: what can't be answered without a
 //! leader is answered once there is one.
@@ -19,24 +19,23 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-/// How often the other side is pinged. Plane's programs log a line for each ping.
+/// How often the peer is pinged. Plane's programs log a line for each ping.
 const PING_EVERY: Duration = Duration::from_secs(30);
-/// The other side is gone if it sends nothing for so long, not even the answer to a ping.
+/// A peer that sends nothing for this long, not even a pong, counts as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(75);
 
-/// What a controller does for one client.
+/// The handler of one client's requests.
 pub trait Service: Send {
     type Request: DeserializeOwned;
     type Answer: Serialize;
 
-    /// Begins what a message asks for. It must not wait.
+    /// Starts handling `request`, without blocking.
     fn begin(&mut self, request: Self::Request) -> Result<(), End>;
 
-    /// Waits for the next message to the client. Nothing is lost if the future is dropped.
+    /// Waits for the next message to the client. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Result<Self::Answer, End>> + Send;
 }
 
-/// Serves until the conversation ends.
 pub async fn run<S: Service>(
     app: &App,
     mut service: S,
@@ -49,10 +48,10 @@ pub async fn run<S: Service>(
     let mut ping = tokio::time::interval_at(tokio::time::Instant::now() + PING_EVERY, PING_EVERY);
     ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        // While the other side does not take its answers, nothing more is begun for it.
+        // Apply backpressure while the peer is not reading its responses.
         let may_begin = !outbox.is_busy();
         let turn = tokio::select! {
-            // Answers come before further requests, so what waits here stays bounded.
+            // Send responses before reading more requests, so that the queues stay bounded.
             biased;
             () = app.stopping.cancelled() => return End::go_elsewhere("this controller is stopping"),
             _ = ping.tick() => {
@@ -90,15 +89,15 @@ fn send(outbox: &mut Outbox, answer: &impl Serialize) -> Result<(), End> {
     outbox.push(Message::Text(text.into()))
 }
 
-/// Why a frame is no request.
+/// The reason why a frame is not a request.
 #[derive(Debug, PartialEq, Eq)]
 enum Unread {
     Ended,
-    /// For the log, without anything of the message.
+    /// An unparsable frame. The text is for the log, and quotes none of the frame.
     Garbled(String),
 }
 
-/// `None`: a ping or its answer.
+/// Parses a frame as a request. Returns `None` for a ping or pong.
 fn read<R: DeserializeOwned>(frame: Option<Result<Message, axum::Error>>) -> Result<Option<R>, Unread> {
     match frame {
         None | Some(Err(_) | Ok(Message::Close(_))) => Err(Unread::Ended),

@@ -1,4 +1,4 @@
-//! Saves on request, their names, and forks of a key's files.
+//! Routes that save a key's files on request, name checkpoints, and fork files.
 
 use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
 use crate::app::App;
@@ -66,7 +66,7 @@ async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     }
 }
 
-/// Returns once a committed save has everything that the key had written before the call.
+/// Saves the key's files. Fails unless all writes before the call are committed in time.
 async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let (_, is_complete) = save_now(app, key.clone()).await?;
     if is_complete {
@@ -78,13 +78,13 @@ async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     ))
 }
 
-/// Saves the files, and gives that save a name.
+/// Saves the key's files as the checkpoint `name`.
 async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
     check_checkpoint_name(&name)?;
     save_completely(app, &key).await?;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     if record_of(app, &key).await?.format < SaveFormat::V2 {
-        // A name raises the key to format 2, so a drone must be able to read that.
+        // A checkpoint raises the key to save format 2, so check that a drone can read it.
         StoreDrones::of(app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
     }
     let epoch = owned_epoch(&store)?;
@@ -92,7 +92,7 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
     info(&app.read_back().await?, key)
 }
 
-/// Saves the files, and makes them those of a template, or of none if its name is empty.
+/// Saves the key's files, and transfers them to `template`, or to no template if that is empty.
 async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> Result<FilesInfo, Failure> {
     if !is_admin(caller) {
         return Err(Failure::new(ApiErrorKind::Forbidden, "give_to needs an admin token"));
@@ -106,7 +106,7 @@ async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> R
     info(&app.read_back().await?, key)
 }
 
-/// Keeps the save just requested, which a few writes would push out of the history. Best effort.
+/// Retains the key's head, which a few more writes would otherwise push out of the history.
 async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let record = record_of(app, key).await?;
     let view = app.store.local().view;
@@ -123,7 +123,7 @@ async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
-    // A save that was asked for without a name stands under its id, and a restore may have lost it.
+    // Also accept a save id, under which a requested save without a name is retained.
     if checkpoint.parse::<holdfast_api::files::SaveId>().is_err() {
         check_checkpoint_name(&checkpoint)?;
     }
@@ -155,7 +155,7 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let drones = StoreDrones::of(&app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
     let chosen = choice.find(&app, &from, &drones).await?;
     let record = record_of(&app, &from).await?;
-    // Another template may have started the key while it was being saved.
+    // Check access again, since another template may have started the key during the save.
     check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
     // After a take-over, the store may have later saves than the record.
     let last = match chosen {

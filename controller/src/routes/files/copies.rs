@@ -46,7 +46,7 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn status(State(app): State<App>) -> Result<Json<FilesStatus>, Failure> {
-    // The status must include all that was committed before the request.
+    // Catch up first, so that the status includes everything committed before the request.
     app.read(Consistency::Linearizable).await?;
     Ok(Json(app.copies.exact_status().await?))
 }
@@ -95,7 +95,7 @@ async fn move_files(
     if request.keys.len() > MOVED_KEYS_MAX {
         return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
     }
-    // A caller that finds these keys in the store, but not their pins, would leave earlier versions behind.
+    // Moving code needs `code=true`, or a caller unaware of pinned saves would leave old versions behind.
     if !query.flag("code")? && request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
         let why = "include a template's code, so copy its pinned saves too, and pass code=true";
         return Err(Failure::invalid("keys", why));

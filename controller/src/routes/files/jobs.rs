@@ -101,8 +101,8 @@ pub(super) fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> 
     Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
-/// The store that a request is about, and the connected drones of all stores. It is that of the key's files, or else the named one,
-/// or else the only one.
+/// Returns the store of the key's files, or else the `named` one, or else the only one. Also returns the
+/// connected drones of all stores.
 pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
@@ -124,7 +124,7 @@ pub(super) async fn find_store(
         let drones = status::store_drones(&view, now_ms)?;
         let mut stores = status::stores(&view, &drones)?;
         let all = stores.iter().map(|store| store.url.as_str()).collect::<Vec<_>>().join(", ");
-        // A store that no drone offers any more stays on record.
+        // Unless a store is specified, ignore stores that are on record but offered by no drone.
         stores.retain(|store| {
             url.as_ref().map_or(store.drones > 0 || drones.is_empty(), |url| *url == store.url)
         });
@@ -145,7 +145,7 @@ pub(super) fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
     store.epoch.ok_or_else(|| Failure::files_unavailable(why(&store.url)))
 }
 
-/// Does work that holds a lock or suspends a key to its end, even if the client hangs up.
+/// Runs `work` to completion even if the client disconnects, for work that locks or suspends a key.
 pub async fn to_the_end<T: Send + 'static>(
     app: &App,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
@@ -171,7 +171,7 @@ async fn history(
     Ok(Json(FilesHistory { saves: store_drones.run(&app, &FilesJob::History { key }).await? }))
 }
 
-/// Returns the state afterwards, and whether the last save has everything that was written before the call.
+/// Saves the key's files. Returns their new state, and whether all earlier writes are saved.
 pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bool), Failure> {
     replace::wait_for_end(app, &key).await?;
     let point = app.read(Consistency::Linearizable).await?;
@@ -190,7 +190,7 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
     let drone =
         point.view.home_drone(&home)?.filter(|(_, drone)| drone.scheduling().condition.files.is_some());
     let (_, drone) = drone.ok_or_else(|| not_saved("it is gone, or has no --files-store"))?;
-    // The job's own timeout is the longer one, so that a slow save is told from a failed one.
+    // Give the job a longer timeout than this request, to tell a slow save from a failed one.
     let job = RelayedJob::new(&drone, job, 2 * JOBS_DEADLINE);
     match timeout(JOBS_DEADLINE, job.run(&app.store, &app.sessions)).await {
         Ok(None) => Err(not_saved("it is not connected")),
@@ -201,7 +201,7 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
-        // A large save outlasts the request, which the state of a running key would not show.
+        // The save is still running. Report that as an error, since the state `Running` would not show it.
         Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
@@ -244,7 +244,7 @@ async fn replace_by_drone(
             return info(&app.read_back().await?, key);
         }
         let save = match choice {
-            // The drone checks it.
+            // The drone checks that the save exists.
             SaveChoice::Id(id) => Some(id),
             choice => choice.find(&app, &key, &store_drones).await?,
         };
@@ -261,7 +261,7 @@ async fn replace_by_drone(
 
 /// Deletes the files of a free key.
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // A final save that finds its parent deleted would upload everything again, only to be refused.
+    // Finish any final save first, or it would upload everything again, only to be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;
@@ -302,7 +302,7 @@ async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<
     }))
 }
 
-/// The task outlives the request, so that it can end the pause at once if the client hangs up.
+/// Stops and locks the key in a task, which can still end the pause if the client disconnects.
 async fn stop_and_reserve(
     app: App,
     caller: Caller,

@@ -33,15 +33,15 @@ use tokio::time::timeout;
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
-/// Objects in memory at a time. Further uploads wait in their connections.
+/// Limits the objects in memory, in total and per address. Further uploads get backpressure.
 static SMALL_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(192, 64));
 static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 3));
 static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(10, 4));
 /// An upload that sends nothing for this long loses its permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A larger download is handed to the connection in pieces. Its idle time counts from the last one.
+/// Downloads are written in pieces of this size, each of which resets the connection's idle timer.
 const PIECE_BYTES: usize = 256 << 10;
-/// Of a claim or a probe.
+/// Maximum size of an ownership claim or a probe object.
 const NOTE_BYTES_MAX: usize = 4_096;
 
 const UNAVAILABLE: &str = "`FilesUnavailable`: too few copies can be used; the message names them. `Overloaded`: a copy is still fetching. `NoLeader`.";
@@ -124,7 +124,7 @@ pub fn missing(why: String) -> Response {
     ([(SIZE_HEADER, MISSING)], Failure::not_found(why)).into_response()
 }
 
-/// Holds its permit until it has been sent.
+/// A response body that holds its transfer permit until it has been sent.
 struct Download(Bytes, #[expect(dead_code, reason = "it is only dropped")] Option<TransferPermit>);
 
 impl AsRef<[u8]> for Download {
@@ -133,7 +133,7 @@ impl AsRef<[u8]> for Download {
     }
 }
 
-/// The response with a part of an object that has `size` bytes.
+/// Builds the response with `bytes`, a range of an object whose total length is `size`.
 pub fn download(bytes: Bytes, size: u64, permit: Option<TransferPermit>) -> Response {
     let headers = [(CONTENT_TYPE.as_str(), OCTETS.to_owned()), (SIZE_HEADER, size.to_string())];
     let bytes = Bytes::from_owner(Download(bytes, permit));
@@ -165,7 +165,7 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // A download requests megabytes of a manifest that is usually small. It must not queue as bulk.
+    // Clients request megabytes of a usually small manifest, so check its size before queueing as bulk.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64
@@ -190,7 +190,7 @@ pub async fn list_folder(app: &App, folder: Folder) -> Result<Response, Failure>
     Ok(([(CONTENT_TYPE, JSON)], app.copies.list(folder).await?).into_response())
 }
 
-/// The save that this object completes, if the query says that it does.
+/// Returns the save whose manifest is `object`, if the query has the `save` flag.
 pub fn completed_save(query: &QueryArgs, object: Option<ObjectName>) -> Result<Option<SaveId>, Failure> {
     if !query.flag("save")? {
         return Ok(None);
@@ -218,7 +218,7 @@ async fn put(
     let len = declared_len(&body, if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX })?;
     let uploads = if len > SMALL_BYTES_MAX { &BULK_UPLOADS } else { &SMALL_UPLOADS };
     let _permit = uploads.acquire(from.ip(), 1).await;
-    // The client reads a refusal only after it has sent its body.
+    // Read the body before checking access, since the client reads a refusal only after sending it.
     let bytes = read(body, len).await?;
     check_write(&app, &caller, &folder, &name).await?;
     write(&app, folder, name, save, bytes).await
@@ -245,7 +245,7 @@ pub async fn write(
 }
 
 pub async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
-    // Another controller may be reached better.
+    // Fail with a retryable error, since the client may have a better link to another controller.
     let cut_off = || Failure::files_unavailable("the body has not arrived; nothing was done");
     let mut bytes = Vec::with_capacity(len);
     let mut chunks = body.into_data_stream();
@@ -255,7 +255,7 @@ pub async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
     Ok(bytes.into())
 }
 
-/// Of a template's code, a drone may write only the deletion that the leader has ordered.
+/// Checks that a drone's write to a template's code is a deletion that the leader has ordered.
 async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<(), Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     let record = point.view.files(&code_key(template))?.unwrap_or_default();
@@ -267,9 +267,8 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
     Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can change a template's code"))
 }
 
-/// A drone may make the first claim, and write once the cluster owns the store. Between a restore and the
-/// take-over it may upload saves, for `FilesJob::Rescue`. An administrator also fills it for a take-over or a
-/// move.
+/// Authorises a write to the built-in store. A drone may make the first claim, write once the cluster owns
+/// the store, and upload saves after a restore. Administrators may also write for a take-over or move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
     if let Folder::Key { namespace, name: template } = folder

@@ -1,4 +1,4 @@
-//! Setting and deleting a key's alarm from outside.
+//! Routes that set and delete a key's alarm.
 
 use super::{check_files_owner, check_key};
 use crate::app::{App, Consistency};
@@ -57,7 +57,7 @@ fn allows_alarms(template: &Template) -> bool {
     template.launch.options().allow.contains(&Permission::Alarm)
 }
 
-/// The error names nothing, because the caller may not be allowed to see what the key belongs to.
+/// Returns a `KeyHeld` error without details, since the caller may not be allowed to see the owner.
 fn belongs_to_another() -> Failure {
     Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another tag, template or program")
 }
@@ -103,7 +103,7 @@ async fn wake(
         earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
     let answer = app.propose(command, write.idempotency).await?;
-    // A retry has resolved `in_seconds` anew, but the alarm is that of the first attempt.
+    // On a replay, report the stored alarm, since the retry resolved `in_seconds` to a later time.
     let unchanged = match answer.outcome {
         Outcome::Updated(_) if answer.replayed || is_same => earlier,
         Outcome::Updated(_) => None,

@@ -1,4 +1,4 @@
-//! A key's own variables, which its next backend gets as far as its template lists them.
+//! Routes for a key's own variables. Its next backend gets the ones in its template's `key_env`.
 
 use super::{check_is_callers, check_key, named_key};
 use crate::app::{App, Consistency};
@@ -57,7 +57,7 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     Ok(Json(KeyEnv { env }))
 }
 
-/// The variables that these templates list.
+/// Returns the variable names in the `key_env` of `templates`.
 fn listed<R: ReadState>(
     view: &View<R>,
     namespace: &str,
@@ -79,7 +79,7 @@ async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated
             return Err(Failure::invalid("env", format!("has NUL in the value of {variable}")));
         }
     }
-    // What cannot fit stays out of the log. `apply` checks the sum with those that the key has.
+    // Reject oversized changes before proposing. `apply` checks the total with the existing variables.
     if changes.len() > 2 * KEY_VARIABLES_MAX {
         return Err(Refusal::TooMuchForKey(format!("{KEY_VARIABLES_MAX} variables")).into());
     }

@@ -32,13 +32,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const ID_BYTES_MAX: usize = 64;
-/// How long the drone may take to respond.
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
-/// How long one request waits for a starting backend. Clients give up after 12 s, and the drone may need most of that.
+/// How long a request waits for a starting backend. Clients give up after 12 s, mostly left for the drone.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Enough for a drone to find a new leader.
+/// Extra time for a silent drone to find a new leader, before its commands count as lost.
 const RECONNECT_MS: u64 = 10_000;
-/// How long a start whose response is lost looks for its command.
+/// How long to look for a command whose start got no response.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const LOOKUP_PAUSE: Duration = Duration::from_millis(100);
 
@@ -127,10 +126,9 @@ async fn ask_drone(
     Err(Failure::new(kind, format!("drone {name}: {}", message(&why))))
 }
 
-/// A start is never repeated. If the session ends before its response, the drone is asked in the next one
-/// whether it has the command.
+/// Starts a command at most once. If the response is lost, asks the drone whether it has the command.
 async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<ExecResult> {
-    // Empty input changes nothing.
+    // Send empty input as a harmless probe for the command.
     let lookup = ExecQuery { action: ExecAction::Input(ExecInput::default()), ..start.clone() };
     let result = RelayedJob::new(drone, start, DRONE_TIMEOUT).run(&app.store, &app.sessions).await;
     if !matches!(&result, Some(Err(failure)) if is_cut_off::<ExecQuery>(failure)) {
@@ -138,7 +136,7 @@ async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<
     }
     let lookup = RelayedJob::new(drone, lookup, LOOKUP_TIMEOUT);
     let found = async {
-        // A command that is still starting is not found either.
+        // Keep polling, since a command that is still starting is not found yet.
         while !matches!(lookup.run(&app.store, &app.sessions).await, Some(Ok(_))) {
             sleep(LOOKUP_PAUSE).await;
         }
@@ -150,7 +148,7 @@ fn unexpected_reply() -> Failure {
     Failure::new(ApiErrorKind::Other, "the drone's response does not fit the request")
 }
 
-/// Waits until the log has the backend as ready. Until then the cluster may undo all that a command writes.
+/// Waits until the backend is recorded as ready. Before that, a command's writes could be rolled back.
 async fn wait_until_ready(app: &App, id: &str) -> Result<BackendRecord, Failure> {
     let mut subscription = app.wakeups.subscribe(Topic::Backend(id.to_owned()));
     let deadline = Instant::now() + READY_TIMEOUT;
@@ -183,7 +181,7 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     };
     if caller.needs_grants()
         && let Some(from) = view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?.template
-        // A version that is no longer stored may have had secrets.
+        // Assume that a version which is not stored had secrets.
         && view.template_version(&from.name, from.version)?.is_none_or(|it| it.template.has_secrets())
     {
         let why = "a tenant cannot run commands in a backend whose template has `env`, `key_env` or code, because a \

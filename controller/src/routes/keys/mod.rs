@@ -93,7 +93,7 @@ fn info<R: ReadState>(
     })
 }
 
-/// Negative once `until_ms` is past.
+/// Returns the milliseconds until `until_ms`, negative if it is past.
 fn remaining_ms(until_ms: u64, now_ms: u64) -> i64 {
     let clamp = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     clamp(until_ms.saturating_sub(now_ms)) - clamp(now_ms.saturating_sub(until_ms))
@@ -150,8 +150,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// A page of the keys that the caller may see. Others do not count towards it, so only very many of them make it end early. It
-/// takes several scans only for a token that is restricted to templates, which cannot watch from the listing's index.
+/// Returns a page of the keys that the caller may see. A token restricted to templates needs several scans,
+/// so its page has no single index to watch from, and may be short.
 fn visible_keys<R: ReadState>(
     view: &View<R>,
     caller: &Caller,
@@ -186,12 +186,11 @@ fn visible_keys<R: ReadState>(
     Ok((found, cursor))
 }
 
-/// GET `/ctrl/keys`. Without `namespace` it lists the keys of all that the caller may see. A
-/// watch continues from the `index` of the answer.
+/// Lists the held keys, by default in all visible namespaces. A watch can resume from the page's `index`.
 async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyPage>, Failure> {
     let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
-    // A restricted token must not learn from a cursor the name of a key that it does not see.
+    // Encrypt the cursors of restricted tokens, since a cursor may name a key that they cannot see.
     let is_restricted = caller.templates().is_some() || caller.is_for_locks();
     let secret = if is_restricted { Some(app.cluster().await?.token_secret) } else { None };
     let cursor = match query.cursor()? {
@@ -233,7 +232,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     Ok(Json(page.await?))
 }
 
-/// The keys that the query asks for, if the caller may see them.
+/// Parses the query's `namespace` and `prefix`, and checks that the caller may use the namespace.
 pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
     let namespace = query.text("namespace")?.or(caller.namespace());
     if let Some(namespace) = namespace {
@@ -245,7 +244,7 @@ pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, 
     Ok(KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() })
 }
 
-/// Namespace and name of the key that the query names.
+/// Parses the key in the query, and returns its namespace and name.
 pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
     let namespace = query.text("namespace")?.unwrap_or_default();
@@ -253,7 +252,7 @@ pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
     Ok((namespace.to_owned(), name.to_owned()))
 }
 
-/// The key that the query names, if the caller may see it.
+/// Parses the key in the query, and checks that the caller may use its namespace.
 pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let (namespace, name) = key_in_query(query)?;
     caller.check_namespace(&namespace)?;
@@ -296,7 +295,7 @@ pub fn check_is_callers<R: ReadState>(
     Err(Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another template or program"))
 }
 
-/// Refuses to arrange later starts of a template that the key's files would refuse.
+/// Fails if the key's files belong to another template, so that starts from `template` would fail.
 pub fn check_files_owner<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -344,7 +343,7 @@ async fn status(
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
-        // The reason may describe the holder, the last backend, the alarm, or the template that is kept.
+        // The reason may mention the holder, last backend, alarm or kept template, so check access to each.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
         let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));
@@ -353,7 +352,7 @@ async fn status(
         rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
         let holder = held.as_ref().and_then(|held| held.backend_id());
         let is_shown = sees_all || rows.iter().any(|(id, _)| Some(id.as_str()) == holder);
-        // Otherwise it looks like a key that was never used, such as the one without a name.
+        // Describe a hidden key as the empty key, so that it looks as if it was never used.
         let described = if is_shown { key.clone() } else { KeyConfig::default() };
         let pinned = view.pin_of(&described)?.filter(|(template, _)| caller.may_use(Some(template)));
         Ok(KeyStatus {

@@ -1,5 +1,4 @@
-//! A key's output of the last week. The state has forgotten most of its backends, so all drones are asked
-//! what their archives have of the key.
+//! A key's output of the last week. The state forgets old backends, so all drones' archives are searched.
 
 use super::named_key;
 use crate::app::Consistency;
@@ -82,7 +81,7 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
     Ok(outputs)
 }
 
-/// The drones that may have archived something within the last week, by id.
+/// Returns the drones that may have archived output within the last week, by id.
 fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failure> {
     let since_ms = point.now_ms.saturating_sub(OUTPUT_KEEP_MS);
     let mut drones = BTreeMap::new();
@@ -109,7 +108,7 @@ async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: 
     KeyOutputs { outputs: outputs.collect(), unsearched_drones: 0 }
 }
 
-/// Has another controller search the `drones` whose sessions it has.
+/// Asks `member` to search its own drones. `drones` is their number, reported as unsearched on failure.
 async fn search_member(reader: &DroneReader, member: u64, drones: usize) -> KeyOutputs {
     reader.json_from(member).await.unwrap_or(KeyOutputs { outputs: Vec::new(), unsearched_drones: drones })
 }
@@ -139,7 +138,7 @@ async fn list(reader: DroneReader, query: QueryArgs) -> Result<Json<KeyOutputs>,
         outputs.extend(found.outputs);
         unsearched_drones += found.unsearched_drones;
     }
-    // The archive outlasts a backend's record and its directory, so its entry is the one to keep.
+    // Prefer the archived entry of a backend, since the archive outlasts its record and directory.
     outputs.sort_by_key(|output| (output.fencing_token, output.archive.is_none()));
     outputs.dedup_by_key(|output| output.fencing_token);
     outputs.drain(..outputs.len().saturating_sub(KEY_OUTPUTS_MAX));

@@ -1,4 +1,4 @@
-//! What outlasts a key's backends: keeping it running, and issuing and revoking its URLs.
+//! Routes that keep a key running, and that issue and revoke its URLs.
 
 use super::{check_files_owner, check_key};
 use crate::app::{App, Consistency};
@@ -165,7 +165,6 @@ fn info(
     })
 }
 
-/// GET `/ctrl/keys/kept`: the keys that are kept or suspended.
 async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
     let template = query.text("template")?.map(str::to_owned);
     template.iter().try_for_each(|name| check_name("template", name))?;

@@ -56,7 +56,7 @@ async fn stop(
     let held = LockToken { namespace, name, token };
     let updated = ask_to_end(&app, &caller, &held).await?;
     if updated {
-        // These refusals would say that nothing was done.
+        // The stop is already committed, so report `OutcomeUnknown` instead of a "nothing was done" error.
         let unknown = |message| Failure::new(ApiErrorKind::OutcomeUnknown, message);
         tokio::select! {
             ended = until_ended(&app, &held, deadline) => ended?,
@@ -69,7 +69,7 @@ async fn stop(
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
-/// Returns whether the token holds the key.
+/// Asks the holder of `held.token` to stop. Returns false if that token does not hold the key.
 async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
     let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
@@ -91,7 +91,7 @@ async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool
     }
 }
 
-/// This replica has seen the token hold the key, so its absence here is not a stale read.
+/// Waits until the token has lost the key. Local reads suffice, since this replica has seen it held.
 async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
     let LockToken { namespace, name, token } = held;
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });

@@ -1,8 +1,8 @@
-//! GET `/ctrl/keys/watch`: who acquires and who frees which key.
+//! `GET /ctrl/keys/watch`: a stream of keys' acquisitions and releases.
 //!
-//! The last events are part of the replicated state, so a watch that broke off continues at any controller. It gets them from
-//! the [feed](crate::key_feed), and takes more only once those are sent. It ends when newer events have replaced those that it
-//! needs, and if this controller is cut off from the others, so that the client asks another.
+//! Recent events are replicated, so an interrupted watch can resume at any controller. A watch reads from the
+//! [feed](crate::key_feed) with backpressure. It ends if the events that it needs are overwritten, or if this
+//! controller loses the majority.
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -32,14 +32,14 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
-/// How often a watch says how far it has come. A client whose keys are quiet can then continue from there, although thousands of
-/// other events have followed its last one. It also keeps proxies from closing the connection.
+/// How often a watch sends its position, so that a client of quiet keys can resume there despite many other
+/// events. It also keeps the connection alive.
 const POSITION_EVERY: Duration = Duration::from_secs(5);
 
 struct Watch {
     reader: FeedReader,
     with_files: bool,
-    /// Set if the caller sees only locks. Its state tells which tokens are those of backends.
+    /// Set if the caller may see only locks. Used to look up which tokens belong to backends.
     hides_backends: Option<App>,
     due: VecDeque<Sent>,
     positions: Interval,
@@ -47,12 +47,11 @@ struct Watch {
     _slots: (OwnedSemaphorePermit, Vec<ClientSlot>),
 }
 
-/// What a watch sends.
 enum Sent {
     Event(Arc<FeedEvent>),
-    /// How far it has come.
+    /// The watch's current position, without an event.
     Position(KeyPosition),
-    /// Why it ends, for people. Programs ask again, and get the reason as a status.
+    /// A human-readable reason for the end of the watch. Programs reconnect and get an HTTP status.
     End(&'static str),
 }
 
@@ -70,7 +69,7 @@ impl From<Sent> for Event {
                     FeedEvent::Key(event) => named(event.kind.as_str()).json_data(event),
                     FeedEvent::Files(event) => named(FILES_RESUMED).json_data(event),
                 };
-                // Such a record has only texts and numbers, which JSON can always write.
+                // Serializing cannot fail, since events contain only strings and numbers.
                 sent.unwrap_or_default()
             }
         }
@@ -78,13 +77,13 @@ impl From<Sent> for Event {
 }
 
 impl Watch {
-    /// Must not be called after it has returned [`Sent::End`].
+    /// Returns the next item to send. Must not be called again after [`Sent::End`].
     async fn next(&mut self) -> Sent {
         loop {
             if let Some(sent) = self.due.pop_front() {
                 return sent;
             }
-            // In this order, so that a flow of events starves neither of the others.
+            // Poll events last, so that a flood of them starves neither the interruption nor the positions.
             let is_position_due = tokio::select! {
                 biased;
                 why = &mut self.interruption => return Sent::End(why),
@@ -109,14 +108,14 @@ impl Watch {
             if is_position_due {
                 self.due.push_back(Sent::Position(self.reader.position()));
             } else if self.due.is_empty() {
-                // It may be catching up through thousands of events that do not match.
+                // Yield, since the reader may be skipping thousands of events that do not match.
                 tokio::task::yield_now().await;
             }
         }
     }
 }
 
-/// Only an acquisition names its holder, so the token of any other event is looked up among the key's last backends.
+/// Returns true if `event` is about a backend. Only acquisitions name it, so also look up the token.
 fn is_of_backend(app: &App, event: &FeedEvent) -> bool {
     let FeedEvent::Key(KeyEvent { namespace, name, token, backend, .. }) = event else { return true };
     let key = KeyConfig { namespace: namespace.clone(), name: name.clone(), tag: String::new() };
@@ -133,7 +132,7 @@ async fn interruption(app: App, caller: Caller) -> &'static str {
     }
 }
 
-/// Where the watch resumes: after `Last-Event-ID`, which only a reconnect sends, or else after `from`.
+/// Returns the position to resume after: `Last-Event-ID` on a reconnect, or else `from`.
 fn start(query: &QueryArgs, headers: &HeaderMap) -> Result<Option<KeyPosition>, Failure> {
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
     let from = query.text("from")?;
@@ -161,7 +160,6 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// GET `/ctrl/keys/watch`. Without `from` it begins now.
 async fn watch(
     State(app): State<App>,
     caller: Caller,
@@ -176,7 +174,7 @@ async fn watch(
     let mut client_slots = app.key_watches.begin(client.clone())?;
     client_slots.extend(app.renewal_watches.begin(if with_renewals { client } else { None })?);
     let slots = (app.open.key_watches.take()?, client_slots);
-    // Every index that a client can have from a controller of this cluster is applied here after this.
+    // Catch up, so that this replica has every index that the client can have got elsewhere.
     let point = app.read(Consistency::Linearizable).await?;
     let at = from.unwrap_or(KeyPosition::end_of(point.applied));
     let next = match point.view.key_event_after((at.index, at.sub))? {

@@ -1,4 +1,4 @@
-//! One HTTP request for a lock. Unless it responds with the token, it frees what it may have acquired.
+//! One HTTP request for a lock. Unless it responds with the token, it frees any key that it acquired.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 /// How long a withdrawal continues after this controller has begun to stop.
 const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
 
-/// The claim for a caller's id. It is bound to the key, so that no caller can touch another namespace's.
+/// Hashes a caller's `id` with the key into a claim, so that claims cannot collide across namespaces.
 pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
     let digest = Sha256::digest([namespace.as_bytes(), name.as_bytes(), id].join(&0));
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
@@ -50,15 +50,14 @@ pub fn claim_proposal(
     Proposal { command, idempotency }
 }
 
-/// The answer to a claim.
 pub struct ClaimAnswer {
     pub answer: Answer,
-    /// No later than the moment from which the lease counts.
+    /// A time no later than the start of the lease.
     pub asked: Instant,
 }
 
 impl ClaimAnswer {
-    /// Whether this entry has acquired the key, so that its attempt must hand it over or withdraw it.
+    /// Returns true if this entry acquired the key, which the attempt must then hand over or withdraw.
     pub fn has_acquired(&self) -> bool {
         matches!(self.answer.outcome, Outcome::Locked { .. }) && !self.answer.replayed
     }
@@ -74,10 +73,10 @@ pub struct Attempt {
     pub(super) has_random_claim: bool,
     /// Set while the leader may propose the claim behind a release.
     offered: Option<oneshot::Receiver<ProposedClaim>>,
-    /// Kept here, so that it survives the request and the withdrawal cannot overtake it.
+    /// The pending claim. Stored here so that it outlives the request, and a withdrawal waits for it.
     in_flight: Option<InFlightClaim>,
     may_hold: bool,
-    /// The attempt counts against its client until it is withdrawn.
+    /// The client's slots, which are held until the attempt is withdrawn.
     slots: Vec<ClientSlot>,
 }
 
@@ -102,7 +101,7 @@ impl Attempt {
         self.run(claim).await
     }
 
-    /// Runs a future that proposes the claim. If the request ends first, the future continues in the background.
+    /// Awaits `claim`. If the request is cancelled first, the claim continues in the background.
     pub(super) async fn run(&mut self, claim: InFlightClaim) -> Result<ClaimAnswer, Failure> {
         let answer = self.in_flight.insert(claim).await;
         self.in_flight = None;
@@ -154,21 +153,21 @@ impl Attempt {
         self.in_flight.is_none() && !self.may_hold
     }
 
-    /// From here on the caller may have the token.
+    /// Marks the token as delivered to the caller, so that dropping the attempt does not free the key.
     pub fn hand_over(mut self) {
         self.may_hold = false;
     }
 
-    /// Withdraws the attempt, and continues under a new number. A leader that has seen the old number may
-    /// withdraw it at any time, which must not free a key that this request acquires later (invariant 1).
+    /// Withdraws the attempt, and continues under a new number. A leader may withdraw the old number at any
+    /// time, which must not free a key that this request acquires later (invariant 1).
     pub(super) fn restart(&mut self) {
         self.withdraw(Vec::new());
         if let Command::Claim { claim, attempt, .. } | Command::ClaimManaged { claim, attempt, .. } =
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Under the old claim, the request could renew the old attempt's key. Only a withdrawal of the claim
-            // would free that key, and the caller does not know a random claim.
+            // Also replace a random claim. Reusing it could renew the old attempt's key, which only a
+            // withdrawal of the claim frees, and the caller does not know that claim.
             if self.has_random_claim {
                 *claim = rand::random();
             }

@@ -31,20 +31,20 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// How long the leader keeps a key for a follower that has not confirmed it.
+/// How long the leader holds a granted key for a follower's confirmation.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-/// How long a response of the leader may take, beyond the wait. It exceeds the deadline of a proposal.
+/// Timeout for the leader's response, beyond the wait itself. Exceeds a proposal's deadline.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(6);
-/// How long a request waits in the follower's own queue after the leader has not served it. A leader of 0.7 serves none.
+/// How long a wait stays in the follower's queue before it is forwarded again. A 0.7 leader serves none.
 const FORWARD_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Waits that one follower forwards. They get half of a peer connection's requests, so that other messages still pass.
+/// Limits a follower's forwarded waits to half of a peer connection's requests, leaving room for others.
 static FORWARDED: Semaphore = Semaphore::const_new(2048);
-/// A random number that tells this process's waits from those that its member forwarded before a restart.
+/// A random id that distinguishes this process's waits from those forwarded before a restart.
 static PROCESS_ID: LazyLock<u64> = LazyLock::new(rand::random);
-/// Forwarded waits at the leader, including those of connections that have broken.
+/// Maximum forwarded waits at the leader, including those of broken connections.
 const SERVED_MAX: usize = 16_384;
 
-/// The order of variants and fields is part of the peer protocol. A wait is named by the number of its attempt.
+/// A follower's message about a wait, identified by attempt number. The order is part of the peer protocol.
 #[derive(Encode, Decode)]
 enum WaitMessage {
     Join(Box<ForwardedWait>),
@@ -61,7 +61,7 @@ struct ForwardedWait {
     left: Duration,
 }
 
-/// An empty response means that the claim may hold the key.
+/// The leader's reply. An empty response in its place means that the claim may hold the key.
 #[derive(Encode, Decode)]
 enum WaitReply {
     /// The claim was proposed `waited` after the leader had received it.
@@ -112,7 +112,6 @@ pub async fn wait_at_leader(
     }
 }
 
-/// Returns the leader that this controller knows.
 pub fn leader_id(app: &App) -> Option<u64> {
     app.store.leader().borrow().as_ref().map(|leader| leader.id)
 }
@@ -124,7 +123,7 @@ async fn until_replaced(app: &App, leader: Option<u64>) {
     }
 }
 
-/// The follower's side. After an answer the leader never withdraws the attempt.
+/// Forwards a wait to `leader`, and confirms a granted key. On success, the leader cannot withdraw it.
 async fn forward(
     app: App,
     leader: u64,
@@ -148,19 +147,19 @@ async fn forward(
         ForwardedWait { sender: (app.store.id(), *PROCESS_ID), proposal, waited, left: wait.deadline - sent };
     let leave = async {
         left.cancelled().await;
-        // A `Leave` can overtake its `Join`.
+        // Repeat the `Leave`, since it can overtake its `Join`.
         while ask(WaitMessage::Leave(number), RESPONSE_WITHIN).await.is_ok() {
             sleep(FORWARD_AGAIN_AFTER).await;
         }
     };
-    // The `Join` stays in flight beside `leave`, because a request that is given up may close the connection for all waits.
+    // Keep the `Join` in flight while leaving, since cancelling it may close the shared connection.
     let reply = tokio::select! {
         biased;
         reply = ask(WaitMessage::Join(Box::new(join)), wait.deadline - sent + RESPONSE_WITHIN) => reply,
         () = leave => return Err(unknown()),
     };
     if reply.is_err() {
-        // A broken connection does not end the wait at the leader.
+        // Send a `Leave`, since a broken connection does not end the wait at the leader.
         ask(WaitMessage::Leave(number), RESPONSE_WITHIN).await?;
     }
     let WaitReply::Answered { answer, waited } = reply? else { return Err(not_done()) };
@@ -173,9 +172,9 @@ async fn forward(
     Ok(claimed)
 }
 
-/// Starts the leader's side. Returns the handler of relayed messages, which returns `None` for those of other kinds.
+/// Starts serving forwarded waits. Returns a handler for relayed messages that ignores other kinds.
 pub fn serve_forwarded_waits(app: &App) -> impl Fn(&[u8]) -> Option<BoxFuture<'static, Vec<u8>>> + use<> {
-    // The peer connections bound the requests in flight.
+    // The channel can be unbounded, since the peer connections limit the requests in flight.
     let (sender, messages) = mpsc::unbounded_channel();
     spawn_until(&app.tasks, &app.stopping, serve_messages(app.clone(), messages));
     move |bytes| {
@@ -211,7 +210,8 @@ async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMes
             Some(ended) = tasks.join_next() => if let Ok((number, silent)) = ended {
                 waits.remove(&number);
                 if let Some(silent) = silent {
-                    // Each of them would hold up the queue again. A follower that is alive forwards them anew.
+                    // Drop all waits of a silent follower, as each would stall the queue. A live one forwards
+                    // them again.
                     waits.retain(|_, (sender, _)| *sender != silent);
                 }
             },

@@ -1,7 +1,7 @@
 //! GET `/ctrl/key/holders`: who has held a lock, how each holder ended, and how many programs wait for it.
 //!
-//! It is apart from `/ctrl/key/status`, which programs poll, because it searches the events of all keys. It shows nothing of
-//! backends, so the role `lock` may read it.
+//! This is separate from the frequently polled `/ctrl/key/status`, because it scans the events of all keys.
+//! It shows no backends, so the role `lock` may read it.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -28,9 +28,8 @@ use tokio::time::timeout;
 use utoipa::PartialSchema;
 
 const HOLDERS_MAX: usize = 10;
-/// How long the request waits for another member's count.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longer than the request waits, because a relay that times out may close the connection that saves use.
+/// Timeout of a relay. Longer than the request waits, since a timeout may close a connection used by saves.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn route() -> Route {
@@ -59,7 +58,7 @@ async fn holders(
         // The search counts against its client until it ends, even if the client hangs up.
         let _slots = slots;
         let level = point.view.format_level()?;
-        // Each holder has two events, and the present one has one.
+        // Each past holder has two events, and the current holder has one.
         let limit = 2 * HOLDERS_MAX + 1;
         let events =
             point.view.last_events_of_key(&key.namespace, &key.name, limit, KEY_EVENTS_KEPT_DEFAULT)?;
@@ -73,8 +72,8 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Adds up the queues of all members, since a follower queues the waits that it cannot forward.
-/// A member that is silent, or of the last release, counts as none.
+/// Sums the key's waiters at all members, since followers queue waits that they cannot forward. A member that
+/// does not answer counts as zero.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

@@ -98,7 +98,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// What the clients say of an acquisition besides its body.
+/// The headers of an acquisition: its claim id, and whether the lock is managed.
 struct ClaimHeaders {
     claim: Option<String>,
     is_managed: bool,
@@ -138,8 +138,8 @@ async fn acquire(
     Ok(Replayable { body: Json(body), replayed })
 }
 
-/// As POST `/ctrl/key/acquire`, but fails with [`Failure::would_wait`] instead of joining the key's queue. The key is
-/// freed again unless the attempt is [handed over](Attempt::hand_over).
+/// Acquires a lock without queueing, or fails with [`Failure::would_wait`]. The key is freed again unless the
+/// attempt is [handed over](Attempt::hand_over).
 pub async fn acquire_now(
     app: &App,
     caller: &Caller,
@@ -153,7 +153,7 @@ pub async fn acquire_now(
     Ok((take_lock(app, &mut attempt, wait, false).await?, attempt))
 }
 
-/// Checks an acquisition. Returns its attempt and its `wait_ms`.
+/// Validates an acquisition, and returns its attempt and its `wait_ms`.
 async fn begin(
     app: &App,
     caller: &Caller,
@@ -181,7 +181,7 @@ async fn begin(
     Ok((attempt, request.wait_ms.unwrap_or(0)))
 }
 
-/// Whether the key has files, an alarm or a host name at this replica, which may lag.
+/// Returns true if the local, possibly stale, state has files, an alarm or a host name for the key.
 fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let view = app.store.local().view;
     Ok(view.files(key)?.is_some_and(|files| !files.is_deleted())
@@ -189,7 +189,7 @@ fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
         || !view.key_settings(&key.namespace, &key.name)?.hosts.is_empty())
 }
 
-/// The expiry of a key, in milliseconds of cluster time.
+/// Checks that `ttl_ms` is within the cluster's limits for a lock, and returns it.
 fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
     if ttl_ms > cluster.ceiling_ms() {
         let problem = format!(
@@ -204,14 +204,15 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
     }
 }
 
-/// Whether a request that may wait should propose its claim before it joins the queue.
+/// Returns true if a request should propose its claim once before it joins the queue.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // A follower may not have applied the caller's own release yet, which would send a free key to the plain route.
+    // In a batch, a follower always tries, since it may not have applied the caller's own release yet.
     let is_unsure = !may_queue && leader_id(app) != Some(app.store.id());
     is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
 }
 
-/// Only a log entry proves that a key is held: the local queue and state may be stale (invariant 8).
+/// Proposes the claim, queueing while the key is held. Only a log entry can refuse the request, since the
+/// local queue and state may be stale (invariant 8).
 async fn take_lock(
     app: &App,
     attempt: &mut Attempt,
@@ -225,13 +226,13 @@ async fn take_lock(
         let ClaimAnswer { answer, asked } = if is_direct {
             attempt.propose().await?
         } else if may_queue {
-            // Boxed, or every acquisition of a free key would be as large.
+            // Box the future, so that it does not bloat every acquisition of a free key.
             Box::pin(wait_at_leader(app, attempt, wait)).await?
         } else {
             return Err(Failure::would_wait());
         };
         let outcome = match answer.outcome {
-            // The key may be about to expire, and its first attempt may be withdrawn. A renewal settles both.
+            // Renew a replayed grant, since it may be about to expire or its first attempt may be withdrawn.
             Outcome::Locked { token, .. } if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };
@@ -261,10 +262,10 @@ async fn take_lock(
     }
 }
 
-/// The deadlines of a program whose request waited for so long before the key was acquired or renewed.
+/// Builds the lease to return to a program whose request was queued for `waited`.
 ///
-/// The program counts from when it sent this attempt. Without the wait, a long one would use up the lease before it begins. The
-/// two clocks may be 5 % off in opposite directions, so a tenth is left out.
+/// The program counts from when it sent the request, so the wait is added to each deadline, less a tenth for
+/// two clocks that are 5 % off in opposite directions.
 pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {
@@ -291,7 +292,7 @@ async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     }
 }
 
-/// What the outcome of a single renewal would be in a round.
+/// Converts the outcome of a single renewal to its equivalent in a round.
 fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
     match outcome {
         Outcome::Locked { lease, .. } => Some(RenewOutcome::RenewedFor(lease.expiry_ms)),
@@ -317,7 +318,7 @@ async fn release(
     release_now(&app, &caller, write).await.map(Json)
 }
 
-/// POST `/ctrl/key/release`. Answers whether the token held the key until now.
+/// Releases a lock, and reports whether the token held it.
 pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<ReleaseResult, Failure> {
     let ReleaseLock { name, namespace, token, lost } = write.json()?;
     let held = held(caller, HeldLock { name, namespace, token })?;
@@ -331,7 +332,7 @@ pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<Rel
     Ok(released)
 }
 
-/// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
+/// Withdraws a claim, and reports whether it held the key.
 async fn withdraw(
     State(app): State<App>,
     caller: Caller,

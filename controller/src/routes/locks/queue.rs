@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// they don't wake the whole queue.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// The wait of one request.
 #[derive(Clone, Copy)]
 pub struct LockWait {
     pub received: Instant,
@@ -40,7 +39,7 @@ impl LockWait {
         Instant::now() >= self.deadline
     }
 
-    /// When the program began to wait, in microseconds on a clock of this process.
+    /// Returns when the program began to wait, in microseconds on a clock of this process.
     fn began_us(self) -> i128 {
         static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
         let waited = self.before.saturating_add(self.received.elapsed());
@@ -48,7 +47,7 @@ impl LockWait {
     }
 }
 
-/// Returns the answer that ends the wait, or `None` if `until` resolves first while no claim is in flight.
+/// Waits in the local queue and returns the claim's answer, or `None` if `until` resolves first.
 pub async fn wait_here(
     app: &App,
     attempt: &mut Attempt,
@@ -61,7 +60,7 @@ pub async fn wait_here(
     let mut freed =
         app.wakeups.subscribe(Topic::Key { namespace: key.namespace.clone(), name: key.name.clone() });
     let mut until = pin!(until);
-    // A kept key looks free between two backends, and is refused all the same.
+    // After a refusal, wait for a change: a kept key looks free between two backends but is refused.
     let mut was_refused = false;
     loop {
         ticket.offer(attempt.offer());
@@ -74,7 +73,8 @@ pub async fn wait_here(
                 ticket.first().await;
             }
         };
-        // The waiters ahead would wait for the key that this request's own program holds.
+        // Skip the queue if another attempt of this request already holds the key, or it would wait for
+        // itself.
         let held_already = async {
             while !has_acquired(app, &key, &proposal) {
                 sleep(POLL_EVERY).await;
@@ -103,13 +103,13 @@ pub async fn wait_here(
     }
 }
 
-/// Whether the key is held at this replica, which may lag.
+/// Returns true if the key is held in the local state, which may be stale.
 pub fn looks_held(app: &App, key: &KeyConfig) -> bool {
     let local = app.store.local();
     matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.expires_at_ms > local.now_ms)
 }
 
-/// Whether this replica knows that another attempt of the request has acquired the key.
+/// Returns true if the local state shows that another attempt of this request acquired the key.
 fn has_acquired(app: &App, key: &KeyConfig, Proposal { command, idempotency }: &Proposal) -> bool {
     let local = app.store.local();
     let is_claimed = matches!((command.claim(), local.view.key(&key.namespace, &key.name)),

@@ -20,7 +20,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, RenewalPlan};
 use std::collections::BTreeMap;
 
-/// How many locks of other rounds one request renews at a time.
+/// Maximum concurrent single renewals, for locks that belong to another round.
 const SINGLE_RENEWALS_MAX: usize = 32;
 
 pub fn route() -> Route {
@@ -46,7 +46,7 @@ async fn renew_round(
     caller.check_namespace(&namespace)?;
     let formed = app.cluster().await?.lease;
     let client = LockClient { id: claim_id(&namespace, "", round.as_bytes()), namespace };
-    // A lock that is named many times must not cost many entries.
+    // Deduplicate the locks, so that repeating one does not cost extra log entries.
     keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
     keys.dedup();
     let tokens = Vec::from_iter(keys.iter().map(|key| key.token));

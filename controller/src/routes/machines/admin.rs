@@ -1,4 +1,4 @@
-//! What administrators do with join tokens and machines.
+//! Administrators' routes for join tokens and machines.
 
 use super::{NO_AUTHORITY, Removal, authority, controller_urls, propose, token_info, unusable};
 use crate::app::{App, Consistency};

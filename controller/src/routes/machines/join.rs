@@ -1,4 +1,4 @@
-//! What the holder of a join token can do.
+//! The routes that take a join token.
 
 use super::{NO_AUTHORITY, authority, digest_of, member_url, propose, token_info};
 use crate::app::{App, Consistency};
@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 /// How long a probe may take. Clients give up an attempt after six seconds.
 const PROBE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Checks that probe at once, so that a join token cannot use up the controller's sockets.
+/// Limits concurrent port probes, so that a join token cannot exhaust the controller's sockets.
 static PROBES: Semaphore = Semaphore::const_new(32);
 
 pub fn routes() -> Vec<Route> {
@@ -97,7 +97,7 @@ fn command(join_token: String, request: &JoinRequest, settings: &SharedSettings)
     }
 }
 
-/// Refuses a join as its log entry would, without making one.
+/// Checks that a join would be admitted, without proposing it.
 async fn admit(app: &App, join: Join) -> Result<(), Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     match scan(move || Ok(point.view.admission(&join, point.now_ms)?)).await? {
@@ -118,7 +118,7 @@ async fn check(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     Ok(Json(JoinChecked { unreachable_ports: join_all(probes).await.into_iter().flatten().collect() }))
 }
 
-/// Every failure takes the full timeout, so that a join token cannot be used to scan ports.
+/// Returns true if `address` sends `greeting`. Failures take the full timeout, to prevent port scans.
 async fn greets(address: SocketAddr, greeting: &str) -> bool {
     let end = Instant::now() + PROBE_DEADLINE;
     let heard = timeout_at(end, async {

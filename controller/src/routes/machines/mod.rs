@@ -28,7 +28,7 @@ use std::path::Path;
 const NO_AUTHORITY: &str =
     "`ChangeUnsafe`: this controller was not set up by `holdfast init` or `holdfast join`.";
 
-/// Digest of the join token or machine token that the request was let in with.
+/// Returns the digest of the join token or machine token that authenticated the request.
 fn digest_of(caller: &Caller) -> Result<String, Failure> {
     let digest = caller.machine.as_ref().map(|machine| machine.digest.clone());
     digest
@@ -54,7 +54,7 @@ async fn in_authority_dir<T: Send + 'static>(
     scan(move || work(&dir).map_err(unusable)).await
 }
 
-/// Clients try the next controller after this error, and its directory may be sound.
+/// Logs an unusable `--authority-dir`, and returns `NoLeader`, so that clients try another controller.
 fn unusable(problem: String) -> Failure {
     tracing::error!("--authority-dir is not usable: {problem}");
     Failure::new(ApiErrorKind::NoLeader, format!("a controller's --authority-dir is not usable: {problem}"))
@@ -69,7 +69,7 @@ fn token_info(token: JoinTokenRecord, now_ms: u64) -> JoinTokenInfo {
     JoinTokenInfo { name, roles, controllers_left, expires_in_ms: expires_at_ms.saturating_sub(now_ms) }
 }
 
-/// Assumes the default URL for a member that has been down since this controller started.
+/// Returns the member's URL, or the default URL if it has been down since this controller started.
 fn member_url(member: &MemberStatus) -> String {
     let host = member.peer_addr.rsplit_once(':').map_or("", |(host, _)| host);
     member.url.clone().unwrap_or_else(|| format!("https://{host}:{API_PORT}"))
@@ -84,7 +84,7 @@ struct Removal {
     is_stolen: bool,
 }
 
-/// Removes the member first, so that a repetition still finds the machine and can finish the work.
+/// Removes a machine. Removes its member first, so that a retry still finds the machine and can finish.
 async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal) -> Result<(), Failure> {
     if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
         if how.accepts_loss {
@@ -93,7 +93,7 @@ async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal
         let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
         removed.map_err(|error| explained(app, error))?;
     }
-    // Otherwise its drone would be missed. The next machine of this name undoes it.
+    // Drain the drone, so that it is not reported as missing. A new machine of this name undoes that.
     if let Some(drone) = machine.drone()
         && app.store.local().view.drone_by_name(&machine.cluster, &drone)?.is_some_and(|(_, it)| !it.draining)
     {

@@ -1,4 +1,4 @@
-//! What a machine can do with its own token. It concerns that machine alone.
+//! The routes that take a machine's own token, and affect only that machine.
 
 use super::{NO_AUTHORITY, Removal, authority, controller_urls, digest_of, in_authority_dir, remove};
 use crate::app::{App, Consistency};
@@ -82,7 +82,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// Read again after the body has arrived, since its sender may have been removed meanwhile.
+/// Rereads the calling machine's record, since it may have been removed while the body was arriving.
 async fn own(app: &App, caller: &Caller) -> Result<(ReadPoint, MachineRecord), Failure> {
     let digest = digest_of(caller)?;
     let point = app.read(Consistency::Linearizable).await?;
@@ -154,7 +154,7 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
     if write.optional_json::<DrainRequest>()?.undo {
         return Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can undo a drain"));
     }
-    // Records of requests are shared with administrators, whose keys a machine must not be able to take.
+    // Ignore the Idempotency-Key, so that a machine cannot use up a key that an administrator needs.
     let write = Write { idempotency: None, ..write };
     drones::drain(State(app), PathArgs((machine.cluster, drone)), write).await
 }

@@ -55,7 +55,7 @@ fn introduction() -> String {
     )
 }
 
-/// Serde requires exactly one field for a variant with data, which the derived schema does not say.
+/// Forbids extra fields in the schema of an enum's variants, as serde does.
 fn close_variants<Enum: ToSchema>(components: &mut Components) {
     let Some(RefOr::T(Schema::OneOf(variants))) = components.schemas.get_mut(Enum::name().as_ref()) else {
         return;
@@ -69,7 +69,7 @@ fn close_variants<Enum: ToSchema>(components: &mut Components) {
     }
 }
 
-/// What the types cannot say, because they keep a template as the JSON that was written.
+/// Describes templates by hand, because their types store the raw JSON.
 fn describe_templates(components: &mut Components) {
     components.schemas.insert(TemplateConfig::name().into_owned(), TemplateConfig::flat_schema().into());
     // A stored template with hidden secrets is not a valid `TemplateConfig`.

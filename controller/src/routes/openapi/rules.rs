@@ -1,6 +1,5 @@
-//! The checks of requests that the derived schemas lack: rules that relate fields, and those that hold on
-//! only one route of a type. They are written as JSON, because `utoipa` has no `not`, and no `oneOf` beside
-//! the fields of an object.
+//! Adds the validation rules that derived schemas lack: those across fields, and those of a single route.
+//! They are written as JSON, because `utoipa` has no `not`, and no `oneOf` beside an object's fields.
 
 use crate::http::operation::JSON;
 use holdfast_api::files::STORE_URL_BYTES_MAX;
@@ -11,12 +10,12 @@ use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::SchemaType;
 use utoipa::openapi::{Components, Content, Object, Paths, Ref, RefOr, Required, Schema};
 
-/// Any number of 19 digits fits into 64 bits.
+/// Pattern of a save id. Any number of 19 digits fits into 64 bits.
 const SAVE_ID: &str = "^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$";
-/// What `str::trim` removes, apart from control characters. `\s` differs between regex engines.
+/// The non-control characters that `str::trim` removes. `\s` differs between regex engines.
 const WHITESPACE: &str = "[ \u{a0}\u{1680}\u{2000}-\u{200a}\u{2028}\u{2029}\u{202f}\u{205f}\u{3000}]";
 
-/// A schema that serialises as exactly this JSON, since extensions are written beside the other keywords.
+/// Returns a schema that serialises as exactly the JSON `schema`, by storing it as extensions.
 fn literal(schema: &Value) -> RefOr<Schema> {
     let mut object = Object::with_type(SchemaType::AnyValue);
     let keywords = schema.as_object().cloned().unwrap_or_default();
@@ -24,7 +23,7 @@ fn literal(schema: &Value) -> RefOr<Schema> {
     object.into()
 }
 
-/// Adds new keywords to an object, and those in `properties` to its fields, which keep their order.
+/// Adds the keywords of `rules` to `object`, and merges its `properties` into the existing fields.
 fn add_rules(object: &mut Object, rules: &Value) {
     for (keyword, value) in rules.as_object().into_iter().flatten() {
         if keyword != "properties" {
@@ -38,7 +37,7 @@ fn add_rules(object: &mut Object, rules: &Value) {
     }
 }
 
-/// A copy of the named schema. A wrong name gives a bare object, which fails the document's tests.
+/// Returns a copy of schema `name`, or an empty object, which fails the document's tests.
 fn object_named(components: &Components, name: &str) -> Object {
     match components.schemas.get(name) {
         Some(RefOr::T(Schema::Object(object))) => object.clone(),
@@ -58,12 +57,12 @@ fn merge(schema: &mut Value, added: &Value) {
     }
 }
 
-/// Matches an object that has this field, with another value than `null`.
+/// Returns a schema that requires `field` to have the type `kind`.
 fn given(field: &str, kind: &str) -> Value {
     json!({"required": [field], "properties": {field: {"type": kind}}})
 }
 
-/// Matches an object that has this field, with none of these values.
+/// Returns a schema that requires `field` to have none of `values`.
 fn other_than(field: &str, values: &Value) -> Value {
     json!({"required": [field], "properties": {field: {"not": {"enum": values}}}})
 }

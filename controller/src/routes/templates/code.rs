@@ -62,7 +62,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// What the body of a template says about code.
+/// The code that a request wants a template's new version to have.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum WantedCode {
     Current,
@@ -71,7 +71,7 @@ pub(super) enum WantedCode {
 }
 
 impl WantedCode {
-    /// Puts that code into a new version of the template `name`.
+    /// Adds the wanted code to `template`, a new version of the template `name`.
     pub(super) fn add_to<R: ReadState>(
         self,
         mut template: Template,
@@ -93,14 +93,14 @@ impl WantedCode {
     }
 }
 
-/// A warning if the template refers to code that it does not have.
+/// Returns a warning if the template refers to its code directory but has no code.
 pub(super) fn missing_code(template: &Template) -> Option<String> {
     let mention = [CODE_DIR, "HOLDFAST_CODE_DIR"].into_iter().find(|it| template.source_json.contains(it))?;
     let warning = format!("the template uses {mention}, but has no code; upload it with `--code DIR`");
     template.launch.code().is_none().then_some(warning)
 }
 
-/// The store that has the code already, or else the one that most of the template's drones have.
+/// Returns the store that already has the code, or else the one that most of `drones` use.
 fn choose_store<'a>(record: &'a FilesRecord, drones: &'a [DroneRecord]) -> Option<&'a str> {
     if record.has_content() || !record.checkpoints.saves.is_empty() {
         return Some(&record.store);
@@ -126,8 +126,7 @@ async fn begin(
     view.files_store(store)?.ok_or_else(|| unavailable(&not_claimed(store)))?;
     let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
     let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
-    // The store may have a deletion that the record does not know of, after a take-over or once the head has
-    // lost its pin.
+    // Reuse only a pinned head of this epoch. Otherwise the store may have a deletion that the record lacks.
     let is_pinned = record.head_id().is_some_and(|head| record.checkpoints.ids().contains(&head));
     Ok(Json(CodeUpload {
         id: SaveId::next(Generation { epoch, token }, None, WallTime::now().wall_ms()),

@@ -31,11 +31,11 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use utoipa::PartialSchema;
 
-/// Objects of code in memory at a time.
+/// Limits the objects of code in memory, in total and per address.
 static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 4));
 
 pub fn routes() -> Vec<Route> {
-    // The command line reaches these objects with the client of the built-in store, which names their key.
+    // Accept the key's name and namespace, which the command line's store client always sends.
     let of_code = |operation: Operation| {
         let about = "Not read, since the path determines the key.";
         let operation = operation.of_template().refuses(503, UNAVAILABLE);
@@ -65,7 +65,7 @@ fn object(query: &QueryArgs) -> Result<ObjectName, Failure> {
     object.ok_or_else(|| Failure::invalid("object", "must be a name that Holdfast writes in that folder"))
 }
 
-/// `None` for the built-in store, which needs no drone.
+/// Returns a relay through a drone of `store`, or `None` for the built-in store.
 async fn relay_to(app: &App, name: &str, store: &str) -> Result<Option<CodeRelay>, Failure> {
     if store == CLUSTER_STORE {
         return Ok(None);
@@ -75,10 +75,10 @@ async fn relay_to(app: &App, name: &str, store: &str) -> Result<Option<CodeRelay
     CodeRelay::new(app, name, store, drones).map(Some)
 }
 
-/// The store that has the code, if the caller may read it.
+/// Checks that the caller may read the template's code, and returns the store that has it.
 async fn readable_store(app: &App, caller: &Caller, name: &str) -> Result<String, Failure> {
     check_name("name", name)?;
-    // A service of `--forward-auth` may allow every GET below `/templates`.
+    // Check this here, since a `--forward-auth` service may allow every GET below `/templates`.
     if caller.hides_secrets {
         let why = "only those who may read a template's secrets can read its code";
         return Err(Failure::new(ApiErrorKind::Forbidden, why));
@@ -138,12 +138,12 @@ async fn put(
     let save = objects::completed_save(&query, Some(object))?;
     let len = objects::declared_len(&body, CODE_OBJECT_BYTES_MAX)?;
     let _permit = TRANSFERS.acquire(from.ip(), 1).await;
-    // The client reads a refusal only after it has sent its body.
+    // Read the body before checking the upload, since the client reads a refusal only after sending it.
     let bytes = objects::read(body, len).await?;
     let key = code_key(&name);
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = view.files(&key)?.unwrap_or_default();
-    // A bucket would let a write replace an object of a committed save.
+    // Fence the write here, since a bucket would let it overwrite an object of a committed save.
     if view.code_writer(&record, now_ms)? != Some(object.save.generation) {
         return Err(fenced());
     }

@@ -1,4 +1,4 @@
-//! What the drones of its pool mean for a template that is about to be stored.
+//! Checks whether the connected drones can run a template that is about to be stored.
 
 use crate::app::App;
 use crate::drones::launch_needs::LaunchNeeds;
@@ -15,7 +15,7 @@ const HEARD_MS_MAX: u64 = 60_000;
 pub const NO_DRONE_FOR_CODE: &str = "no connected drone with its cluster, pool, labels and runtime mounts code \
     and has a --files-store for it";
 
-/// The connected drones that have a template's cluster, pool, labels and runtime.
+/// Returns the connected drones that match the template's cluster, pool, labels and runtime.
 pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>, Failure> {
     let ReadPoint { view, now_ms, .. } = app.store.local();
     let since_ms = now_ms.saturating_sub(HEARD_MS_MAX);
@@ -35,7 +35,7 @@ pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>
     .await
 }
 
-/// Why none of these drones could take the template, even without other backends.
+/// Returns why none of `drones` could run the template, even when idle.
 pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     let bytes = template.launch.memory_bytes();
     let is_too_small = |drone: &DroneRecord| {
@@ -50,21 +50,21 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
     too_small.or_else(|| lacks_store(template, drones)).or_else(|| lacks_isolation(template, drones))
 }
 
-/// Says so if there are drones, and none of them can honour the template's `mount` and options.
+/// Returns a warning if there are drones, but none supports the template's `mount` and options.
 pub fn lacks_support(template: &Template, drones: &[DroneRecord]) -> Option<String> {
     let needs = LaunchNeeds::of(&template.launch);
     let lacks: Option<Vec<_>> = drones.iter().map(|drone| needs.lack(drone)).collect();
     lacks?.iter().max().map(ToString::to_string)
 }
 
-/// Says so if the template has `egress`, and none of the drones can enforce it.
+/// Returns a warning if the template has `egress` and none of `drones` can enforce it.
 pub fn lacks_isolation(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     (template.launch.needs_isolation() && !drones.iter().any(DroneRecord::isolates_backends)).then_some(
         "it has `egress`, and no drone with its cluster, pool and labels runs with --isolate-backends",
     )
 }
 
-/// A warning if the template has `files` and there are drones, but none has a store that fits its settings.
+/// Returns a warning if the template has `files` and there are drones, but none has a suitable store.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     let needed = template.launch.options().files.as_ref()?.needed_format();
     let stores = drones.iter().filter_map(|drone| drone.scheduling().condition.files.as_ref());
@@ -78,7 +78,7 @@ pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'stat
     }
 }
 
-/// Why a template's `mount` would not keep its files on these drones.
+/// Returns a warning if the template has a `mount` and `drones` do not share one mount base.
 pub fn mount_warning(template: &Template, drones: &[DroneRecord]) -> Option<String> {
     (template.launch.has_mount() && mount_bases_differ(drones.iter())).then(|| {
         "the drones of its pool are not known to share one --mount-base, so a key's `mount` may be empty or stale after it \

@@ -78,7 +78,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     let mut source = Value::Object(fields);
     spawn_fields::check_template_fields(&source)?;
     let mut config = TemplateConfig::deserialize(&source).map_err(|error| {
-        // Serde names no field inside a flattened struct.
+        // Reparse to name the faulty field, which serde cannot do inside a flattened struct.
         let named = first_error::<SpawnConfig>(body).or_else(|| first_error::<TemplateConfig>(body));
         named.unwrap_or_else(|| Failure::invalid("the template", message::without_string(&error)))
     })?;
@@ -158,7 +158,7 @@ pub fn each_template<R: ReadState>(
     Ok(())
 }
 
-/// Refuses a template whose key domain, allowed origins or cluster overlap each other or another template's.
+/// Rejects overlaps among this and other templates' key domains, allowed origins and clusters.
 fn check_hosts<R: ReadState>(
     view: &View<R>,
     app: &App,
@@ -189,7 +189,7 @@ fn check_hosts<R: ReadState>(
     clusters.iter().try_for_each(|cluster| origins::check_cluster(name, template, cluster))
 }
 
-/// Refuses a version without `files` while keys of the template have files, because none of them could start with it.
+/// Rejects a version without `files` while the template's keys have files, as they could not start.
 fn check_files_remain<R: ReadState>(view: &View<R>, name: &str, template: &Template) -> Result<(), Failure> {
     if template.launch.options().files.is_some() || view.format_level()? < FORMAT_LEVEL_REQUIRED_FILES {
         return Ok(());
@@ -212,9 +212,9 @@ fn check_files_remain<R: ReadState>(view: &View<R>, name: &str, template: &Templ
 /// A valid template that is not stored yet.
 pub struct Draft {
     pub template: Template,
-    /// As it would be stored.
+    /// The template's JSON as it would be stored.
     pub spawn_config: Value,
-    /// The connected drones that have its cluster, pool and labels.
+    /// The connected drones that match the template's cluster, pool and labels.
     pub drones: Vec<DroneRecord>,
     code_store: Option<String>,
     /// The longest ttl that the cluster grants.
@@ -255,7 +255,7 @@ impl Draft {
         warnings
     }
 
-    /// Says so if it has code that none of its drones can fetch.
+    /// Returns a warning if none of the template's drones can fetch its code.
     fn lacks_code_store(&self) -> Option<&'static str> {
         let store = self.code_store.as_deref()?;
         let can_fetch = self.drones.iter().any(|drone| drone.can_fetch_code(Some(store)));
@@ -263,26 +263,25 @@ impl Draft {
     }
 }
 
-/// The configuration of a template, as a request that stores the same again.
+/// Returns the template's JSON with its defaults filled in, so that storing it again changes nothing.
 fn content(template: &Template) -> Value {
     let mut source: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
     defaults::write_out(&mut source, template.launch.options());
     source
 }
 
-/// The value of [`TemplateInfo::old_defaults`].
 fn old_defaults(template: &Template) -> Vec<String> {
     let source: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
     defaults::unset(&source).into_iter().map(str::to_owned).collect()
 }
 
-/// The configuration of a template, as far as the caller may see it.
+/// Returns the template's JSON without the parts that the caller may not see.
 pub fn shown(caller: &Caller, template: &Template) -> Value {
     let mut spawn_config = content(template);
     if caller.hides_secrets {
         spawn_fields::hide_secrets(&mut spawn_config);
     }
-    // It names other tenants.
+    // Hide `namespaces` from tenants, since it names other tenants.
     if let Some(fields) = spawn_config.as_object_mut()
         && caller.namespace().is_some()
     {
@@ -366,7 +365,6 @@ async fn show(
     }
 }
 
-/// GET `/ctrl/templates`, in the order of names.
 async fn list(
     State(app): State<App>,
     caller: Caller,
@@ -391,7 +389,6 @@ async fn list(
     Ok(Json(page.await?))
 }
 
-/// DELETE `/ctrl/templates/{name}`. Its backends go on running.
 async fn delete(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.no_body()?;

@@ -1,4 +1,4 @@
-//! The `allowed_origins` of templates: how they are written, and that no backend's own pages can run at one.
+//! Validates templates' `allowed_origins`, which must exclude every origin that serves backends' pages.
 
 use crate::error::{Failure, shortened};
 use holdfast_api::key_url::{host_name, is_key_host};
@@ -7,10 +7,9 @@ use holdfast_state::templates::Template;
 use reqwest::Url;
 
 const FIELD: &str = "allowed_origins";
-/// Longest DNS name.
 const HOST_BYTES_MAX: usize = 253;
 
-/// The origins as browsers write them.
+/// Validates `origins`, and returns them in the form that browsers send.
 pub fn normalised(origins: &[String]) -> Result<Vec<String>, Failure> {
     if origins.len() > ALLOWED_ORIGINS_MAX {
         let problem = format!("has {} entries, at most {ALLOWED_ORIGINS_MAX} are allowed", origins.len());
@@ -21,7 +20,7 @@ pub fn normalised(origins: &[String]) -> Result<Vec<String>, Failure> {
 
 fn normalise(text: &str) -> Result<String, Failure> {
     let refused = |problem| Err(Failure::invalid(FIELD, format!("has {:?}, {problem}", shortened(text))));
-    // The parser accepts `*` and `;` in a host, which have a meaning in `frame-ancestors`.
+    // Restrict the host's characters: the URL parser accepts `*` and `;`, which are special in a CSP.
     let is_host = |host: &str| {
         host.len() <= HOST_BYTES_MAX
             && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._[]:".contains(&byte))
@@ -39,13 +38,13 @@ fn normalise(text: &str) -> Result<String, Failure> {
     }
 }
 
-/// The host of `HOST[:PORT]`, and its port unless a scheme implies that.
+/// Splits `HOST[:PORT]`. The port is `None` if it is missing, 80 or 443.
 fn split(authority: &str) -> (String, Option<u16>) {
     let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     (host_name(authority), port.filter(|port| ![80, 443].contains(port)))
 }
 
-/// The allowed origins whose host is `domain` or lies under it, each with that host and its port.
+/// Returns the allowed origins at or under `domain`, each with its host and port.
 fn within<'a>(
     template: &'a Template,
     domain: &'a str,
@@ -64,7 +63,7 @@ pub fn check_domain(name: &str, template: &Template, key_domain: &str) -> Result
     found.map_or(Ok(()), |(origin, ..)| Err(overlap(name, origin, "key domain", key_domain)))
 }
 
-/// Refuses an origin of the template `name` at which `/TOKEN/` URLs work. That is only so on the cluster's own port, so an
+/// Rejects an allowed origin that serves the cluster's `/TOKEN/` URLs. Only the cluster's port counts, so an
 /// application at `localhost:3000` can use a cluster at `localhost:9090`.
 pub fn check_cluster(name: &str, template: &Template, cluster: &str) -> Result<(), Failure> {
     let (domain, own_port) = split(cluster);

@@ -105,15 +105,14 @@ async fn history(
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
     let view = app.read(query.consistency()?).await?.view;
-    // The view is live. Read the trial first, so that if it has ended, the versions have its verdict and
-    // include the current one.
+    // The view is not a snapshot. Read the trial first, so that the versions reflect a trial that has ended.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
     let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
     let pinned = view.pinned_keys(&name, &current, PINNED_KEYS_LISTED_MAX)?.into_iter();
     let pinned = pinned.filter(|it| caller.namespace().is_none_or(|own| own == it.key.namespace));
     let pinned_keys = pinned.map(shown_pin).collect();
-    // Keys, backends and causes may be those of another tenant.
+    // Hide keys, backends and causes from tenants, since they may be another tenant's.
     let sees_keys = caller.namespace().is_none();
     let all = view.template_versions(&name)?;
     let proven = proven_contents(&all);
@@ -181,7 +180,7 @@ async fn start_trial(
 async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.no_body()?;
-    // It is proposed without a trial too, so that a retry gets the recorded response.
+    // Propose even without a trial, so that a retry gets the recorded response.
     let version =
         app.read(Consistency::Linearizable).await?.view.trial(&name)?.map_or(0, |trial| trial.version);
     update(&app, Command::EndTrial { name, version, releases: false }, write).await
@@ -196,14 +195,14 @@ async fn unpin(State(app): State<App>, PathArgs(name): PathArgs<String>, write: 
     update(&app, Command::UnpinKey { template: name, key }, write).await
 }
 
-/// The contents of the released versions that have worked.
+/// Returns the contents of the released versions that are known to work.
 fn proven_contents(versions: &[(u64, TemplateVersion)]) -> Vec<Value> {
     let proven =
         versions.iter().filter(|(_, it)| it.state == VersionState::Released && it.unproven.is_none());
     proven.map(|(_, stored)| content(&stored.template)).collect()
 }
 
-/// The newest released version whose content is not that of `current`, nor of a later version that was rolled back.
+/// Returns the newest released version that differs from `current` and from later rolled-back versions.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
     let mut left = vec![content(&current.template)];
@@ -233,7 +232,7 @@ async fn roll_back(
     if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
         check_files_remain(&view, &name, &target.template)?;
     }
-    // It is proposed without a target too, so that a retry gets the recorded response.
+    // Propose even without a target, so that a retry gets the recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
     let command = if spare_keys {
@@ -249,7 +248,7 @@ async fn roll_back(
         }
         other => return Err(Failure::unexpected(other)),
     };
-    // After a retry, `to` need not be the version that was stored again.
+    // Read the stored version back, since on a retry it may differ from `to`.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
     let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;
