@@ -11,10 +11,9 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. Writes reach the leader as proposals, and jobs on files reach a
-//! drone's controller on the members' own connections (`drones/relayed_jobs.rs`). A few reads that only
-//! another controller can serve are forwarded to it over HTTP (`http/forwarding.rs`). No type of openraft or
-//! RocksDB appears here.
+//! Every controller serves every path. Writes reach the leader as proposals, and jobs reach a drone's
+//! controller over the peer connections (`drones/relayed_jobs.rs`). A few reads are forwarded over HTTP
+//! (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
 //! The modules, from the top. A test checks that their imports form no cycle.
 //!
@@ -81,7 +80,7 @@ pub mod simulated {
         PlacedStart, Placer, START_INTERVAL, StartLoop, are_frozen, due_starts, passed_trials,
     };
 }
-/// The endpoints below `/ctrl` with the roles that may use them, for the test of the documentation.
+/// Lists the `/ctrl` endpoints with their allowed roles, for the documentation's tests.
 #[doc(hidden)]
 pub use routes::endpoint_roles;
 

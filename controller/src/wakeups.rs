@@ -31,7 +31,6 @@ pub enum Topic {
     AccessTokens,
     /// A key's holder has changed.
     KeyEvents,
-    /// The addresses of controllers and proxies.
     Addresses,
     /// Certificates and their orders.
     Tls,

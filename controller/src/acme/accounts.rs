@@ -77,8 +77,7 @@ impl Accounts {
     }
 }
 
-/// Deactivates the stored ACME account and registers a new one. If registering fails, the next order retries
-/// it.
+/// Deactivates the ACME account and registers a new one. The next order retries a failed registration.
 pub async fn replace_account(app: &App, config: &AcmeConfig) -> Result<(), Failure> {
     let accounts = Accounts::default();
     let replaced = async {

@@ -141,7 +141,7 @@ impl<'a> OrderAttempt<'a> {
             Some(ChallengeResponse::Dns { txt_value }) => Some(txt_value.clone()),
             Some(ChallengeResponse::Http { .. }) | None => None,
         };
-        // The key must be committed before the CA can issue a certificate for it.
+        // Commit the private key before the CA can issue a certificate for it.
         let pending = PendingOrder { url: order.url().to_owned(), key: key.clone(), txt_value };
         self.lease.step(OrderStep::Store(pending)).await?;
         if let Some(response) = &challenge {

@@ -53,7 +53,6 @@ impl NameLease {
         if propose(&self.app, command).await? { Ok(()) } else { Err(AttemptError::Superseded) }
     }
 
-    /// Extends the lease until it is lost.
     pub async fn keep(&self) -> AttemptError {
         loop {
             tokio::time::sleep(EXTEND_INTERVAL).await;

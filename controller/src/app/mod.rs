@@ -53,7 +53,7 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum concurrent comparisons of a drone's backend list with the state. Without a limit, a mass reconnect
 /// would starve the thread that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
-/// Most concurrent proposals of backends' alarm changes. Connects share the lane, and queue behind them.
+/// Maximum concurrent proposals of alarm changes, since connects queue behind them in the same lane.
 const ALARM_CHANGES_MAX: usize = 64;
 /// Maximum log readers per client and drone. A drone allows 16 in total.
 const LOG_READERS_MAX: usize = 4;
@@ -61,7 +61,7 @@ const LOG_READERS_MAX: usize = 4;
 const HISTORY_READERS_MAX: usize = 16;
 /// Maximum watches with renewals per client. Each can cost tens of thousands of events a second.
 const RENEWAL_WATCHES_MAX: usize = 32;
-/// How long a linearizable read may take before it is answered with `NoLeader`.
+/// Timeout of a linearizable read, after which it fails with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// Total timeout of a TCP connect to another controller, across all its addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -146,7 +146,7 @@ impl Deref for App {
 pub enum Consistency {
     /// The read sees everything that was acknowledged before.
     Linearizable,
-    /// The read sees what this replica has applied.
+    /// The read sees this replica's applied state, which may be stale.
     Local,
 }
 
@@ -189,7 +189,6 @@ async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReport
     }
 }
 
-/// Runs `task` in the background until the controller stops.
 pub fn spawn_until(
     tasks: &TaskTracker,
     stopping: &CancellationToken,

@@ -33,7 +33,7 @@ pub async fn follow(app: App) {
 async fn step(app: &App) -> Result<(), Failure> {
     let settings = app.store.local().view.tls_settings()?;
     if let Some(acme) = &settings.acme {
-        // Names are only added here, so that a leader with stale settings ends no renewal.
+        // Only add names, so that a leader with stale settings cannot stop a certificate's renewal.
         let names = &wanted(app) | &acme.names;
         if names != acme.names {
             app.propose(Command::Tls(Box::new(TlsCommand::Rename(names))), None).await?;

@@ -15,10 +15,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// How often a waiting connect checks whether the key's home counts as lost, which no log entry announces.
 const POLL: Duration = Duration::from_millis(100);
-/// How long this replica may take to apply the entry that has started the key's backend.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until files that were briefly unavailable may be available, or until the deadline.
+/// Waits until a brief outage of the key's files may be over, or until `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());

@@ -53,7 +53,7 @@ use visitor::{Issued, Visitor};
 
 /// Maximum size of an executable as re-serialized JSON, which can grow: `1e15` becomes `1000000000000000.0`.
 const EXECUTABLE_BYTES_MAX: usize = 256 * 1024;
-/// Most bytes of a spawn message besides its executable. The other fields take a few KiB, even escaped.
+/// Upper bound on a spawn message without its executable. The other fields take a few KiB.
 const SPAWN_EXTRA_BYTES_MAX: usize = 32 * 1024;
 /// Maximum JSON nesting of an executable. Parsers stop at 127, and the spawn message adds some levels.
 const EXECUTABLE_DEPTH_MAX: usize = 100;
@@ -86,7 +86,7 @@ pub struct PlannedSpawn {
     pub config: SpawnConfig,
     pub cluster: String,
     options: RunOptions,
-    /// Built on first use, since a connect to a held key needs none.
+    /// The launch, built lazily because a connect to a held key does not need it.
     launch: OnceLock<Launch>,
 }
 

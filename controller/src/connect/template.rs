@@ -66,7 +66,8 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            // A read can see entries beyond its index, and a URL that is older than its template is void.
+            // Date the token no earlier than its template, or it is void. A read can see entries beyond its
+            // index.
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);

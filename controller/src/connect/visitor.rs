@@ -20,7 +20,6 @@ pub(super) struct Visitor {
     pub(super) user: Option<String>,
     pub(super) auth: Map<String, Value>,
     pub(super) token_ttl_ms: Option<u64>,
-    /// The digest of the caller's access token.
     pub(super) issuer: Option<String>,
 }
 
@@ -96,7 +95,8 @@ impl Visitor {
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // A read can see entries beyond its index, and a token older than its backend has no route.
+            // Date the token no earlier than its backend, or it has no route. A read can see beyond its
+            // index.
             issued_index: index.max(holder.token),
         };
         let token = connection_token::issue(key, &payload)

@@ -1,7 +1,6 @@
 //! GET `/`: the console, a web page for operators.
 //!
-//! The page is one document, made of the files beside this one, and loads nothing else. Only its requests for
-//! data need a permission.
+//! The page is one self-contained document, built from the files here. Only its API calls need a token.
 
 use crate::http::operation::{Operation, Route};
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -62,7 +61,6 @@ pub fn routes() -> Vec<Route> {
 
 pub async fn page() -> Response {
     let mut headers = HeaderMap::new();
-    // The policy is always a valid header. The fallback forbids everything.
     let policy = HeaderValue::from_str(&POLICY);
     let policy = policy.unwrap_or(HeaderValue::from_static("default-src 'none'"));
     headers.insert(header::CONTENT_SECURITY_POLICY, policy);

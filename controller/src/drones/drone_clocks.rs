@@ -25,7 +25,6 @@ use std::time::Instant;
 const BUCKET_MS: i64 = 2_000;
 /// Number of buckets kept, so that the rate is measured over half a minute.
 const BUCKETS_MAX: usize = 16;
-/// Shortest span over which a rate is measured.
 const SPAN_MS_MIN: i64 = 8_000;
 /// The tolerance ρ for clock rates, in parts per million.
 pub const TOLERANCE_PPM: i64 = CLOCK_RATE_TOLERANCE_PERCENT.cast_signed() * 10_000;

@@ -7,7 +7,7 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::templates::Template;
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
-/// Most keys of one template that one call examines.
+/// Maximum keys of one template examined per call.
 const EXAMINED_MAX: usize = 1024;
 
 pub struct KeptFiles<'a, R: ReadState> {

@@ -11,7 +11,7 @@ use holdfast_state::backends::{DroneRecord, Launch};
 pub struct LaunchNeeds {
     kind: Option<BackendKind>,
     has_mount: bool,
-    /// The launch sets options that Plane's drones would ignore.
+    /// Whether the launch sets options that Plane's drones would ignore.
     has_options: bool,
 }
 

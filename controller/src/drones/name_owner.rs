@@ -1,4 +1,4 @@
-//! A drone's name belongs to the data directory that has its backends.
+//! Ties a drone's name to the data directory that has its backends.
 //!
 //! `apply` protects a name only for a few seconds after a heartbeat, and a drone's successor may take it at once. A clone of the
 //! machine would then get the name while the original reloads, and its empty list would end all the original's backends.

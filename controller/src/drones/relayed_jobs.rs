@@ -149,7 +149,7 @@ impl<J: DroneJob> RelayedJob<J> {
                 Some(Err(why)) if self.job.is_repeatable() && is_cut_off::<J>(why) => NEXT_SESSION_TIMEOUT,
                 Some(_) => return result,
             };
-            // An earlier attempt may have taken effect, even if this one has not reached the drone.
+            // Keep an earlier attempt's error, since that attempt may have taken effect.
             last = result.or(last);
             let until = deadline.min(Instant::now() + wait);
             if attempt == SESSIONS_MAX || !self.wait_for_session_after(store, &session, until).await {

@@ -37,7 +37,7 @@ pub fn routed_ports<R: ReadState>(
         view.each_drone_backend(id, |backend| {
             let is_here = add(&backend);
             live += usize::from(is_here == Some(true));
-            // All backends of a drone have the same IP address.
+            // Stop at the first backend with another IP address, since a drone's backends all share one.
             is_here != Some(false) && live < LIVE_MAX
         })?;
     }
@@ -55,6 +55,6 @@ pub fn routed_ports<R: ReadState>(
             add(&backend);
         }
     }
-    // Controllers confirm a route until its key expires, and a proxy trusts it for another ttl.
+    // A route can last two ttls: until its key expires, and then in a proxy's cache.
     Ok(RoutedPorts { ports: ports.into_iter().collect(), routed_ms: longest_ttl_ms.saturating_mul(2) })
 }

@@ -94,8 +94,7 @@ struct Fit {
     heartbeat_term: u64,
     /// Age of the last heartbeat when the list was read.
     heartbeat_age_ms: u64,
-    /// Cluster time at which the drone will have missed two heartbeats. Despite lag, it is then skipped
-    /// before it misses a third.
+    /// Cluster time at which the drone will have missed two heartbeats, and placement starts to skip it.
     silent_at_ms: u64,
 }
 

@@ -60,7 +60,8 @@ impl Fork {
                 reuses: false,
                 format: SaveFormat::V2,
                 now_ms,
-                // The only earlier save is a deletion, which its successor always lists.
+                // Any retention works here: the only earlier save is a deletion, which its successor always
+                // lists.
                 keep_ms: KEEP_MS_DEFAULT,
             };
             app.copies.fork((&self.from, self.save), &self.to, new, record.is_current(self.epoch)).await?

@@ -41,7 +41,7 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            // After a take-over, the store may have saves of a newer format than a key's record says.
+            // Prefer the newest format: after a take-over, the store may have newer saves than the record.
             let format = Reverse(drone.scheduling().condition.files_format());
             (
                 app.closed_sessions.contains(*id),

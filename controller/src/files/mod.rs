@@ -1,4 +1,4 @@
-//! The controller's part in keys' files. It accesses only the built-in store, since it has no credentials.
+//! The controller's handling of keys' files. It accesses only the built-in store; drones access the others.
 //!
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics

@@ -28,7 +28,6 @@ use tokio::time::timeout;
 
 /// Maximum candidate keys to sample a reply from. Sampling keeps unsavable keys from starving others.
 const CHOICE_MAX: usize = 4096;
-/// How long this replica may take to apply an entry that it has proposed.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a small save waits for the replicas, while it holds one of the session's query slots.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
@@ -43,7 +42,7 @@ pub struct QueryingDrone {
     pub store: String,
     /// Whether the drone's session has administrator rights.
     pub is_admin: bool,
-    /// The drone has a job in progress that [calls for](calls_for) the query.
+    /// Whether the drone has a job in progress that [calls for](calls_for) the query.
     pub has_job: bool,
 }
 

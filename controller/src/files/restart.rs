@@ -180,7 +180,7 @@ fn next_step(
             check_template(view, caller, key, backend.as_ref().and_then(|backend| backend.template_name()))?;
             Ok(StopStep::Terminate(id))
         }
-        // The caller may not be allowed to see the holder's name.
+        // Omit the lock holder's name, which the caller may not be allowed to see.
         Some(KeyHolder::Program { .. }) => Err(Refusal::Held { holder: "a lock".to_owned() }.into()),
         None if !record.is_open => Ok(StopStep::Restore),
         None => {

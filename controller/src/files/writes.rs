@@ -52,7 +52,7 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
     let is_meant = |it: &BackendRecord| save_token(it) == Some(request.save_token) && it.cluster == cluster;
     let mut backend = app.store.local().view.backend(&request.backend)?.filter(is_meant);
     if backend.is_none() {
-        // This replica may lag behind the one that gave the route.
+        // Catch up, since this replica may lag behind the one that issued the route.
         let point = Box::pin(app.read_when_possible()).await?;
         backend = point.view.backend(&request.backend)?.filter(is_meant);
     }
@@ -109,8 +109,7 @@ fn next_move(
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
-        // The key is released and its home is gone. Fail early: the record shows the loss only at the next
-        // start.
+        // The key is free and its home is gone. Fail now, before a later start records the loss.
         Writes::AtHome { token }
             if held_by(&view, key, now_ms)? != Some(token)
                 && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>

@@ -1,4 +1,4 @@
-//! Works out a proxy's addresses from its connection and from what it reports. No IO.
+//! Derives a proxy's addresses from its connection and its handshake.
 
 use holdfast_api::network::{MACHINE_ADDRESSES_MAX, is_public};
 use holdfast_state::proxies::ProxyAddresses;
@@ -47,7 +47,7 @@ impl ProxySighting {
         };
         let outside = if is_here { own.advertised } else { from };
         let translated = outside.filter(|address| is_routable(address) && !machine.contains(address));
-        // Visitors reach a proxy on loopback through another server, at the port in the cluster's name.
+        // Ignore a loopback listener: visitors reach it through another server, on the cluster's port.
         let listen = self.listen.filter(|listen| !listen.ip().is_loopback());
         let named_port = cluster.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let port = listen.map(|listen| listen.port()).or(named_port).unwrap_or(HTTPS_PORT);

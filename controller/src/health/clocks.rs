@@ -35,7 +35,7 @@ impl LeaderDrift {
     }
 }
 
-/// Keeps `leader_clock` of `app.failed_visits` current.
+/// Periodically measures the leader's clock rate, and stores it in `app.failed_visits`.
 pub async fn measure_leader(app: App) {
     let follower = app.store.id();
     let began = Instant::now();

@@ -32,7 +32,7 @@ const CHANGING_MS_MAX: u64 = 60_000;
 /// How long a failed trial is noted, unless another version is stored.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
-/// Most running backends whose versions are checked. Each drone has an equal share.
+/// Maximum running backends whose versions are checked, split evenly among the drones.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
 /// Maximum kept keys checked. Only due alarms can push the count beyond the limit on key rules.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
@@ -100,7 +100,7 @@ pub struct TemplateNeeds {
     pub kind: Option<BackendKind>,
 }
 
-/// How many keys have one fault, and the first few with their reasons.
+/// The number of keys that have some fault, with a few examples.
 #[derive(Debug, Default)]
 pub struct KeySample {
     pub count: u64,
@@ -222,8 +222,7 @@ impl Fleet {
         for ((name, version), keys) in running {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
-            // Skip versions identical to the current one, and templates on trial, which a deploy would
-            // cancel.
+            // Skip copies of the current version, and templates whose trial a deploy would cancel.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {

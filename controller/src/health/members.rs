@@ -93,7 +93,7 @@ impl Members {
         )
     }
 
-    /// Names each cluster that a restore has left running beside this one.
+    /// Returns a finding for each other cluster that a restore has left running.
     fn other_clusters(&self) -> Vec<Finding> {
         // Skip addresses of current members: a machine that has joined has stopped its old controller.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
@@ -177,8 +177,7 @@ impl Members {
         [Finding::of(Kind::NoLeader, summary).with_advice(advice)].into_iter().chain(reasons).collect()
     }
 
-    /// Returns the problem of `member`, if any. Without a leader, [`Self::without_leader`] covers silent
-    /// members.
+    /// Returns the problem of `member`, if any. [`Self::without_leader`] covers a leaderless cluster.
     fn problem(&self, member: &MemberInfo) -> Option<Finding> {
         let MemberInfo { id, ref peer_addr, .. } = *member;
         let moved = self.address_problem(id);

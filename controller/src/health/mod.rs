@@ -31,7 +31,7 @@ pub mod writes;
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 
-/// Most findings of one kind that are listed, and most names in one finding.
+/// Maximum findings listed per kind, and maximum names per finding.
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.

@@ -139,7 +139,7 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
         Ok(decided) => decided,
         Err(refused) => return guard.finish(None, refused.into_response()),
     };
-    // No handler reads the body of a GET, to which some HTTP libraries add `{}` or `null`.
+    // Reject a GET with a body, except for the `{}` or `null` that some HTTP libraries add.
     if endpoint.is_some() && parts.method == Method::GET && body.size_hint().lower() > "null".len() as u64 {
         let refusal = Failure::invalid("body", "is not read in a GET; give its fields as query parameters");
         return guard.finish(None, refusal.into_response());
@@ -250,8 +250,7 @@ fn with_id(mut response: Response, request_id: &str) -> Response {
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         match self {
-            // Omit `kind`: Plane's client recognises a 401 only if the body does not parse as one of its
-            // errors.
+            // Omit `kind`: Plane's client recognises a 401 only if it cannot parse the body as an error.
             Self::Unauthorized(message) => {
                 let body =
                     json!({"id": ids::error_id(), "code": ApiErrorKind::Unauthorized, "message": message});

@@ -179,7 +179,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
 }
 
 impl Write {
-    /// `target` is the request's path and query, and `key` its `Idempotency-Key`.
+    /// Wraps `body`. `target` is the request's path and query, and `key` is its `Idempotency-Key`.
     pub fn new(
         method: &Method,
         target: &str,

@@ -1,7 +1,6 @@
 //! Protects `/ctrl` from cross-site requests and DNS rebinding.
 //!
-//! A browser sends the requests of any page to any address that it reaches, `127.0.0.1` included. Four things tell them from
-//! those of a program:
+//! Any web page can send requests to any address, even `127.0.0.1`. Such requests are recognised as follows:
 //!
 //! | a page | sends |
 //! | --- | --- |
@@ -20,7 +19,7 @@ use holdfast_api::ApiErrorKind;
 use reqwest::Url;
 use std::net::IpAddr;
 
-/// How the requesting page is related to the URL. Browsers send it to loopback and over HTTPS.
+/// The header that relates the requesting page to the URL. Browsers send it to loopback and over HTTPS.
 pub const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The origins under which a controller is known: its `--advertise-url`, and those of `--allowed-origin`.

@@ -13,7 +13,7 @@ pub struct ClusterName {
 }
 
 impl ClusterName {
-    /// Returns `None` if the id cannot be sent in a header. Clients then accept the missing name.
+    /// Returns `None` if the cluster id is not a valid header value. Clients accept a missing header.
     pub fn of(app: &App) -> Option<Self> {
         Some(Self { app: app.clone(), id: HeaderValue::from_str(app.store.cluster_id()).ok()? })
     }

@@ -62,7 +62,7 @@ impl Users {
         Err(Failure::new(ApiErrorKind::Forbidden, message))
     }
 
-    /// Whether each request is written to the audit log, and its token is checked with the leader.
+    /// Returns true if requests are written to the audit log, and their tokens checked with the leader.
     pub fn are_audited(self) -> bool {
         matches!(self, Self::Admins | Self::AuditedConnectors | Self::AuditedLockers)
     }

@@ -381,7 +381,7 @@ impl Route {
 
     pub fn describe(self, paths: &mut Paths, components: &mut Components, tag: &str) {
         let Operation { method, path, mut described, schemas, .. } = self.operation;
-        // One requirement for each role, since any of them is enough.
+        // Add one security requirement per role, since any one role is enough.
         let roles = self.endpoint.iter().flat_map(|endpoint| endpoint.users.roles());
         described.security =
             Some(roles.map(|role| SecurityRequirement::new(ACCESS_TOKEN, [role.as_str()])).collect());

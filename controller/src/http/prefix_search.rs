@@ -15,7 +15,7 @@ const ROWS_PER_SCAN: usize = 40;
 /// The `limit` at which [`View::keys`] reads [`ROWS_PER_SCAN`] rows.
 const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
 
-/// A namespace and a name.
+/// A position in a listing, as a key's namespace and name.
 pub type Position = (String, String);
 /// A page of rows, and the position of the next page.
 pub type Page<T> = (Vec<T>, Option<Position>);

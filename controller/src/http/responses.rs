@@ -70,7 +70,7 @@ pub async fn scan<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let permit = SCANS.acquire().await;
-    // The scan keeps its permit even if its client hangs up.
+    // Move the permit into the scan, so that it is held even if the client disconnects.
     let scan = move || {
         let _permit = permit;
         work()

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 /// Maximum events that a reader takes at once: 32 kB with the longest names.
 pub const TAKEN_MAX: usize = 16;
-/// Most events that a reader scans while it holds the lock.
+/// Maximum events that a reader scans while it holds the lock.
 const SCANNED_MAX: usize = 1_024;
 
 #[derive(Debug, Clone)]

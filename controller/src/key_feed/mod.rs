@@ -29,14 +29,14 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-/// Most events in each ring: 10 MiB with ordinary names, 64 MiB with the longest.
+/// Capacity of each ring buffer: 10 MiB with ordinary names, 64 MiB with the longest.
 const RING_MAX: u32 = 32_768;
 /// Rows read before yielding to other tasks.
 const ROWS_PER_TURN: usize = 128;
 /// Estimated CPU cost of waking one watch. After a pass, the feed sleeps for the cost that batching saved, so
 /// single changes are never delayed and floods are sent in growing batches.
 const WAKEUP_COST: Duration = Duration::from_micros(10);
-/// A shorter pause is skipped, since a timer takes at least this long.
+/// Shorter pauses are skipped, since this is the timer's resolution.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 
@@ -158,7 +158,6 @@ impl KeyFeed {
 pub enum FeedError {
     /// The events that the reader needs have been overwritten.
     Overtaken,
-    /// Reading the state failed. The cause is in the log.
     Unreadable,
 }
 

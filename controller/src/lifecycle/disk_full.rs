@@ -1,5 +1,4 @@
-//! Waits for a disk that has refused a write: it lacks bytes or inodes, a quota or the file size limit is reached, or
-//! it is read-only.
+//! Recovers from a disk that refuses writes: out of bytes or inodes, over a quota or limit, or read-only.
 //!
 //! A failed write stops the replica, since the state on disk is then unknown. Once a trial write succeeds,
 //! the program restarts by `exec`, which keeps the process id and closes all descriptors, including RocksDB's
@@ -92,8 +91,7 @@ async fn until_writable(settings: &Settings, first_pause: Duration, report: impl
             if had_log && !has_log(&dir) {
                 return Err("the data directory has lost its files; mount its disk".to_owned());
             }
-            // Delete unfinished snapshots to free space. This fails briefly while the old replica holds the
-            // directory.
+            // Delete unfinished snapshots. This fails while the old replica still holds the directory.
             if let Err(error) = remove_leftovers(&dir) {
                 tracing::debug!(%error, "unfinished snapshots are not deleted yet");
             }

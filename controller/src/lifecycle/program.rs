@@ -108,7 +108,6 @@ async fn stop() {
     }
 }
 
-/// Runs `holdfast-controller` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
     ignore_signals();
     if let [_, first, data_dir] = &Vec::from_iter(std::env::args_os())[..]

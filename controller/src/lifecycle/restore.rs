@@ -71,7 +71,6 @@ impl Failed {
 }
 
 impl RestoreFlags {
-    /// Restores the backup and returns the text to print.
     pub async fn run(self) -> Result<String, Failed> {
         let quarantine_ms = match &self.quarantine {
             None => 0,

@@ -127,7 +127,7 @@ pub async fn serve_on(
     let public = match settings.pub_listen {
         None => None,
         Some(addr) => {
-            // Each listener has half of the connections, so that the internet can't take those of drones.
+            // Give each listener half of the connections, so that the internet cannot crowd out drones.
             limits.connections /= 2;
             Some(TcpListener::bind(addr).await.map_err(|error| ServeError::Listen { addr, error })?)
         }
@@ -162,7 +162,6 @@ pub async fn serve_on(
         tokio::join!(server, OptionFuture::from(public));
     });
     let ended = tokio::select! {
-        // The server ends only after `stopping`.
         () = &mut server => return Ok(()),
         () = stop => Ok(()),
         reason = store.failed() => Err(ServeError::Failed(reason)),

@@ -27,8 +27,7 @@ use tokio_util::sync::CancellationToken;
 /// How long requests in flight may take to finish once this controller is a member.
 const FINISH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until this controller is a member. Returns false if `stop` resolves first, or an error if the disk
-/// fails.
+/// Waits until this controller is a member. Returns false on `stop`, or an error if the disk fails.
 pub async fn wait(
     waiting: &Waiting,
     settings: &Settings,
@@ -42,7 +41,6 @@ pub async fn wait(
     let mut server =
         std::pin::pin!(listener::serve(listener, tls, router, Limits::of_process(), finish.clone()));
     let named = tokio::select! {
-        // The server ends only after `finish`.
         () = &mut server => return Ok(false),
         () = waiting.named() => Ok(true),
         reason = waiting.failed() => Err(reason),
@@ -71,7 +69,7 @@ fn router(waiting: &WeakWaiting) -> (Router, Arc<[Endpoint]>) {
     (init.with_state(waiting.clone()).merge(not_serving::router(reason, metrics)), endpoints)
 }
 
-/// POST `/ctrl/cluster/init`. The access token of the caller becomes the first of the cluster.
+/// Forms a cluster. The caller's access token becomes the cluster's first token.
 async fn init(
     State(waiting): State<WeakWaiting>,
     caller: Caller,

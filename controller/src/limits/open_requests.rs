@@ -42,7 +42,6 @@ impl OpenRequests {
     }
 }
 
-/// A bound on open requests of one kind.
 pub struct Slots {
     free: Arc<Semaphore>,
     max: usize,

@@ -8,8 +8,7 @@ use holdfast_raft_store::Pace;
 /// A batch counts as one request per this many bytes of its body.
 const BATCH_BYTES_PER_REQUEST: usize = 512;
 
-/// Separate pacing for lock renewals, other client requests, sockets and the rest, so that a flood delays
-/// only its own kind.
+/// Separate pacing for renewals, client requests, sockets and the rest. A flood delays only its own kind.
 pub struct Paces([Pace; 4]);
 
 impl Paces {

@@ -56,7 +56,6 @@ pub struct CountWaiters {
 }
 
 impl<C> Turns<C> {
-    /// Returns how many requests are in this controller's queue for the key.
     pub fn count(&self, namespace: &str, name: &str) -> u64 {
         self.with_queue(namespace, name, |queue| Some(queue.len() as u64)).unwrap_or(0)
     }
@@ -73,8 +72,8 @@ impl<C> Turns<C> {
         Ticket { turns: self.clone(), key, rank, moved_up }
     }
 
-    /// Takes the claim of the first waiter for the key that `command` releases. The waiter stays first, since
-    /// the release may free nothing.
+    /// Takes the first waiter's claim on the key that `command` releases. The waiter stays first, since the
+    /// release may free nothing.
     pub fn next_claim(&self, command: &Command) -> Option<C> {
         let (Command::Unlock(held) | Command::GiveBackLock(held)) = command else { return None };
         self.with_queue(&held.namespace, &held.name, |queue| queue.values_mut().next()?.claim.take())

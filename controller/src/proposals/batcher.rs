@@ -52,7 +52,7 @@ impl Batcher {
         answered.await.map_err(|_| stopping())?
     }
 
-    /// Retries until the outcome is known. Only for commands that may be applied twice.
+    /// Proposes an idempotent command, retrying until its outcome is known.
     pub async fn propose(&self, command: impl Fn() -> FromDrone, urgency: Urgency) -> ProposeResult {
         until_known(|| self.propose_once(command(), urgency)).await
     }

@@ -104,8 +104,7 @@ impl Proposer {
     }
 }
 
-/// Retries until the outcome is known, however long there is no leader. Only for commands that may be applied
-/// twice. Fails if this controller cannot propose the command at all.
+/// Retries an idempotent proposal until its outcome is known. Fails if it can never be proposed.
 async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: impl Fn() -> F) -> F::Output {
     loop {
         match propose().await {

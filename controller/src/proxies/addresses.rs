@@ -1,8 +1,7 @@
 //! Detects that a backend reuses the address of another drone's older backend, whose key has not expired.
 //!
-//! A drone avoids such ports if it [asks for them](crate::drones::routed_ports) at its start. This covers drones that do not ask,
-//! and a drone whose neighbour on the same machine dies later. Each proxy session knows the backends that it has routed to or
-//! seen change.
+//! Drones avoid such ports if they [ask for them](crate::drones::routed_ports) on start. This check covers
+//! the rest, such as a neighbour that dies later. Each session tracks the backends that it has seen.
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::BackendRecord;
@@ -12,7 +11,6 @@ use std::net::SocketAddr;
 /// Maximum addresses that a session remembers, about 2 MiB. Beyond that, it forgets them all.
 const ADDRESSES_MAX: usize = 16_384;
 
-/// A backend that has reported an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Occupant {
     pub backend: String,
@@ -25,7 +23,7 @@ pub struct Occupant {
 pub struct Addresses(HashMap<SocketAddr, Occupant>);
 
 impl Addresses {
-    /// Records a backend. If one of another drone has the same address, returns the older of the two.
+    /// Records a backend's address. If another drone's backend has the same, returns the older of the two.
     pub fn record(&mut self, id: &str, backend: &BackendRecord) -> Option<Occupant> {
         let address = backend.last_address()?;
         if backend.state().status() == BackendStatus::Terminated {

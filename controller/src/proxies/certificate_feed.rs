@@ -23,7 +23,7 @@ const UPDATE_BYTES: usize = 128 * 1024;
 struct FeedPosition {
     /// Part of the cursor, because a restored cluster has a new id and reuses revisions.
     cluster_id: String,
-    /// `None` if the proxy needs a full listing.
+    /// The last revision sent, or `None` if the proxy needs a full listing.
     revision: Option<u64>,
     /// The last update sent, without its names.
     last: Option<CertificateUpdate>,

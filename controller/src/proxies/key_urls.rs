@@ -72,7 +72,7 @@ pub struct Search {
     starts: Vec<String>,
     reason: Option<NoRoute>,
     no_drone_since: Option<Instant>,
-    /// When the search times out. While this is set, the state has been read linearizably.
+    /// When the search times out. Set only after the state has been read linearizably.
     ends_at: Option<Instant>,
 }
 
@@ -256,7 +256,7 @@ fn decide<R: ReadState>(
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
-    // A backend stays in its cluster when its template moves to another.
+    // Also accept the cluster of a running backend, which stays there when its template moves.
     if !is_own_host || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }

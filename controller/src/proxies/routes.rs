@@ -25,7 +25,6 @@ use std::net::SocketAddr;
 #[derive(Debug, PartialEq)]
 enum Route {
     To(Box<RouteInfo>),
-    /// The backend is not ready yet.
     Pending,
     /// The token will never have a route.
     Nowhere(NoRoute),
@@ -34,7 +33,7 @@ enum Route {
 /// Returns the key that encrypts tokens, waiting for a leader if necessary.
 pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     if app.cluster().await.is_err() {
-        // This replica has just started, or there is no leader.
+        // Wait for a leader, since this replica has just started or the cluster has none.
         app.read_when_possible().await.map_err(End::go_elsewhere)?;
     }
     Ok(&app.cluster().await.map_err(End::go_elsewhere)?.token_secret)
@@ -50,7 +49,7 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
-                // Only access tokens make namespaces tenants. Other clusters behave as Plane does.
+                // Require the exact host only with access tokens, which make namespaces tenants.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
                 return Ok(Ok(route));
             }

@@ -256,7 +256,7 @@ impl ProxySession {
             Life::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
             Life::Lives { has_idle_limit: false } => {}
             Life::Ended => self.remove(backend),
-            // This replica may lag behind the one that gave the route, and must not cut off a live backend.
+            // Catch up before removing an unknown backend, since this replica may lag.
             Life::Unknown if self.unknown_keep_alives < UNKNOWN_KEEP_ALIVES_MAX => {
                 self.unknown_keep_alives += 1;
                 let app = self.app.clone();

@@ -19,7 +19,6 @@ use tokio::time::timeout;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(18);
 const RELAY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Most blocked paths that one member lists.
 const BLOCKED_MAX: usize = 1_024;
 
 #[derive(Debug, Clone)]
@@ -38,7 +37,7 @@ pub struct DronePort {
 /// A step of a path test, which a member runs on its own sessions. Controllers exchange it as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PathStep {
-    /// The drones of these names, or else all, open their ports.
+    /// Asks the drones with these names, or all drones, to open their test ports.
     OpenPorts(Option<BTreeSet<String>>),
     TryPorts(Vec<DronePort>),
 }
@@ -51,11 +50,11 @@ pub struct PathStepResult {
 
 /// The drones and proxies to test.
 pub struct PathTest {
-    /// The members whose drones take part.
+    /// The members whose drones are tested.
     pub drones_at: BTreeSet<u64>,
-    /// Only the drones of these names, if set.
+    /// If set, only drones with these names are tested.
     pub drones: Option<BTreeSet<String>>,
-    /// The members whose proxies take part.
+    /// The members whose proxies are tested.
     pub proxies_at: BTreeSet<u64>,
 }
 

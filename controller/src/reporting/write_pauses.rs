@@ -28,7 +28,7 @@ pub struct SeenWrites(Arc<Mutex<WriteHistory>>);
 struct WriteHistory {
     /// When the last write was seen, or the controller started.
     written_at: Instant,
-    /// The log position at that write. `None` until the replica has caught up after its start.
+    /// The log position at the last write. `None` until the replica has caught up after its start.
     applied: Option<AppliedTo>,
     /// The pauses, oldest first, each with the cluster times of the writes around it.
     pauses: VecDeque<(RangeInclusive<u64>, WritePause)>,
@@ -73,8 +73,7 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // Read first, to catch up and to keep a partitioned leader from appending a tick that hides the
-            // outage.
+            // Read first, so that a partitioned leader cannot append a tick that hides the outage.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;

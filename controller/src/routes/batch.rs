@@ -87,7 +87,7 @@ struct CallOutcome {
     replayed: bool,
     retry_after: Option<u64>,
     refusal: Option<ApiErrorKind>,
-    /// Frees the acquired key if it is dropped before the batch responds.
+    /// The call's lock attempt, which frees its key if it is dropped before the batch responds.
     attempt: Option<Attempt>,
 }
 

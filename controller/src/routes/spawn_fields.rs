@@ -67,12 +67,10 @@ pub fn is_set(value: &Value) -> bool {
     !matches!(value, Value::Null | Value::Bool(false))
 }
 
-/// Refuses a template that has an unknown field at any depth.
 pub fn check_template_fields(config: &Value) -> Result<(), Failure> {
     check_fields(&config["executable"], |pointer| config.pointer(pointer), "")
 }
 
-/// Refuses the executable of a connect if it has an unknown field at any depth.
 pub fn check_executable_fields(executable: &Value) -> Result<(), Failure> {
     let object_at = |pointer: &str| executable.pointer(pointer.strip_prefix("/executable")?);
     check_fields(executable, object_at, "spawn_config.")

@@ -1,7 +1,6 @@
 //! Connection tokens, which lead a proxy to a backend.
 //!
-//! An *issued* token belongs to one connect. It contains all that a proxy needs to know, so a connect to a held key writes
-//! no log entry:
+//! An *issued* token belongs to one connect. It is self-contained, so issuing it needs no log entry:
 //!
 //! ```text
 //!   token = base64url( version: 1 byte ‖ nonce: 24 bytes ‖ XChaCha20-Poly1305(payload: JSON) )
@@ -76,7 +75,6 @@ impl Token {
     }
 }
 
-/// The payload can't be written as JSON or is too long to be encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the token cannot be created: {0}")]
 pub struct NotIssued(pub(super) String);

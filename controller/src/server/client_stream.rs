@@ -31,7 +31,7 @@ impl EarlyBytes {
         }
     }
 
-    /// Whether any byte was read since the last call, with or without a limit.
+    /// Returns true if any byte was read since the last call.
     pub fn take_has_read(&self) -> bool {
         std::mem::take(&mut self.0.lock().has_read)
     }
@@ -54,7 +54,6 @@ impl EarlyBytes {
     }
 }
 
-/// A client's socket, with its slot among the connections.
 pub struct Socket {
     stream: TcpStream,
     early: Arc<EarlyBytes>,

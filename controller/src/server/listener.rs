@@ -47,11 +47,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
 const TIME_PER_BODY_BYTE: Duration = Duration::from_millis(1);
 /// Maximum size of a request's head, and of the read-ahead buffer.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How long an evicted connection may take to close.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause after a failed `accept`, so that file descriptors can become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// Upper limit on connections, enough for all drones, streams, watches and waiting connects.
 const CONNECTIONS_MAX: u64 = 49_152;
@@ -141,7 +139,7 @@ fn set_options(stream: &TcpStream) {
     }
 }
 
-/// Counts refused connections and logs them now and then.
+/// Counts refused connections, and logs them at a limited rate.
 #[derive(Default)]
 struct Refusals {
     count: u64,
@@ -182,7 +180,7 @@ struct Connection {
     all: Arc<Connections>,
     /// When the connection times out waiting for its client. `None` while it is busy.
     deadline: Mutex<Option<Instant>>,
-    /// The handler has not asked for the body yet, as when an upload waits for a permit.
+    /// Set until the handler first reads the body, as while an upload waits for a permit.
     is_body_unread: AtomicBool,
     evicted: Arc<Notify>,
 }

@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// The ALPN protocols of the API.
 const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
-/// See the module.
+/// The flags for TLS.
 #[derive(Debug, Clone, Default, Args)]
 pub struct TlsFlags {
     /// PEM file with the certificate of the HTTP API and its intermediates; if set, --listen accepts only HTTPS

@@ -55,7 +55,7 @@ impl Actions {
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        // Actions are due only on the newest session, so finding one saves this read.
+        // Check for a newer session only if nothing is due, since only the newest session has due actions.
         if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
             return Err(End::replaced());
         }
@@ -271,7 +271,7 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
-    // Plane's drones have no data id, and cannot prove that they never started a backend.
+    // Leave out Plane's drones, which cannot prove that they never started a backend.
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();

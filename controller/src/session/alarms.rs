@@ -20,7 +20,7 @@ use holdfast_state::log::Command;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-/// Most waits of one session: one for each backend, and one that is about to replace it.
+/// Maximum waits per session: one per backend, plus one that is about to replace it.
 const WAITS_MAX: usize = 2 * BACKENDS_LISTED_MAX;
 /// How long an alarm change may wait for a permit, which all drones share.
 const TURN_DEADLINE: Duration = Duration::from_secs(2);
@@ -33,7 +33,6 @@ pub struct Replied {
 
 #[derive(Debug, Default)]
 pub struct Alarms {
-    /// Queries that wait for room in the outbox.
     queued: VecDeque<Numbered<AlarmQuery>>,
     /// Number of reads and changes that are queued or in flight.
     open: usize,

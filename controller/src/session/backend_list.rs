@@ -37,7 +37,7 @@ pub struct BackendList {
 /// The result of one step in processing the list.
 pub enum Compared {
     Ports(RoutedPorts),
-    /// More pages follow.
+    /// A page was compared, and more pages follow.
     Page(Box<Listing>),
     /// The whole list has taken effect. These listed backends hold no key.
     All(Vec<String>),
@@ -61,7 +61,7 @@ impl BackendList {
 
     pub fn push(&mut self, page: BackendsPage) -> Result<(), End> {
         if self.has_last_page {
-            // A drone may repeat its last page until the list has taken effect.
+            // Ignore a resent last page, which a drone repeats until the list takes effect.
             return Ok(());
         }
         self.backends += page.backends.len();

@@ -38,9 +38,9 @@ pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
 
 #[derive(Debug, Default)]
 pub struct Condition {
-    /// `None` for a drone that makes no checks.
+    /// The last reported condition, or `None` for a drone that makes no checks.
     latest: Option<DroneCondition>,
-    /// The record may differ from `latest`.
+    /// Whether the drone's record may differ from `latest`.
     is_due: bool,
     is_in_flight: bool,
     /// Whether this tick has had its one proposal.

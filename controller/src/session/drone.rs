@@ -15,20 +15,17 @@ use std::time::Instant;
 pub struct Drone {
     pub app: App,
     pub id: i32,
-    /// Random name of this session.
     pub session: String,
     /// Random name of the drone's process.
     pub incarnation: String,
     /// Random id of the drone's data directory. Plane's drones have none.
     pub data_id: Option<String>,
-    /// See [`super::registration::Origin::is_admin`].
     pub is_admin: bool,
     /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
     /// The ttl ceiling that the drone was sent, or a lower one.
     pub ceiling_ms: u64,
-    /// The format level when the drone registered, or a lower one. A higher level may record more handshake
-    /// data.
+    /// At most the format level at which the drone registered. After a raise, it must register again.
     pub format_level: u32,
     /// Whether a renewal response may be split into several messages. Requires `own_leases`.
     pub takes_parts: bool,

@@ -32,7 +32,6 @@ pub struct Notices {
 
 #[derive(Debug, Clone, PartialEq)]
 struct Notice {
-    /// `None` if there is nothing to record.
     command: Option<FromDrone>,
     acknowledgement: MessageToDrone,
 }

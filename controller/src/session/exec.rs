@@ -33,8 +33,8 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     waiting: PendingRequests<PendingQuery>,
-    /// Each command's first caller, and the time of its last response. A new session relearns them from
-    /// polls.
+    /// Each command's first caller, and the time of its last response. A new session relearns them from the
+    /// clients' next polls.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 
@@ -90,7 +90,6 @@ impl ExecQueries {
         let _ = to.send(reply.body);
     }
 
-    /// Closes the commands whose access token was revoked or has expired.
     pub fn close_revoked(&mut self, drone: &mut Drone) -> Result<(), End> {
         self.callers.retain(|_, (_, responded_at)| responded_at.elapsed() < ABANDONED_AFTER);
         if self.callers.is_empty() {

@@ -13,7 +13,7 @@ use holdfast_types::PendingRequests;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Most pending jobs of one session. Each proxy can have one for each of the drone's backends.
+/// Maximum pending jobs per session. Each proxy can have one for each of the drone's backends.
 pub(super) const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
@@ -26,14 +26,13 @@ pub struct Replied {
 
 #[derive(Debug, Default)]
 pub struct Files {
-    /// Queries that wait for room in the outbox.
     waiting: VecDeque<Numbered<FilesQuery>>,
     in_flight: usize,
     jobs: PendingRequests<(FilesJob, oneshot::Sender<JobResult>)>,
 }
 
 impl Files {
-    /// A query beyond [`QUERIES_MAX`] is left unanswered.
+    /// Queues a query. Drops it without a response if [`QUERIES_MAX`] are pending.
     pub fn push(&mut self, query: Numbered<FilesQuery>) {
         if self.waiting.len() + self.in_flight < QUERIES_MAX {
             self.waiting.push_back(query);
@@ -79,7 +78,7 @@ impl Files {
                 self.job_done(Numbered { id, body: Ok(Vec::new()) });
             }
         }
-        // A start waits for a reply with one key, which must not queue behind long lists or spawns.
+        // Send a single-key reply first, since a start is waiting for it.
         let lane = match reply.body.as_ref().map_or(0, |reply| reply.keys.len()) {
             0 | 1 => Lane::FIRST,
             keys => Lane::of_size(keys * KEY_BYTES),

@@ -29,7 +29,6 @@ struct Reader {
 }
 
 impl Logs {
-    /// Asks the drone for a backend's output.
     pub fn begin(&mut self, wanted: LogsWanted, drone: &mut Drone) -> Result<(), End> {
         let LogsWanted { text, tail, to } = wanted;
         let id = self.readers.insert(Reader { to, has_skipped: false, has_gap: false });

@@ -145,7 +145,7 @@ pub async fn register(
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
-    // This replica may not have applied the entry that forms the cluster yet.
+    // Use at least the minimum level, since this replica may not have applied the cluster's first entry.
     let format_level = app.store.local().view.format_level()?.max(FORMAT_LEVEL_MIN);
     let condition = Condition::new(handshake.condition.clone());
     // Redirect the drone at once if this replica lags, instead of letting the registration time out.
@@ -262,8 +262,7 @@ async fn propose(
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
-            // Let a reloaded drone take its name at once, since a short lease would expire before the name
-            // does.
+            // Let a reloaded drone take its name at once, or its short leases would expire.
             (Earlier::Elsewhere, Some(old)) => {
                 old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
             }

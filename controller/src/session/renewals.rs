@@ -242,8 +242,7 @@ pub fn answers(
         let age = now.saturating_duration_since(request.received);
         let late_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let late_ms = if planted(Bug::LeaseBeginsWithTheAnswer) { late_ms } else { 0 };
-        // Withhold a lease whose soft deadline has passed. The drone then follows its old deadlines, which is
-        // safe.
+        // Withhold a lease whose soft deadline has passed. The drone keeps its old deadlines.
         let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
             .keys

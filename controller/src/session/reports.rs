@@ -1,7 +1,6 @@
 //! The drone's reports of its backends' states.
 //!
-//! A drone repeats a report until it is acknowledged. A repetition of one that waits is dropped, so late
-//! acknowledgements cause no further entries.
+//! A drone resends a report until it is acknowledged. Duplicates of a pending report are dropped.
 
 use super::drone::Drone;
 use super::renewals::Answers;

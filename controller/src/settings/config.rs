@@ -232,7 +232,6 @@ pub enum Access {
     Owner,
     /// An HTTP service at this URL is asked about each request.
     Forward(Url),
-    /// Holders of access tokens.
     Tokens {
         /// The file with the token that may form a cluster.
         bootstrap_file: Option<PathBuf>,
@@ -329,9 +328,7 @@ pub struct Settings {
     pub tls: Tls,
     /// Where the other replicas reach this one, `HOST:PORT`.
     pub advertise_peer: String,
-    /// Cluster of a `spawn_config` that names none.
     pub default_cluster: Option<String>,
-    /// `key_domain` of a template that names none.
     pub default_key_domain: Option<String>,
     pub access: Access,
     /// The directory with the CAs, read whenever a machine joins or renews its certificate.
@@ -342,7 +339,7 @@ pub struct Settings {
     pub protects_metrics: bool,
     /// The file for the audit log. Without it, audit lines go to the regular log.
     pub audit_log: Option<PathBuf>,
-    /// Most concurrent connects, status streams and watches, each per access token or address.
+    /// Per-client limit on each of concurrent connects, status streams and watches.
     pub connects_per_client: usize,
 }
 

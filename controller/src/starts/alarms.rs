@@ -13,7 +13,6 @@ use std::time::Duration;
 
 /// Maximum skew between a follower's and the leader's wall clocks. The log's offset is accurate to 1 s.
 const SKEW_MS_MAX: u64 = 2_000;
-/// How long this replica may take to apply an entry that it has proposed.
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 pub fn describe(alarm: AlarmRecord) -> AlarmInfo {

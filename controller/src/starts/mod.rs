@@ -35,12 +35,11 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use unsaved_alarms::keep_settling;
 
-/// Time between two passes in which the leader starts kept keys.
 pub const START_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter interval used while keys with due alarms wait for starts in flight. Otherwise even a fast
 /// drone would get at most [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
-/// Most starts of one pass. They take at most half of the lane that they share with connects.
+/// Maximum starts per pass, which is half of the lane that they share with connects.
 const STARTS_PER_PASS_MAX: usize = 128;
 /// Maximum starts in flight per drone, so that it can keep renewing its other keys after a mass failure.
 const STARTS_PER_DRONE_MAX: usize = 16;
@@ -200,7 +199,6 @@ fn in_flight<R: ReadState>(
 /// The state that one pass of starts carries over to the next.
 #[derive(Debug, Default)]
 pub struct StartLoop {
-    /// The keys of recent starts.
     started: Vec<KeyConfig>,
     /// By queue and template: the cursor of [`KeptFiles::next_due`], and the keys found behind the front.
     cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,

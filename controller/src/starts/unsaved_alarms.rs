@@ -1,6 +1,6 @@
 //! The leader's loop for alarms that have ended and wait for a save of their backend's files.
 //!
-//! It only proposes, and `apply` checks again whether the files count as lost.
+//! The loop only proposes, and `apply` checks again whether the files count as lost.
 
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
@@ -16,9 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
-/// Most unsaved alarms that one scan examines. The next scan continues after them.
+/// Maximum unsaved alarms examined per scan. The next scan continues after them.
 const EXAMINED_MAX: usize = 4096;
-/// Most proposals of one scan that are in flight.
 const PROPOSALS_MAX: usize = 64;
 /// Delay between the end of an alarm and the request for a save. A job exits meanwhile, and is saved anyway.
 const SAVE_DELAY_MS: u64 = 1_000;

@@ -13,7 +13,6 @@ use tokio_util::task::TaskTracker;
 const OUT_QUEUE_MAX: usize = 128;
 /// Timeout for flushing queued messages when the connection is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the other side may take to answer a close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest reason in a close frame, in bytes (a control frame holds 125, two of them for the code).
 const CLOSE_REASON_BYTES_MAX: usize = 123;
@@ -48,7 +47,7 @@ impl Connection {
             writer.abort();
         }
         if told {
-            // Closing with unread frames would reset the connection, and the peer might never see the reason.
+            // Drain unread frames, or closing would reset the connection and could lose the close reason.
             let rest = async { while let Some(Ok(_)) = stream.next().await {} };
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
         }

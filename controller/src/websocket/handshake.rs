@@ -16,7 +16,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest incarnation, data id, version or git hash, in bytes.
 pub const TEXT_BYTES_MAX: usize = 128;
 
-/// Waits for the handshake, and checks it.
 pub async fn receive<H: DeserializeOwned>(
     app: &App,
     stream: &mut SplitStream<WebSocket>,

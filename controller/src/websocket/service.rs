@@ -1,7 +1,6 @@
 //! A request-response loop over a WebSocket, for proxies and DNS servers.
 //!
-//! Plane's programs know one URL only. So a session ends only when this controller stops: what can't be answered without a
-//! leader is answered once there is one.
+//! Plane's programs know only one URL, so a session lasts until this controller stops, and waits out outages.
 //!
 //! Proxies send user input, such as tokens from URLs. So, as in Plane, an unreadable message is ignored and
 //! does not end the session that serves everyone else. Its content is never logged.

@@ -1,8 +1,7 @@
 //! Decides which faults of certificates are the cluster's problem.
 //!
-//! Customers control the DNS of their own names, so a fault of one of those is a note and an alert. A
-//! problem is a name of the cluster that has no certificate or soon will have none, or a proxy that serves
-//! less than another.
+//! Faults of customers' names are only notes, since customers control their DNS. It is a problem if one of
+//! the cluster's own names lacks a certificate or soon will, or if proxies serve different certificates.
 
 use crate::fleet::failed_visits::ProxyTls;
 use crate::health::{first_of_each_kind, some_of};

@@ -1,7 +1,7 @@
 //! The health check of requests that proxies fail to deliver.
 //!
-//! Each controller compares its own proxies' reports with the state (`evidence`), and has a proxy that cannot
-//! connect to a backend try that drone's test port. A verdict (`rules`) uses the results of all members.
+//! Each controller checks its proxies' reports against the state (`evidence`), and tests the path from a
+//! proxy to a drone that it cannot reach. The verdict (`rules`) combines the results of all members.
 
 mod evidence;
 mod rules;
@@ -40,7 +40,7 @@ async fn fetch(app: &App, member: u64, deadline: Duration) -> Option<FailedVisit
     serde_json::from_slice(&response.await.ok()??).ok()
 }
 
-/// Keeps `app.failed_visits` current.
+/// Periodically evaluates the proxies' reports, and stores the result in `app.failed_visits`.
 pub async fn follow_reports(app: App) {
     let (latest, suspects) = watch::channel(BTreeSet::new());
     tokio::join!(follow_keys(&app, latest), follow_paths(&app, suspects));

@@ -25,7 +25,6 @@ use holdfast_state::log::Command;
 use std::time::Duration;
 use utoipa::PartialSchema;
 
-/// How long this replica may take to apply a change that the leader has applied.
 const APPLY_DEADLINE: Duration = Duration::from_secs(5);
 
 fn info(token: AccessTokenRecord, now_ms: u64) -> AccessTokenInfo {
@@ -90,8 +89,7 @@ pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
     Ok(answer.cluster_time_ms)
 }
 
-/// Creates an access token. Ignores any `Idempotency-Key`: the secret is not stored, so it cannot be
-/// replayed.
+/// Creates an access token. Ignores `Idempotency-Key`, since the secret is not stored for a replay.
 async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAccessToken>, Failure> {
     let request: CreateAccessToken = write.json()?;
     request.check()?;

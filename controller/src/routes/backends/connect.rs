@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::time::Instant;
 
-/// The text of a connect's `auth`, whose numbers parsing may have rounded.
+/// The raw JSON of a connect's `auth`, before parsing rounds its numbers.
 #[derive(serde::Deserialize)]
 struct RawAuth<'a> {
     #[serde(borrow)]

@@ -1,7 +1,6 @@
 //! `/ctrl/b/{backend}/logs`: a backend's output, and the reading of any text from a drone.
 //!
-//! Drones have their sessions with the leader, and clients ask it, so this is nearly always the right controller. Another one
-//! forwards the request.
+//! Drones and clients both connect to the leader, so a request rarely has to be forwarded.
 //!
 //! Incomplete output ends with a line that says why, and the response is aborted so that clients notice.
 
@@ -40,7 +39,6 @@ use utoipa::openapi::Type;
 pub const TAIL_DEFAULT: usize = 100;
 /// Largest response of a drone or of another controller that is not streamed.
 const COLLECTED_BYTES_MAX: usize = 1024 * 1024;
-/// How long the drone, or the controller with its session, may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before aborting a response, so that its last line is flushed first.
 const ABORT_DELAY: Duration = Duration::from_millis(100);

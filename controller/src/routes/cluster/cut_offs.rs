@@ -16,12 +16,12 @@ use holdfast_state::templates::TemplateReads;
 use holdfast_tables::codec::{FORMAT_LEVEL_GRANTS, FORMAT_LEVEL_OWNED_FILES};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
-/// Most templates, and most keys, that a refusal names.
+/// Maximum templates, and maximum keys, named in a refusal.
 const NAMED_MAX: usize = 10;
 /// How many of a key's last backends are searched for another template.
 const BACKENDS_MAX: usize = 5;
 
-/// Refuses a raise to `level` that may stop an application, and names the steps that prevent that.
+/// Fails if raising the format level to `level` may stop an application, and lists the remedies.
 pub(super) fn check<R: ReadState>(view: &View<R>, level: u32) -> Result<(), Failure> {
     let added = view.format_level()? + 1..=level;
     let mut steps = Vec::new();

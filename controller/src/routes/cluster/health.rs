@@ -27,7 +27,6 @@ use tokio::time::timeout;
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
 const VIEW_DEADLINE: Duration = Duration::from_secs(1);
 const VIEW_BYTES_MAX: usize = 1 << 20;
-/// How long a request waits for the verdict on the fleet.
 const FLEET_DEADLINE: Duration = Duration::from_secs(3);
 /// How long a scrape waits for the fleet's verdict. Short, so that the other metrics are not late.
 const SCRAPE_DEADLINE: Duration = Duration::from_millis(500);
@@ -52,7 +51,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     };
     let files = async { if own.key_store_only { None } else { app.copies.status().await } };
     let (others, point, files) = tokio::join!(others, Box::pin(confirmed), files);
-    // A member that has just joined knows no cluster id yet.
+    // Keep views without a cluster id, which come from members that have just joined.
     let others = others
         .into_iter()
         .flatten()

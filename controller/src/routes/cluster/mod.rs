@@ -67,7 +67,7 @@ fn member(member: MemberStatus, status: &ReplicaStatus) -> MemberInfo {
         answers: member.answers,
         last_log,
         applied: itself.then_some(status.applied),
-        // Only the leader knows how far the log goes.
+        // Only the leader knows the end of the log, and so the lag.
         lag: if status.is_leader { last_log.map(|last| status.last_log.saturating_sub(last)) } else { None },
     }
 }

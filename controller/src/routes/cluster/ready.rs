@@ -51,7 +51,7 @@ async fn status() -> Json<StatusResponse> {
     Json(StatusResponse { status: "ok".to_owned(), version: version.version, hash: version.git_hash })
 }
 
-/// 200 if the cluster is formed, and linearizable reads and the disk work. Otherwise 503 with the reason.
+/// Responds with 200 if the cluster is formed and reads and the disk work, or else with 503.
 async fn ready(State(app): State<App>) -> Response {
     match check(&app).await {
         Ok(()) => Json(json!({"ready": true})).into_response(),

@@ -60,7 +60,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores)
             plane_version: drone.session.version,
             plane_hash: drone.session.git_hash,
             controller: App::controller_name(drone.session.controller),
-            // Controllers record no heartbeats, but a drone's shows that its controller was alive.
+            // Use the drone's heartbeat, since controllers record none of their own.
             controller_heartbeat_age: age_s,
         },
     }

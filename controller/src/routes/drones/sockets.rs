@@ -29,8 +29,7 @@ use utoipa::PartialSchema;
 
 /// Slack that lets an oversized message be refused with a reason instead of a broken connection.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
-/// Size of a socket's read buffer. The library zeroes it before each read, so its default of 128 KiB would
-/// dominate the cost of a frame.
+/// Size of the read buffer, which is zeroed before each read. The default of 128 KiB is too costly.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of a socket's write buffer. It never shrinks, so a client keeps this plus its largest message.
 const WRITE_BUFFER_BYTES: usize = 8 * 1024;

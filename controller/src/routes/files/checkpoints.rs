@@ -157,7 +157,7 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let record = record_of(&app, &from).await?;
     // Check access again, since another template may have started the key during the save.
     check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
-    // After a take-over, the store may have later saves than the record.
+    // After a take-over, ask the store for the last save, since the record may be stale.
     let last = match chosen {
         None if !record.is_current(epoch) => {
             drones.run(&app, &FilesJob::History { key: from.clone() }).await?.first().copied()

@@ -197,7 +197,7 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
         Ok(Some(Ok(_))) => {
             let after = info(&app.read_back().await?, key)?;
-            // A start can cancel the save of a backend that has ended.
+            // Check the new state, since a start can cancel the save of a backend that has ended.
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
@@ -259,7 +259,6 @@ async fn replace_by_drone(
     Ok(Json(replaced))
 }
 
-/// Deletes the files of a free key.
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
     // Finish any final save first, or it would upload everything again, only to be refused.
     let _ = save_now(app, key.clone()).await;

@@ -104,7 +104,7 @@ async fn ask_drone(
     query.caller =
         caller.digest().map(|digest| ExecCaller { digest: digest.to_owned(), known_at_index: applied });
     let drone = view.drone(backend.drone.id)?;
-    // A drone that is only between two sessions still has the command's output and its exit code.
+    // Allow time to reconnect, since a drone between two sessions still has the command's result.
     let is_silent =
         |(drone, demand): (_, Demand)| demand.is_silent(drone, now_ms.saturating_sub(RECONNECT_MS));
     let is_lost = backend.state().status() == BackendStatus::Terminated

@@ -64,7 +64,6 @@ fn info<R: ReadState>(
                 Entry::Occupied(known) => known.get().clone(),
                 Entry::Vacant(new) => new.insert(view.drone(drone_id)?.unwrap_or_default().name).clone(),
             };
-            // A backend that was deleted since the key was read has no ttl to show.
             let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
             let backend = view.backend(&id)?;
             from = backend.as_ref().map(started_from).unwrap_or_default();

@@ -25,7 +25,6 @@ pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
 }
 
-/// Returns the proposal with which a request acquires `lock`.
 pub fn claim_proposal(
     lock: Lock,
     claim: Option<&str>,

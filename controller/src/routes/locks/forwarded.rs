@@ -136,7 +136,7 @@ async fn forward(
     let ask = async |message: WaitMessage, within| {
         let response = app.store.relay(leader, encode(&message), within).await;
         let response = response.filter(|bytes| !bytes.is_empty()).ok_or_else(unknown)?;
-        // A controller that does not know the message responds with an error in JSON.
+        // Treat an unparsable reply as `NotDone`: an older leader responds with a JSON error.
         Ok::<_, Failure>(decode(&response).unwrap_or(WaitReply::NotDone))
     };
     let _permit = FORWARDED.try_acquire().map_err(|_| not_done())?;
@@ -210,8 +210,7 @@ async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMes
             Some(ended) = tasks.join_next() => if let Ok((number, silent)) = ended {
                 waits.remove(&number);
                 if let Some(silent) = silent {
-                    // Drop all waits of a silent follower, as each would stall the queue. A live one forwards
-                    // them again.
+                    // Drop all waits of a silent follower, which would stall the queue. It can resend them.
                     waits.retain(|_, (sender, _)| *sender != silent);
                 }
             },

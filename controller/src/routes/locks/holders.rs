@@ -55,7 +55,7 @@ async fn holders(
     let outages = Outages::new(&list, point.view.wall_clock()?, WallTime::now());
     let waiters = count_waiters(&app, &key).await;
     let ended = scan(move || {
-        // The search counts against its client until it ends, even if the client hangs up.
+        // Hold the client's slots until the scan ends, even if the client disconnects.
         let _slots = slots;
         let level = point.view.format_level()?;
         // Each past holder has two events, and the current holder has one.

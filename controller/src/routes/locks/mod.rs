@@ -166,7 +166,7 @@ async fn begin(
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
-    // A lock on the key of a sleeping application would keep that application from starting.
+    // Keep `lock` tokens off a sleeping application's key, which a lock would stop from starting.
     if caller.is_for_locks() && is_for_backends(app, &key)? {
         return Err(Caller::no_backends());
     }
@@ -282,7 +282,7 @@ fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Resul
     Ok(LockToken { namespace, name, token })
 }
 
-/// POST `/ctrl/key/renew`. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
+/// Renews a lock. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
 async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
     let outcome = app.propose(Command::RenewLock(held(&caller, write.json()?)?), None).await?.outcome;
     app.metrics.renewed(renewal_of(&outcome).as_slice());
@@ -325,7 +325,7 @@ pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<Rel
     let is_given_back = lost && app.store.local().view.format_level()? >= FORMAT_LEVEL_LOCK_ENDS;
     let command = if is_given_back { Command::GiveBackLock(held) } else { Command::Unlock(held) };
     let released = free(app, command).await?;
-    // A lock that is no longer held was counted when it expired.
+    // Count only a lock that was still held. An expired one was counted when it expired.
     if lost && released.updated {
         app.metrics.lock_lost();
     }

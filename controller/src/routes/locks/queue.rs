@@ -17,8 +17,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often a queued request polls whether another attempt of it has acquired the key. Changes of the key don't wake it, so that
-/// they don't wake the whole queue.
+/// How often a queued request checks whether another of its attempts holds the key. It polls because wakeups
+/// would wake the whole queue.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
@@ -73,8 +73,7 @@ pub async fn wait_here(
                 ticket.first().await;
             }
         };
-        // Skip the queue if another attempt of this request already holds the key, or it would wait for
-        // itself.
+        // Skip the queue if another attempt of this request holds the key, to avoid a deadlock.
         let held_already = async {
             while !has_acquired(app, &key, &proposal) {
                 sleep(POLL_EVERY).await;

@@ -24,7 +24,7 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tls::authority::PublicKey;
 
-/// Most problems, and most domains, that are kept of a report.
+/// Maximum problems, and maximum missing domains, kept from a machine's report.
 const REPORTED_MAX: usize = 8;
 
 pub fn routes() -> Vec<Route> {

@@ -72,7 +72,7 @@ fn close_variants<Enum: ToSchema>(components: &mut Components) {
 /// Describes templates by hand, because their types store the raw JSON.
 fn describe_templates(components: &mut Components) {
     components.schemas.insert(TemplateConfig::name().into_owned(), TemplateConfig::flat_schema().into());
-    // A stored template with hidden secrets is not a valid `TemplateConfig`.
+    // Describe stored templates loosely, since one with hidden secrets is not a valid `TemplateConfig`.
     for name in [TemplateInfo::name(), CheckedTemplate::name(), TemplateVersionInfo::name()] {
         if let Some(RefOr::T(Schema::Object(info))) = components.schemas.get_mut(name.as_ref())
             && let Some(RefOr::T(Schema::Object(stored))) = info.properties.get_mut("spawn_config")

@@ -40,7 +40,6 @@ use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
 
 /// A template's fields as written, which is how they are stored and shown. Duplicates are refused.
@@ -217,7 +216,6 @@ pub struct Draft {
     /// The connected drones that match the template's cluster, pool and labels.
     pub drones: Vec<DroneRecord>,
     code_store: Option<String>,
-    /// The longest ttl that the cluster grants.
     ceiling_ms: u64,
 }
 

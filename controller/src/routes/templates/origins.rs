@@ -32,7 +32,7 @@ fn normalise(text: &str) -> Result<String, Failure> {
         None => {
             refused("which is not an exact origin such as https://app.example.com or http://localhost:3000")
         }
-        // This also covers key domains that `check_domain` cannot know, as after a later rollback.
+        // Reject any host shaped like a key's, since `check_domain` cannot know future key domains.
         Some((_, host)) if is_key_host(host, "") => refused("which has the form of a key's own origin"),
         Some((url, _)) => Ok(url.origin().ascii_serialization()),
     }
