@@ -11,19 +11,18 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. Writes reach the leader as proposals, and jobs on files reach a
-//! drone's controller on the members' own connections (`drones/relayed_jobs.rs`). A few reads that only
-//! another controller can serve are forwarded to it over HTTP (`http/forwarding.rs`). No type of openraft or
-//! RocksDB appears here.
+//! Every controller serves every path. Writes reach the leader as proposals, and jobs reach a drone's
+//! controller over the peer connections (`drones/relayed_jobs.rs`). A few reads are forwarded over HTTP
+//! (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
 //! The modules, from the top. A test checks that their imports form no cycle.
 //!
 //! - `lifecycle` starts and stops the program.
 //! - `routes` and `console` serve HTTP. `session` serves drones and `proxies` proxies, over `websocket`.
 //! - `connect`, `starts`, `files`, `code`, `certificates`, `acme` and `health` have one feature each.
-//! - `http` authorises and parses requests, and `app` holds what they all share.
+//! - `http` authorises and parses requests, and `app` holds the shared state.
 //! - `drones` (with placement), `fleet`, `addresses` and `reach` track drones, proxies and machines.
-//! - `proposals` writes to the log. `wakeups` and `key_feed` announce what was applied.
+//! - `proposals` writes to the log. `wakeups` and `key_feed` announce applied changes.
 //! - `settings`, `server`, `limits`, `reporting`, `error` and `secrets` are used throughout.
 //!
 //! Invariants (the numbers are those of the design):
@@ -67,7 +66,7 @@ mod test_records;
 mod wakeups;
 mod websocket;
 
-/// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
+/// The controller's IO-free decision logic, exported only for the simulation in `tests/simulation`.
 #[doc(hidden)]
 pub mod simulated {
     pub use crate::connect::{AsOf, ConnectState, step};
@@ -81,7 +80,7 @@ pub mod simulated {
         PlacedStart, Placer, START_INTERVAL, StartLoop, are_frozen, due_starts, passed_trials,
     };
 }
-/// The endpoints below `/ctrl` with the roles that may use them, for the test of the documentation.
+/// Lists the `/ctrl` endpoints with their allowed roles, for the documentation's tests.
 #[doc(hidden)]
 pub use routes::endpoint_roles;
 
@@ -90,7 +89,7 @@ pub use lifecycle::{disk_full, restore, serve};
 pub use server::tls;
 pub use settings::config;
 
-/// What reads input from the network, for the fuzzer in `tests/fuzz`. No interface for others.
+/// The parsers of network input, exported only for the fuzzer in `tests/fuzz`.
 #[doc(hidden)]
 pub mod fuzzed {
     pub use crate::http::json::parse_object;

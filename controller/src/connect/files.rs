@@ -1,4 +1,4 @@
-//! What a connect does for a key with files.
+//! The steps of a connect that are specific to a key with files.
 
 use super::Plan;
 use crate::app::App;
@@ -15,10 +15,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// How often a waiting connect checks whether the key's home counts as lost, which no log entry announces.
 const POLL: Duration = Duration::from_millis(100);
-/// How long this replica may take to apply the entry that has started the key's backend.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until files that were briefly unavailable may be available, or until the deadline.
+/// Waits until a brief outage of the key's files may be over, or until `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());
@@ -39,7 +38,7 @@ pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<()
     Ok(())
 }
 
-/// The `files` with which the holder was started. `is_new`: this very request has started it.
+/// Returns the `files` setting of the holder's backend. `is_new` is true if this request started it.
 pub(super) async fn of_holder(
     app: &App,
     plan: &Plan,
@@ -51,7 +50,7 @@ pub(super) async fn of_holder(
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;
-    // A follower gets the response before it applies the entry. Only clusters with files wait for that.
+    // A follower may not have applied the entry yet. Wait for it only if the cluster uses files.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
         let applied = app.store.wait_applied(holder.token, APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;

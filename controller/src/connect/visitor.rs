@@ -14,24 +14,23 @@ use serde_json::{Map, Value};
 /// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds some.
 const AUTH_DEPTH_MAX: usize = 100;
 
-/// What a connect's token holds besides its backend.
+/// The user data and options that go into a connection token.
 #[derive(Debug)]
 pub(super) struct Visitor {
     pub(super) user: Option<String>,
     pub(super) auth: Map<String, Value>,
     pub(super) token_ttl_ms: Option<u64>,
-    /// The digest of the caller's access token.
     pub(super) issuer: Option<String>,
 }
 
-/// The token of a connect. A static one has neither secret nor expiry.
+/// An issued connection token. A static token has neither secret nor expiry.
 pub(super) struct Issued {
     pub(super) token: String,
     pub(super) secret: Option<String>,
     pub(super) expires_at_ms: Option<u64>,
 }
 
-/// Refuses a user that no token can name.
+/// Validates a user name for a token.
 pub fn check_user(user: &str) -> Result<(), Failure> {
     check_text("user", user, USER_BYTES_MAX)?;
     if user.trim() != user {
@@ -61,7 +60,7 @@ impl Visitor {
         Ok(())
     }
 
-    /// Refuses what a static token cannot carry.
+    /// Rejects `user`, `auth` and `token_ttl_ms`, which a static token cannot carry.
     pub(super) fn check_static(&self) -> Result<(), Failure> {
         let given = [
             ("user", self.user.as_ref().is_some_and(|user| !user.is_empty())),
@@ -76,7 +75,7 @@ impl Visitor {
             .map_or(Ok(()), |(field, _)| Err(Failure::invalid(field, problem)))
     }
 
-    /// `holder` holds the key at `as_of`.
+    /// Issues a connection token for the backend of `holder`, or returns its static token.
     pub(super) fn issue_token(
         &self,
         key: &[u8; 32],
@@ -96,7 +95,8 @@ impl Visitor {
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // A read can see entries beyond its index, and a token older than its backend has no route.
+            // Date the token no earlier than its backend, or it has no route. A read can see beyond its
+            // index.
             issued_index: index.max(holder.token),
         };
         let token = connection_token::issue(key, &payload)

@@ -1,4 +1,4 @@
-//! Works out a proxy's addresses from its connection and from what it reports. No IO.
+//! Derives a proxy's addresses from its connection and its handshake.
 
 use holdfast_api::network::{MACHINE_ADDRESSES_MAX, is_public};
 use holdfast_state::proxies::ProxyAddresses;
@@ -7,17 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 
 const HTTPS_PORT: u16 = 443;
 
-/// What is known of a proxy before its handshake.
+/// A proxy's identity and source address, known before its handshake.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyOrigin {
     pub cluster: String,
-    /// The digest of its access token.
     pub token: Option<String>,
-    /// The source address of its connection.
     pub from: Option<IpAddr>,
 }
 
-/// A connected proxy. Plane's reports neither `listen` nor `interfaces`.
+/// A connected proxy's addresses. Plane's proxy reports neither `listen` nor `interfaces`.
 #[derive(Debug, Clone, Default)]
 pub struct ProxySighting {
     pub origin: ProxyOrigin,
@@ -25,10 +23,10 @@ pub struct ProxySighting {
     pub interfaces: BTreeSet<IpAddr>,
 }
 
-/// The machine of this controller.
+/// The addresses of this controller's machine.
 pub struct OwnMachine {
     pub interfaces: BTreeSet<IpAddr>,
-    /// The address at which the other members reach it.
+    /// The address at which the other members reach this controller.
     pub advertised: Option<IpAddr>,
 }
 
@@ -49,13 +47,13 @@ impl ProxySighting {
         };
         let outside = if is_here { own.advertised } else { from };
         let translated = outside.filter(|address| is_routable(address) && !machine.contains(address));
-        // Visitors reach a proxy on loopback through another server, at the port in the cluster's name.
+        // Ignore a loopback listener: visitors reach it through another server, on the cluster's port.
         let listen = self.listen.filter(|listen| !listen.ip().is_loopback());
         let named_port = cluster.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let port = listen.map(|listen| listen.port()).or(named_port).unwrap_or(HTTPS_PORT);
         let bound = listen.map(|listen| listen.ip()).filter(is_routable);
         let mut hosts = bound.map_or_else(|| machine.clone(), |address| [address].into());
-        // A private one may be a load balancer that serves the controllers' API at that port.
+        // Skip a private translated address: it may be a load balancer for the controllers' API.
         hosts.extend(translated.filter(|address| is_public(*address)));
         let listeners = hosts.into_iter().map(|host| SocketAddr::new(host, port)).collect();
         ProxyAddresses { cluster, token, machine, translated, listeners }

@@ -1,5 +1,4 @@
-//! What all [routes](crate::routes) share: how a route is described, who may use it, and how its request is
-//! read and its response made. Every refusal is a [`Failure`].
+//! Shared by all [routes](crate::routes): endpoint descriptions, authorisation, parsing and responses.
 
 pub mod access;
 pub mod args;
@@ -46,12 +45,12 @@ fn no_such_method(request: &Parts) -> Failure {
     )
 }
 
-/// Names the leader in a response, as far as this replica knows it.
+/// Adds headers with the leader's URL and the membership version to `response`, if a leader is known.
 fn name_leader(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
     if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
         response.headers_mut().insert(LEADER_HEADER, value);
-        // Clients take 0 for the version of an empty list. Index 1 is the first leader's blank entry.
+        // Send at least 1, since clients use 0 for an empty member list. Index 1 is a blank entry.
         let members = HeaderValue::from(app.store.membership_index().max(1));
         response.headers_mut().insert(MEMBERS_HEADER, members);
     }

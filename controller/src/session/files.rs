@@ -13,7 +13,7 @@ use holdfast_types::PendingRequests;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Most pending jobs of one session. Each proxy can have one for each of the drone's backends.
+/// Maximum pending jobs per session. Each proxy can have one for each of the drone's backends.
 pub(super) const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
@@ -26,21 +26,20 @@ pub struct Replied {
 
 #[derive(Debug, Default)]
 pub struct Files {
-    /// Queries that wait for room in the outbox.
     waiting: VecDeque<Numbered<FilesQuery>>,
     in_flight: usize,
     jobs: PendingRequests<(FilesJob, oneshot::Sender<JobResult>)>,
 }
 
 impl Files {
-    /// A query beyond [`QUERIES_MAX`] is left unanswered.
+    /// Queues a query. Drops it without a response if [`QUERIES_MAX`] are pending.
     pub fn push(&mut self, query: Numbered<FilesQuery>) {
         if self.waiting.len() + self.in_flight < QUERIES_MAX {
             self.waiting.push_back(query);
         }
     }
 
-    /// The next query's work, if it can begin now. `store` is the one in the drone's condition.
+    /// Starts the next query, unless the outbox is busy. `store` is the drone's reported store.
     pub fn next(
         &mut self,
         drone: &Drone,
@@ -48,7 +47,7 @@ impl Files {
     ) -> Option<impl Future<Output = Replied> + Send + use<>> {
         let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
         self.in_flight += 1;
-        // There may be thousands of jobs, and most queries need none.
+        // Search the jobs only if the query needs one, since there may be thousands.
         let needs_job = matches!(
             body,
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }
@@ -79,7 +78,7 @@ impl Files {
                 self.job_done(Numbered { id, body: Ok(Vec::new()) });
             }
         }
-        // A start waits for a reply with one key, which must not queue behind long lists or spawns.
+        // Send a single-key reply first, since a start is waiting for it.
         let lane = match reply.body.as_ref().map_or(0, |reply| reply.keys.len()) {
             0 | 1 => Lane::FIRST,
             keys => Lane::of_size(keys * KEY_BYTES),
@@ -93,14 +92,13 @@ impl Files {
         to: oneshot::Sender<JobResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        // Every wait for a job is bounded, so one that the drone never finishes comes to the front.
+        // Prune abandoned jobs from the front. All callers time out, so every such job gets there.
         while let Some((&oldest, (_, caller))) = self.jobs.first_key_value()
             && caller.is_closed()
         {
             self.jobs.remove(oldest);
         }
         if self.jobs.len() >= JOBS_MAX {
-            // Here and below, the caller may have given up.
             let _ = to.send(Err(FilesFailure::Failed(format!("it has {JOBS_MAX} jobs already"))));
             return Ok(());
         }
