@@ -1,5 +1,3 @@
-//! The command line.
-
 use crate::commands::backends::BackendsCommand;
 use crate::commands::certs::CertsArgs;
 use crate::commands::cluster::args::ClusterCommand;
@@ -32,7 +30,6 @@ use holdfast_settings::{ControllerAccess, checked, duration_ms};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// The variable that names the settings file.
 pub(crate) const CONFIG_VARIABLE: &str = "HOLDFAST_CLI_CONFIG";
 
 const AFTER_HELP: &str = "\
@@ -246,7 +243,7 @@ pub(crate) fn read(
         .map_err(|error| guesses::with_tips(error, &Cli::command(), &words))
 }
 
-/// Reads the arguments and the environment of this process.
+/// Parses this process's arguments and environment, falling back to the machine's settings file.
 pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
     let args: Vec<OsString> = std::env::args_os().collect();
     let env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
@@ -259,7 +256,8 @@ pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
     )
 }
 
-/// These commands do not use the machine's file, so an error in it must not stop them, especially renewals.
+/// Returns true for commands that ignore the machine's settings file, so that an error in it cannot block
+/// them. This matters most for certificate renewal.
 fn manages_this_machine(args: &[OsString]) -> bool {
     let word = |at: usize| args.get(at).and_then(|arg| arg.to_str()).unwrap_or_default();
     matches!(
@@ -268,7 +266,7 @@ fn manages_this_machine(args: &[OsString]) -> bool {
     )
 }
 
-/// Whether controllers or a settings file are given. The machine's own token must then stay out of it.
+/// Returns true if the user gave controllers or a settings file. The machine's token is then not used.
 fn names_a_cluster(args: &[OsString], env: impl Fn(&str) -> Option<OsString>) -> bool {
     let mut flags =
         args.iter().take_while(|arg| *arg != "--").filter_map(|arg| arg.to_str()?.split('=').next());

@@ -6,11 +6,11 @@ use clap::{Command, Error};
 use holdfast_api::lease::parse_duration_ms;
 
 const RUN: &str = "run KEY -- COMMAND";
-/// Guesses at storing a value.
+/// Commands that users try in order to store a value, which Holdfast does not support.
 const VALUE_WORDS: [&str; 5] = ["put", "set", "txn", "keys put", "keys set"];
 
-/// Guesses, and the commands that do the job. The longest guess that begins the command line counts. One
-/// that differs from a real command only by its group or by one of the [`SYNONYMS`] needs no row.
+/// Maps guessed commands to real ones; the longest matching prefix of the command line wins. A guess that
+/// differs from a real command only by its group or by one of the [`SYNONYMS`] needs no row.
 const GUESSES: &[(&[&str], &[&str])] = &[
     (&["status", "health", "info", "endpoint", "cluster-info", "cluster health"], &["cluster status"]),
     (&["dev status", "alarm list", "leader", "cluster leader", "top"], &["cluster status"]),
@@ -59,7 +59,7 @@ const GUESSES: &[(&[&str], &[&str])] = &[
     (&["version"], &["--version"]),
 ];
 
-/// Verbs that mean the same. Guesses are written with the first of each row.
+/// Groups of synonymous verbs. `GUESSES` uses the first verb of each group.
 const SYNONYMS: [&[&str]; 4] = [
     &["list", "ls"],
     &["show", "get", "describe", "inspect", "info", "status"],
@@ -67,14 +67,14 @@ const SYNONYMS: [&[&str]; 4] = [
     &["create", "add", "new"],
 ];
 
-/// Whether someone who types this word most likely means a subcommand.
+/// Returns true if `word` is probably meant as a subcommand rather than as an argument.
 pub(crate) fn is_verb(word: &str) -> bool {
     let others =
         ["help", "check", "verify", "view", "init", "generate", "issue", "renew", "rotate", "install"];
     others.contains(&word) || !synonyms(word).is_empty()
 }
 
-/// Adds to clap's error what was probably meant. `words` are the arguments before any `--`.
+/// Adds "did you mean" tips to clap's error. `words` are the arguments before any `--`.
 pub(crate) fn with_tips(mut error: Error, program: &Command, words: &[&str]) -> Error {
     if error.kind() == ErrorKind::ArgumentConflict {
         return with_typed_conflicts(error, words);
@@ -122,7 +122,7 @@ pub(crate) fn with_tips(mut error: Error, program: &Command, words: &[&str]) -> 
     error
 }
 
-/// For a conflict with a group, clap lists all its flags. This keeps those that were typed.
+/// Narrows a conflict error, in which clap lists every flag of a group, to the flags that were typed.
 fn with_typed_conflicts(mut error: Error, words: &[&str]) -> Error {
     let Some(ContextValue::Strings(all)) = error.get(ContextKind::PriorArg) else { return error };
     let name = |text: &str| text.split([' ', '[', '=']).next().map(str::to_owned);
@@ -149,14 +149,14 @@ fn argument_tip(command: &Command, words: &[&str], wrong: &str) -> Option<String
         .then(|| "put -- before the command and its arguments".to_owned())
 }
 
-/// `typed[depth]` is the unknown word. Those before it are real commands.
+/// Suggests commands for the unknown word `typed[depth]`. The words before it are real commands.
 fn meant(program: &Command, typed: &[&str], depth: usize) -> Vec<String> {
     let (group, rest) = typed.split_at(depth);
     let attempts = match (group, rest) {
         ([], [first, second]) => vec![
             from_table(typed),
             in_group(program, first, second),
-            // kubectl has the verb first, and lists with `get`.
+            // kubectl puts the verb first, and uses `get` for listing.
             in_group(program, second, if *first == "get" { "list" } else { first }),
             from_table(&[first]),
             in_any_group(program, first),
@@ -180,7 +180,7 @@ fn from_table(typed: &[&str]) -> Vec<String> {
     meant.unwrap_or_default().iter().map(|line| (*line).to_owned()).collect()
 }
 
-/// The command of `group`, which may be in the singular, that is called `verb` or the like.
+/// Finds the subcommand of `group` named `verb` or a synonym. `group` may be in the singular.
 fn in_group(program: &Command, group: &str, verb: &str) -> Vec<String> {
     let group = program.find_subcommand(group).or_else(|| program.find_subcommand(format!("{group}s")));
     let Some(group) = group else { return Vec::new() };
@@ -194,14 +194,13 @@ fn in_any_group(program: &Command, verb: &str) -> Vec<String> {
     groups.map(|group| format!("{} {verb}", group.get_name())).collect()
 }
 
-/// The command that `line` begins with.
 fn find<'a>(program: &'a Command, line: &str) -> Option<&'a Command> {
     let mut names = line.split(' ').take_while(|word| word.starts_with(char::is_lowercase)).peekable();
     names.peek()?;
     names.try_fold(program, |command, name| command.find_subcommand(name))
 }
 
-/// The command, and the first clause of its help.
+/// Formats a suggested command, followed by the first clause of its help.
 fn described(program: &Command, line: &str) -> String {
     let about = find(program, line).and_then(Command::get_about).map(ToString::to_string);
     match about.as_deref().and_then(|about| about.split([';', '.']).next()) {

@@ -5,14 +5,14 @@ use clap::{Arg, Command};
 /// Heading of the flags that all commands have.
 pub(crate) const GLOBAL: &str = "Global options";
 
-/// The end of the help of each of the three restores.
+/// Text that ends the help of each of the three restore commands.
 pub(crate) const RESTORES: &str = "\
 Which restore you need:
   holdfast files restore       one key's files go back to an earlier save, while the cluster runs
   holdfast restore             the whole cluster comes back, on machines that `holdfast init` has set up
   holdfast snapshot restore    one controller's data directory is made from a backup, in a cluster set up by hand";
 
-/// Tasks, and the commands for each. Every command that is not hidden must be in one group.
+/// Help headings, each with its commands. Every command that is not hidden must be in one group.
 type Groups = &'static [(&'static str, &'static [&'static str])];
 
 const PROGRAM_GROUPS: Groups = &[
@@ -25,7 +25,7 @@ const PROGRAM_GROUPS: Groups = &[
     ("backups", &["snapshot", "restore"]),
 ];
 
-/// The commands that have too many subcommands for one list.
+/// Help groups for the commands that have too many subcommands for one list.
 const SUBCOMMAND_GROUPS: [(&str, Groups); 2] = [
     (
         "keys",
@@ -47,9 +47,9 @@ const SUBCOMMAND_GROUPS: [(&str, Groups); 2] = [
     ),
 ];
 
-/// This is a trait because `#[command(...)]` can only call methods.
+/// Extends clap's `Command` with the help layout, because `#[command(...)]` can only call methods.
 pub(crate) trait HelpLayout {
-    /// Lays out the help of the program and of its subcommands, which must have been added.
+    /// Lays out the help of the program and its subcommands. Call it after adding the subcommands.
     fn with_help_layout(self) -> Self;
 }
 
@@ -67,7 +67,7 @@ impl HelpLayout for Command {
     }
 }
 
-/// clap lists all subcommands under one heading, so the groups are written into the template.
+/// Builds a help template that lists subcommands in groups, since clap puts all under one heading.
 fn template(program: &Command, groups: Groups, options_heading: &str) -> String {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();

@@ -10,15 +10,16 @@
 //!                       └── starts, watches and ends the processes of the other programs
 //! ```
 //!
-//! `commands` has a module for each command. Below it are `rollout`, which restarts a template's keys,
-//! `machine`, which sets up this machine, and `common`.
+//! `commands` has a module for each command. These modules build on `rollout`, which restarts a template's
+//! keys, `machine`, which sets up this machine, and `common`.
 //!
 //! Invariants:
 //!
 //! 1. With `--json`, stdout holds one JSON document and nothing else; `keys watch` prints one for each event.
-//! 2. The exit code tells what happened: 0 done, 1 refused or failed, 2 wrong use, 3 no controller reachable.
+//! 2. Exit codes are 0 for success, 1 if refused or failed, 2 for wrong usage, 3 if no controller is
+//!    reachable.
 //! 3. If the reader of stdout goes away, the command ends silently.
-//! 4. The exit code of `run` and of `keys exec` is that of its command.
+//! 4. `run` and `keys exec` exit with the exit code of the command that they run.
 //! 5. No process that `dev` starts outlives it. If `dev` is killed, its controllers are killed too; its drones get SIGTERM,
 //!    end their backends, and then end.
 
@@ -46,12 +47,11 @@ use holdfast_files::{ClusterAccess, Members};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 
-/// How long a command retries while no controller can be reached, in milliseconds. It is shorter than `--timeout` because
-/// most likely none is running.
+/// Retry limit while no controller is reachable. Shorter than `--timeout`, since probably none is running.
 const ALL_UNREACHABLE_MS: u64 = 3_000;
 
 fn main() -> ExitCode {
-    // Before anything else, so that the guard of `holdfast run` stays small and has one thread.
+    // Check for guard mode first, so that the guard of `holdfast run` stays small and single-threaded.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == GUARD_ARGUMENT) {
         return holdfast_guard::main(Streams::Passed);
     }
@@ -64,13 +64,13 @@ fn main() -> ExitCode {
         Err(error) => return CliError::from(error).report(),
     };
     holdfast_logging::start(&cli.log, cli.log_format);
-    // One thread, because the children of `dev` get a signal when the thread that started them ends.
+    // Use a single thread: the children of `dev` get a signal when the thread that spawned them exits.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return CliError::io("starting", error).report(),
     };
     let ended = runtime.block_on(run(cli));
-    // An interrupted import or export leaves a thread that may wait for its pipe forever.
+    // Do not wait for threads: after an interrupted import or export, one may block on its pipe forever.
     runtime.shutdown_background();
     ended.unwrap_or_else(|error| error.report())
 }

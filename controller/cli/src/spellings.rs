@@ -1,23 +1,23 @@
-//! Arguments with two spellings, where clap can parse only one at a time. The typed words decide which.
+//! Supports arguments with two spellings. clap parses only one at a time, so the typed words select it.
 //!
-//! A command declares its key once, either as a positional `KEY` or as `--key`, and gets the other spelling
-//! from here. Only the declared flag has a variable and a setting.
+//! A command declares its key once, as a positional `KEY` or as `--key`, and this module adds the other
+//! spelling. Only a declared flag can also be set by an environment variable or the settings file.
 
 use crate::common::ANY_MS;
 use clap::builder::{Resettable, StyledStr};
 use clap::{Arg, Command};
 use holdfast_settings::duration_ms;
 
-/// The command line that parses `words`, which are the arguments before any `--`.
+/// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // A mistyped duration must not take the place of a key from the environment, or the command would run unlocked.
+    // A mistyped duration must not override a key from the environment, or the command would run unlocked.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
     let value = words.iter().find_map(|word| word.strip_prefix("--wait=")).or(word_after_wait(words));
     let command = match value {
-        // A variable may say 1 for true, but a typed number is a duration.
+        // In an environment variable 1 means true, but a number on the command line is a duration.
         Some(word) if word.starts_with(|c: char| c.is_ascii_digit()) => {
             change_wait(command, |arg| arg.value_parser(duration_ms("wait", ANY_MS)))
         }
@@ -27,7 +27,7 @@ pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     command.mut_subcommands(|inner| adapt(inner, words))
 }
 
-/// The word that is either the value of `--wait` or the key.
+/// Returns the word after `--wait`, which is either that flag's value or the key.
 pub(crate) fn word_after_wait<'a>(words: &[&'a str]) -> Option<&'a str> {
     let next = words.iter().skip_while(|word| **word != "--wait").nth(1)?;
     (!next.starts_with('-')).then_some(next)
@@ -60,7 +60,7 @@ fn with_positional_key(command: Command) -> Command {
     if !has_flag {
         return command;
     }
-    // The flag was not typed, so this is only for the help.
+    // `--key` was not typed, so this argument exists only to appear in the help.
     command.arg(
         Arg::new("key_flag")
             .long("key")

@@ -1,4 +1,4 @@
-//! `holdfast certs`: controllers' certificates, signed by their own CA, whose key stays in the directory.
+//! `holdfast certs`: issues controller certificates from a private CA, whose key stays in the directory.
 
 use crate::common::{CliError, Out};
 use crate::guesses::is_verb;
@@ -16,15 +16,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a certificate is valid.
 const VALID_DAYS: u32 = 365;
-/// How long the authority is valid.
 const AUTHORITY_VALID_DAYS: u32 = 10 * 365;
-/// Mode of files that everyone may read.
 const PUBLIC: u32 = 0o644;
-/// Mode of keys.
 const SECRET: u32 = 0o600;
-/// Largest file with the key of an existing CA.
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug, Args)]
@@ -43,7 +38,6 @@ pub(crate) struct CertsArgs {
     pub(crate) dir: PathBuf,
 }
 
-/// Where a certificate and its key are kept.
 struct Files {
     certificate: PathBuf,
     key: PathBuf,
@@ -56,7 +50,7 @@ impl Files {
     }
 
     fn write(&self, issued: &Issued) -> Result<(), CliError> {
-        // The key first: a certificate without its key would be of no use.
+        // Write the key first, since a certificate is useless without it.
         write_new(&self.key, &issued.key, SECRET)?;
         write_new(&self.certificate, &issued.certificate, PUBLIC)
     }
@@ -68,7 +62,7 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
         CliError::Failed(format!("no certificate was created: {error}"))
     };
     let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
-    // Before anything is written.
+    // Check for existing files before writing anything.
     for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {
         if path.exists() {
             return Err(exists(path));
@@ -136,7 +130,7 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     }
 }
 
-/// The hosts of one certificate, joined by commas.
+/// Validates the comma-separated hosts of one certificate, and strips their ports.
 fn hosts(text: &str) -> Result<String, FieldError> {
     let names = text.split(',').map(|name| match name.strip_prefix("*.") {
         Some(domain) => host(domain).map(|domain| format!("*.{domain}")),
@@ -145,7 +139,7 @@ fn hosts(text: &str) -> Result<String, FieldError> {
     Ok(names.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// The host of a controller's address, which may have a port.
+/// Validates a controller's address and returns its host, without the optional port.
 fn host(text: &str) -> Result<String, FieldError> {
     if is_verb(&text.to_lowercase()) {
         return Err(FieldError::new(

@@ -1,5 +1,3 @@
-//! `holdfast drones`.
-
 use crate::common::format::{clean, count, duration};
 use crate::common::listing::{self, Limit};
 use crate::common::sharing::SILENT_MS;
@@ -13,10 +11,10 @@ use holdfast_client::{Client, DroneFilter};
 use holdfast_settings::{checked, duration_ms};
 use std::time::{Duration, Instant};
 
-/// How often `drain --wait` asks how many backends are left.
+/// Interval at which `drain --wait` polls the number of remaining backends.
 const POLL: Duration = Duration::from_millis(500);
 
-/// How long `drain --wait` waits before it says that files are not saved yet.
+/// Delay before `drain --wait` prints a note about unsaved files.
 const QUIET: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
@@ -57,7 +55,7 @@ pub(crate) struct LostArgs {
 pub(crate) struct DroneArgs {
     /// Name of the drone
     pub(crate) name: String,
-    /// Its cluster; needed only if several clusters have a drone of that name
+    /// The drone's cluster; needed only if several clusters have a drone of that name
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
     pub(crate) cluster: Option<String>,
 }
@@ -104,7 +102,7 @@ pub(crate) async fn run(client: &Client, command: DronesCommand, out: &Out) -> R
     }
 }
 
-/// Declares a drone lost, or lets drones of Plane's use its name again.
+/// Declares a drone lost or, with `--undo`, lets Plane drones use its name again.
 async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError> {
     let LostArgs { drone: DroneArgs { name, cluster }, yes, undo } = args;
     if undo {
@@ -133,7 +131,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Says what happens to a drone's kept keys. Ignores errors, because a note must not fail the command.
+/// Prints when a drone's kept keys will move. Ignores errors, because a note must not fail the command.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, None).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
@@ -144,7 +142,7 @@ async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, 
     }
 }
 
-/// What an operator must know before a drone is declared lost.
+/// Returns the warning that is shown before a drone is declared lost.
 fn risk(drone: &DroneInfo, ceiling_ms: u64) -> String {
     let heard = match drone.last_heartbeat_age_ms {
         Some(ms @ 0..SILENT_MS) => format!("IS ALIVE: its last heartbeat came {} ago", duration(ms)),
@@ -220,7 +218,7 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// What keeps a drone from being switched off.
+/// Describes the backends and the keys with unsaved files that remain on a drone.
 fn left(backends: u64, unsaved: u64) -> String {
     match (backends, unsaved) {
         (0, 0) => "none".to_owned(),
@@ -230,7 +228,7 @@ fn left(backends: u64, unsaved: u64) -> String {
     }
 }
 
-/// The cluster that was given, or else the one cluster that has a drone of that name.
+/// Returns the `given` cluster, or else the only cluster that has a drone called `name`.
 async fn cluster_of(client: &Client, name: &str, given: Option<String>) -> Result<String, CliError> {
     match given {
         Some(cluster) => Ok(cluster),
@@ -238,7 +236,7 @@ async fn cluster_of(client: &Client, name: &str, given: Option<String>) -> Resul
     }
 }
 
-/// The drone of that name in the given cluster, or else in the one cluster that has such a drone.
+/// Finds the drone called `name`. Fails if no `cluster` is given and several have such a drone.
 async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<DroneInfo, CliError> {
     let filter = DroneFilter { cluster, page_rows: None };
     let of_name = |drone: &DroneInfo| std::future::ready(drone.name == name);
@@ -263,7 +261,7 @@ fn state(drone: &DroneInfo) -> &str {
     }
 }
 
-/// Why the drone gets fewer backends than others, or must not be switched off yet.
+/// Lists the reasons why the drone gets fewer backends than others, or must not be switched off yet.
 fn remarks(drone: &DroneInfo) -> String {
     let short = drone.short_of_memory.then(|| "short of memory".to_owned());
     let demoted =
@@ -272,7 +270,7 @@ fn remarks(drone: &DroneInfo) -> String {
     [drone.problem.clone(), short, demoted, unsaved].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// How fast the drone's clock runs; empty if the lease allows for it.
+/// Formats the drone's clock rate error. Returns an empty string if it is within the lease's tolerance.
 fn clock(drone: &DroneInfo) -> String {
     let Some(ppm) = drone.clock_error_ppm else { return String::new() };
     let tenths = ppm.unsigned_abs() / 1_000;

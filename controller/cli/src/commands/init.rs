@@ -1,4 +1,4 @@
-//! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine like any other.
+//! `holdfast init`: creates the CAs, forms a one-member cluster, then admits this machine like any other.
 
 use crate::commands::cluster::when_done;
 use crate::common::certificates::acme_request;
@@ -32,15 +32,15 @@ use nix::unistd::Uid;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Up to ten years. The minimum allows for the five seconds that programs take to notice a new certificate.
+/// 30 s to ten years. The minimum allows for the five seconds that programs take to reload a certificate.
 const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
-/// Name of the join token that is printed.
+/// Name of the join token that `init` prints for the next machines.
 const FIRST_TOKEN: &str = "first";
 const FIRST_TOKEN_MS: u64 = 60 * 60 * 1000;
 const FIRST_TOKEN_CONTROLLERS: u32 = 2;
 /// Name of the join token with which this machine is admitted.
 const OWN_TOKEN: &str = "init";
-/// Name of the access token that a bootstrap token becomes.
+/// Name under which the cluster stores the bootstrap token as an access token.
 const BOOTSTRAP_NAME: &str = "bootstrap";
 
 #[derive(Debug, Args)]
@@ -65,9 +65,9 @@ pub(crate) struct InitArgs {
     /// variables
     #[arg(long, value_name = "URL", default_value = CLUSTER_STORE)]
     files_store: String,
-    /// Copy the files of cluster:// and a backup of the controllers there every hour: s3://BUCKET/PREFIX with
-    /// the AWS_* variables, or file:///PATH on storage that all controllers share. Only controllers get the
-    /// URL and the variables
+    /// Back up the files of cluster:// and the controllers' state to this URL every hour: s3://BUCKET/PREFIX
+    /// with the AWS_* variables, or file:///PATH on storage that all controllers share. Only controllers get
+    /// the URL and the variables
     #[arg(long, value_name = "URL")]
     files_backup: Option<String>,
     /// How long the machines' certificates are valid; they are renewed after a third of that
@@ -78,7 +78,8 @@ pub(crate) struct InitArgs {
         value_parser = duration_ms("certificate-lifetime", CERTIFICATE_LIFETIME_MS)
     )]
     certificate_lifetime_ms: u64,
-    /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
+    /// Lease durations of keys without a --ttl; the defaults are shown. If the flag is given without renew,
+    /// renew is 30s
     #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     lease: Option<LeaseConfig>,
     /// Longest --ttl of a key; by default the lease's expiry. `holdfast cluster max-ttl` raises it later
@@ -116,12 +117,12 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         Some(earlier) => {
             let domain = &earlier.settings.domain;
             problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
-            // Its controller may be running, with or without a directory for files.
+            // The interrupted run's controller may be running, so the kind of store must not change.
             if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
                 let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
                 problems.push(repeat(&format!("--files-store {store}")));
             }
-            // So may its drone.
+            // The interrupted run's drone may be running too, so the isolation flags must not change.
             let flags = isolation_flags(&earlier.settings);
             problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
             AuthorityDir { settings: shared, ..earlier }
@@ -157,7 +158,7 @@ fn isolation_flags(shared: &SharedSettings) -> String {
     format!("--isolate-backends={is_on}{inbound}{}", allow_inbound.join(","))
 }
 
-/// Who this machine will be, and whether an earlier run has decided that.
+/// Returns this machine's name, address and roles, and true if they come from an interrupted run.
 fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliError> {
     if let Some(ms) = args.max_ttl_ms {
         args.lease.unwrap_or_default().check_max_ttl("max-ttl", ms)?;
@@ -251,7 +252,7 @@ async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> Store
     access
 }
 
-/// Returns the join token for the next machines, and the ACME settings in force.
+/// Forms the cluster. Returns the join token for the next machines, and the ACME settings in force.
 async fn set_up(
     plan: &Plan<'_>,
     args: &InitArgs,
@@ -271,7 +272,7 @@ async fn set_up(
     install::write_settings(plan, Entry::FormsCluster, api_ca, proxy_ca)?;
     renew::certificates(layout, machine, options).await?;
 
-    // The controller is about to listen.
+    // The controller is still starting, so retry failed connections for the whole timeout.
     let options = &RequestOptions { all_unreachable_ms: options.deadline_ms, ..options.clone() };
     let client = |token: &str| machine::client(plan.controllers, &layout.path(CA), token, options);
     let own = machine.client(layout, options)?;
@@ -297,7 +298,7 @@ async fn set_up(
         }
         let acme = match acme {
             Some(acme) => admin.enable_acme(acme).await?,
-            // An interrupted run may have turned it on.
+            // An interrupted run may have enabled ACME.
             None => admin.acme().await.unwrap_or_default(),
         };
         install::first_backup(layout, out).await;
@@ -319,7 +320,7 @@ async fn set_up(
     Ok(formed)
 }
 
-/// Returns false if an earlier run has got as far as revoking the bootstrap token.
+/// Forms the one-member cluster. Returns false if an earlier run has already revoked the bootstrap token.
 async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Result<bool, CliError> {
     let mut request = InitCluster::new(vec![machine.peer_addr()]);
     (request.lease, request.max_ttl_ms) = (args.lease, args.max_ttl_ms);
@@ -337,7 +338,7 @@ async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Res
     }
 }
 
-/// An interrupted run may have left a token of this name, whose secret is lost.
+/// Creates a join token, first revoking any of that name that an interrupted run left behind.
 async fn replace_token(admin: &Client, token: CreateJoinToken) -> Result<String, CliError> {
     unless_missing(admin.revoke_join_token(&token.name).await)?;
     Ok(admin.create_join_token(&token).await?.token)

@@ -1,4 +1,4 @@
-//! `holdfast join`. [`holdfast_joining`] shows its requests.
+//! `holdfast join`: adds this machine to a cluster. [`holdfast_joining`] describes the protocol.
 
 use crate::commands::cluster;
 use crate::common::format::clean;
@@ -38,13 +38,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-/// How long a connection, with its handshake, may take.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a member that fails is asked again. One that has just been added needs a moment before it serves.
+/// How long to retry a failing member, since a newly added member needs a moment before it serves.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new controller may take to catch up.
 const VOTE_DEADLINE: Duration = Duration::from_secs(10 * 60);
-/// The ports that a drone gives to processes.
+/// The port range from which a drone assigns ports to process backends.
 const BACKEND_PORTS: RangeInclusive<u16> = 20_000..=29_999;
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 
@@ -120,7 +120,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // Another machine was faster, or the token has just expired.
+        // Another machine used up the token first, or the token has just expired.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -181,7 +181,7 @@ fn unchanged(error: ClientError) -> CliError {
     CliError::Failed(format!("nothing was changed: {}", machine::plain(error.into())))
 }
 
-/// All of the token's roles while it admits a controller, and then a drone alone.
+/// Returns the token's roles. Once the token admits no more controllers, returns only drone, or else proxy.
 fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
     let is_used_up = token.roles.contains(&MachineRole::Controller) && token.controllers_left == 0;
     let other = [MachineRole::Drone, MachineRole::Proxy].into_iter().find(|role| token.roles.contains(role));
@@ -191,7 +191,7 @@ fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
     }
 }
 
-/// The cluster's CA, and the address from which this machine reaches it. It sends no secret.
+/// Returns the cluster's CA and the local address from which it was reached. Sends no secret.
 async fn find_cluster(token: &JoinToken) -> Result<(String, IpAddr), CliError> {
     let problems = std::cell::RefCell::new(Vec::new());
     let ask = async |address: &str| {
@@ -217,7 +217,7 @@ async fn find_cluster(token: &JoinToken) -> Result<(String, IpAddr), CliError> {
     found.map_err(|()| checks::failure(&problems.borrow()))
 }
 
-/// Asks every member whether it would admit this machine, and has it connect back.
+/// Asks every member whether it would admit this machine, and to test a connection back to it.
 async fn check_network(
     joiner: &Client,
     terms: &JoinTerms,
@@ -235,7 +235,7 @@ async fn check_network(
         let greeting = greeting.clone();
         greeters.spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                // The controller reports it if the greeting does not arrive.
+                // Ignore write errors: the controller reports a greeting that does not arrive.
                 let _ = stream.write_all(greeting.as_bytes()).await;
             }
         });
@@ -319,7 +319,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only an admitted controller learns the backup target. A controller without backups is better than none.
+    // Only warn: the backup target is revealed after admission, when failing would cost a controller.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

@@ -1,5 +1,3 @@
-//! `holdfast join-tokens`.
-
 use crate::common::format::{count, duration};
 use crate::common::{Cell, CliError, Out, listing};
 use clap::Subcommand;
@@ -15,7 +13,7 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinTokensCommand {
-    /// Create a join token, and print it, which happens only once
+    /// Create a join token and print it; it is shown only once
     #[command(
         after_help = "Example:\n  holdfast join-tokens create --controllers 1    # to replace a controller's machine"
     )]
@@ -23,8 +21,9 @@ pub(crate) enum JoinTokensCommand {
         /// Name of the token, shown in listings and the audit log; by default a random one
         #[arg(value_parser = checked("name", check_name))]
         name: Option<String>,
-        /// Roles that machines may take: controller, drone, proxy. Whoever joins as a controller is an administrator.
-        /// By default drone; with --controllers, and for the key store alone, the roles of the controllers' machines
+        /// Roles that machines may take: controller, drone, proxy. Whoever joins as a controller is an
+        /// administrator. By default drone; with --controllers, or in a cluster that is only a key store, the
+        /// roles of the controllers' machines
         #[arg(long, value_name = "ROLE,...", value_delimiter = ',')]
         roles: Vec<MachineRole>,
         /// How many machines may take the role controller; by default one, if the token has that role
@@ -83,7 +82,8 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
     }
 }
 
-/// Whoever joins as a controller is an administrator, so a cluster that runs backends admits one only on request.
+/// Defaults to drone, since controllers are administrators. If controllers are wanted, or the cluster is only
+/// a key store, returns the roles of the existing controllers' machines.
 async fn default_roles(client: &Client, wants_controllers: bool) -> Result<BTreeSet<MachineRole>, CliError> {
     if !wants_controllers && !client.get_cluster().await?.key_store_only {
         return Ok([MachineRole::Drone].into());

@@ -1,5 +1,3 @@
-//! `holdfast leave`.
-
 use crate::commands::cluster::when_free;
 use crate::common::certificates::STALE_RECORDS;
 use crate::common::{CliError, Out, progress};
@@ -22,14 +20,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Time between two requests for what is left on the drone. Each is a log entry.
+/// Poll interval, including for the drain's progress, where each request costs a log entry.
 const POLL: Duration = Duration::from_secs(1);
-/// How long backends may take to stop and to be saved after the deadline.
+/// Time allowed after the drain deadline for backends to stop and save their files.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// How long machines may take to report to a new controller. In the largest cluster they request the members
-/// once a minute, and report as rarely.
+/// Time allowed for machines to report to a new controller. In the largest clusters they fetch the member
+/// list once a minute, and report just as rarely.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(150);
-/// How long one controller may take to list the machines, in milliseconds.
 const LISTING_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, Args)]
@@ -78,7 +75,7 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
         let links = if has_links { ", and what its links lead to," } else { "" };
         format!("Its data is in {}; delete that{links} when you do not need it.", dir.display())
     }));
-    // Unless the cluster has just confirmed that it goes on, this may be the only copy of the CAs' keys.
+    // Keep the settings unless the cluster confirmed the leave: they may hold the only copy of the CA keys.
     let settings = if has_left { None } else { set_aside(&layout.settings, &SETTINGS)? };
     lines.extend(
         settings
@@ -105,7 +102,7 @@ fn is_removed(error: &ClientError) -> bool {
     error.kind() == Some(ApiErrorKind::Unauthorized)
 }
 
-/// Returns how many controllers remain; none if the cluster did not know this machine.
+/// Returns the number of remaining controllers, or `None` if the cluster did not know this machine.
 async fn leave_cluster(
     layout: &Layout,
     machine: &Machine,
@@ -123,7 +120,7 @@ async fn leave_cluster(
                 .to_owned(),
         ));
     }
-    // This machine's own controller stops when it is removed, and could not finish the request.
+    // Use the other controllers: the local one stops when it is removed, and could not respond.
     let client = machine.client_of(&others, layout, options)?;
     if machine.has(MachineRole::Controller) {
         check_majority(&client, &others).await?;
@@ -146,7 +143,7 @@ async fn leave_cluster(
     }
 }
 
-/// The cluster checks this too, but only after the drain has terminated the backends.
+/// Fails unless a majority of `others` is ready. The cluster's own check comes only after the drain.
 async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
     let asked = join_all(
         others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
@@ -162,17 +159,17 @@ async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliErr
     )))
 }
 
-/// Waits until no machine reports to this controller alone, since it would not find the cluster again.
+/// Waits until every machine also reports to another controller, so that none loses the cluster.
 async fn wait_until_known(
     layout: &Layout,
     machine: &Machine,
     others: &[String],
     options: &RequestOptions,
 ) -> Result<(), CliError> {
-    // The machine's own token may not list the others.
+    // Use the backup token, because the machine's own token is not allowed to list machines.
     let token = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default()).remove("HOLDFAST_TOKEN");
     let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
-    // Each request has a new client, because one that has learned the leader would go there.
+    // Use a new client for each request, because a client that knows the leader would send it there.
     let reporting_to = async |url: String| {
         let client = machine::client(&[url], &layout.path(CA), token.as_ref()?, &options).ok()?;
         let mut machines = client.list_machines().await.ok()?;
@@ -181,7 +178,7 @@ async fn wait_until_known(
     };
     let until = Instant::now() + FOLLOW_TIMEOUT;
     loop {
-        // No machine can learn anything from a controller that is down, so that one may leave at once.
+        // If the local controller is down, no machine can learn the members from it, so do not wait.
         let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
         for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
             dependent.retain(|name| !names.contains(name));
@@ -201,7 +198,7 @@ async fn wait_until_known(
     }
 }
 
-/// Waits until the drone has neither backends nor unsaved files.
+/// Drains this machine's drone, and waits until it has neither backends nor unsaved files.
 async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(), CliError> {
     let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT));
     let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };

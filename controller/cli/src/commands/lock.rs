@@ -40,7 +40,8 @@ Example:
     Release {
         #[command(flatten)]
         held: HeldArgs,
-        /// Release it even if `holdfast run` or a client library holds it. Its work may then overlap with the next holder's
+        /// Release the key even if `holdfast run` or a client library holds it. That program's work may then
+        /// overlap with the next holder's
         #[arg(long)]
         force: bool,
     },
@@ -80,7 +81,7 @@ pub(crate) struct HeldArgs {
     token: u64,
 }
 
-/// Acquires a key and prints its token. The key is freed again if the token does not reach the caller.
+/// Acquires a key and prints its token. Releases the key if the token cannot be printed.
 async fn acquire(
     client: &Client,
     request: AcquireLock,
@@ -111,7 +112,7 @@ async fn acquire(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if the token is that of a backend, or of a program that would keep working after the release.
+/// Fails if the token belongs to a backend, or to a program that would keep working after the release.
 async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError> {
     match client.get_key(&held.name, &held.namespace).await {
         Ok(info) if info.holder.is_none() && info.token == held.token => Err(CliError::Failed(format!(
@@ -125,7 +126,7 @@ async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError
             key(&held.namespace, &held.name),
             clean(&info.holder.unwrap_or_default()),
         ))),
-        // The key is free, or a gateway lets this script only acquire and release.
+        // Allow the release if the key is free, or if a gateway forbids this script to read keys.
         Ok(_) | Err(ClientError::Refused(_, 401..=405)) => Ok(()),
         Err(ClientError::BadResponse { detail, .. })
             if (401..=405).any(|status| detail.starts_with(&format!("status {status}"))) =>

@@ -1,5 +1,3 @@
-//! `holdfast tokens`.
-
 use crate::common::format::{clean, duration};
 use crate::common::listing::{self, Limit};
 use crate::common::{Cell, CliError, Clock, Out};

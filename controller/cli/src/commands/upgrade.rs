@@ -24,19 +24,19 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The lock by which controllers' machines take turns, if the command is run on all at once.
+/// The lock that serializes controller upgrades, in case the command runs on all machines at once.
 const LOCK_NAMESPACE: &str = "holdfast";
 const LOCK_NAME: &str = "upgrade";
-/// How often [`WAIT_MS_MAX`] is waited for it.
+/// Maximum number of attempts to acquire the upgrade lock, each waiting up to [`WAIT_MS_MAX`].
 const LOCK_WAITS_MAX: u32 = 15;
-/// How long one program may take to be back, and a controller to catch up.
+/// Timeout for one program to restart and, if it is a controller, to catch up.
 const STEP_DEADLINE: Duration = Duration::from_secs(5 * 60);
-/// How long the other controllers may take to be fit before anything is restarted.
+/// How long to wait for all controllers to be healthy before restarting anything.
 const OTHERS_DEADLINE: Duration = Duration::from_secs(20);
 /// How long `--force` waits for a leader that reports the format level, in milliseconds.
 const FORCED_READ_MS_MAX: u64 = 4_000;
 const POLL: Duration = Duration::from_millis(250);
-/// With one of these, the cluster or its files may not survive the restart of a controller.
+/// Findings that make it unsafe to restart a controller: the cluster or its files might not survive.
 const UNSAFE: [FindingKind; 8] = [
     FindingKind::NoLeader,
     FindingKind::WritesFailing,
@@ -69,7 +69,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     let mut turn = None;
     let mut replaced = Vec::new();
     let upgraded = async {
-        // The last one then reports for programs that are all new.
+        // Restart the renewal service last, so that its report covers the upgraded programs.
         for service in [Service::Controller, Service::Drone, Service::Proxy, Service::Renew] {
             if !Service::of(&machine).contains(&service) {
                 continue;
@@ -95,7 +95,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     };
     let upgraded = upgraded.await;
     if let Some(turn) = turn {
-        // Otherwise it expires.
+        // Ignore errors: an unreleased lock expires.
         let _ = turn.release().await;
     }
     upgraded?;
@@ -106,13 +106,12 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     out.result(&json!({"version": version, "restarted": replaced, "old_defaults": old_defaults}), &text)
 }
 
-/// Returns the settings for which each template relies on a default of 0.7. It is empty if this machine cannot list
-/// the templates.
+/// Returns each template's settings that rely on a default of 0.7, or nothing if listing templates fails.
 async fn old_defaults(client: &Client) -> BTreeMap<String, Vec<String>> {
     let templates: Vec<TemplateInfo> = client.templates(None).try_collect().await.unwrap_or_default();
     let settings =
         templates.into_iter().map(|TemplateInfo { name, spawn_config, mut old_defaults, .. }| {
-            // A controller of 0.7 names none, and shows the template without them.
+            // A 0.7 controller does not report `old_defaults`, so also derive them from the unset fields.
             old_defaults.extend(defaults::unset(&spawn_config).into_iter().map(str::to_owned));
             (name, old_defaults)
         });
@@ -132,8 +131,8 @@ fn defaults_advice(old_defaults: &BTreeMap<String, Vec<String>>) -> String {
     )
 }
 
-/// Refuses a cluster below [`FORMAT_LEVEL_MIN`], in which the installed programs do not serve. Without a leader,
-/// the level is read from this machine's controller at `own_url`. `force` only excuses a level that cannot be read.
+/// Refuses a cluster below [`FORMAT_LEVEL_MIN`], which the installed programs cannot serve. Without a leader,
+/// reads the level from the local controller at `own_url`. `force` only excuses an unreadable level.
 async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool) -> Result<(), CliError> {
     let mut options = client.options().clone();
     if force {
@@ -143,7 +142,7 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
     if cluster.is_err()
         && let Some(url) = own_url
         && let Ok(own) = client.get_cluster_at(url).await
-        // A replica that has not caught up with the cluster's forming knows no level.
+        // A replica knows the format level only once it has applied the cluster's initialization.
         && own.cluster_id.is_some()
     {
         cluster = Ok(own);
@@ -159,7 +158,7 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
     }
 }
 
-/// The error of a check that `--force` skips.
+/// Builds the error for a failed check that `--force` would skip.
 fn not_restarted(why: impl std::fmt::Display) -> CliError {
     CliError::Failed(format!("nothing was restarted: {why}\nRepair that first, or add --force."))
 }
@@ -182,7 +181,7 @@ async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError
     turn.map_err(not_restarted)
 }
 
-/// Waits until the new program serves.
+/// Restarts `service` with the installed binary, and waits until it serves.
 async fn replace(
     client: &Client,
     layout: &Layout,
@@ -212,7 +211,7 @@ async fn replace(
     })
 }
 
-/// Why the cluster could not do without one of its controllers now, as this machine's sees it.
+/// Returns the reason, if any, why the cluster cannot spare a controller, as seen by the local one.
 async fn controllers_problem(client: &Client, machine: &Machine) -> Option<String> {
     let url = machine.url();
     if client.ready_at(&url).await != Ok(true) {
@@ -223,7 +222,7 @@ async fn controllers_problem(client: &Client, machine: &Machine) -> Option<Strin
         Err(error) => return Some(error.to_string()),
     };
     for member in &cluster.members {
-        // A verdict names no member that is missing while the leader is new.
+        // Probe each member directly: just after an election, the health verdict omits missing members.
         match &member.url {
             Some(url) if client.ready_at(url).await == Ok(true) => {}
             _ => return Some(format!("member {} at {} is not ready", member.id, member.peer_addr)),
@@ -240,7 +239,7 @@ async fn controllers_problem(client: &Client, machine: &Machine) -> Option<Strin
     }
 }
 
-/// Fails with the last problem.
+/// Polls `problem` until it returns `None`. At the deadline, fails with the last problem.
 async fn wait_until(deadline: Duration, problem: impl AsyncFn() -> Option<String>) -> Result<(), String> {
     let check = || async { problem().await.map_or(Ok(()), |problem| Err(clean(&problem))) };
     check.retry(every(POLL, deadline)).await

@@ -1,9 +1,9 @@
-//! Strips terminal control sequences from a backend's output. Colours and text in any encoding pass.
+//! Neutralizes terminal control sequences in a backend's output, but keeps colours and text in any encoding.
 
 const ESCAPE: u8 = 0x1b;
 /// The first byte of the C1 controls in UTF-8.
 const C1_LEAD: u8 = 0xc2;
-/// A longer sequence is not taken for a colour.
+/// Maximum length of a colour sequence. Longer sequences are escaped.
 const COLOUR_BYTES_MAX: usize = 64;
 
 /// Filters a stream whose chunks may end inside a sequence.
@@ -14,7 +14,7 @@ pub(super) struct EscapeFilter {
 }
 
 impl EscapeFilter {
-    /// The bytes that can be shown now.
+    /// Filters `chunk` and returns the bytes to print. Buffers an incomplete sequence for the next call.
     pub(super) fn pass(&mut self, chunk: &[u8]) -> Vec<u8> {
         let input = [&std::mem::take(&mut self.undecided), chunk].concat();
         let mut shown = Vec::with_capacity(input.len());
@@ -47,7 +47,7 @@ impl EscapeFilter {
         shown
     }
 
-    /// What is left at the end. On a terminal, the last colour must not apply to what follows.
+    /// Flushes the buffered bytes. On a terminal, also resets the colour so that later output is unaffected.
     pub(super) fn finish(self, is_terminal: bool) -> Vec<u8> {
         let reset: &[u8] = if self.has_coloured && is_terminal { b"\x1b[0m" } else { b"" };
         self.undecided.escape_ascii().chain(reset.iter().copied()).collect()

@@ -13,9 +13,8 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// Lines that `backends logs` prints unless `--tail` says otherwise.
 pub(crate) const LOG_LINES_DEFAULT: usize = 100;
-/// Time between two polls for a key's next backend, or for a backend's start.
+/// Poll interval while waiting for a key's next backend, or for a backend to start.
 const POLL: Duration = Duration::from_millis(500);
 /// How long to wait for a drone before polling the key again, since it may have moved to another drone.
 const DRONE_DEADLINE_MS: u64 = 2_000;
@@ -35,7 +34,7 @@ pub(crate) struct LogsArgs {
 pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<(), CliError> {
     let mut output = client.logs(&args.id, args.tail, args.follow).await;
     if args.follow && output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound)) {
-        // All the output of a backend that starts after this command is new.
+        // If the backend started while this command waited, all its output is new, so ignore `--tail`.
         let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { args.tail };
         output = client.logs(&args.id, tail, true).await;
     }
@@ -80,7 +79,7 @@ pub(crate) async fn of_key(
         Some(last) => {
             announce(last, out);
             let printed = print(client.logs(&last.id, tail, false).await, out).await;
-            // On a busy drone, only the archive may still have it.
+            // Fall back to the archive, since a busy drone may already have dropped the output.
             if printed.as_ref().is_err_and(|error| !matches!(error, CliError::Io { .. }))
                 && last.status == BackendStatus::Terminated
                 && let Some(listed) = list_outputs(client, of, out).await.unwrap_or_default().pop()
@@ -102,8 +101,7 @@ pub(crate) async fn of_key(
     }
 }
 
-/// Prints each backend of a key that has run within the last `since_ms`. One that cannot be read hides no
-/// other.
+/// Prints the output of a key's backends that ran within `since_ms`, continuing past unreadable ones.
 pub(crate) async fn since(
     client: &Client,
     of: &KeyArgs,
@@ -118,7 +116,7 @@ pub(crate) async fn since(
         return Err(CliError::Failed(format!("found no output of {named} within {}", duration(since_ms))));
     }
     let mut result = Ok(());
-    // A drone that has failed once gets little time, or each of its backends would cost a whole timeout.
+    // Use a short timeout for a drone that has failed once, or each of its backends would cost a full one.
     let hurried =
         client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
     let mut failed_drones = BTreeSet::new();
@@ -159,7 +157,7 @@ async fn print_listed(
         listed.ended_ago_ms.map_or_else(|| "running".to_owned(), |ms| format!("ended {} ago", duration(ms)));
     out.note(&clean(&format!("[holdfast: {} on {}, {state}]", listed.backend, listed.drone)));
     match client.key_output(&of.name, &of.namespace, listed, tail).await {
-        // A backend that is on record may have written nothing.
+        // `NotFound` for a listed backend only means that it wrote no output.
         Err(ClientError::Refused(error, _))
             if listed.archive.is_none()
                 && error.kind == ApiErrorKind::NotFound
@@ -190,7 +188,7 @@ async fn follow_key(
             }
             let output = reader.logs(&backend.id, tail, true).await;
             if output.is_ok() {
-                // If it breaks off, the next attempt must not repeat its lines.
+                // If the stream breaks, the retry must not repeat lines that were already printed.
                 tail = 0;
             }
             let problem = match print(output, out).await {
@@ -211,10 +209,10 @@ async fn follow_key(
     }
 }
 
-/// The oldest backend of a key whose fencing token is at least `from`.
+/// Returns the key's oldest backend whose fencing token is at least `from`.
 async fn next_backend(client: &Client, of: &KeyArgs, from: u64) -> Result<Option<BackendInfo>, CliError> {
     let mut backends = client.key_status(&of.name, &of.namespace).await?.backends;
-    // The status has only the last few. Unless they reach back far enough, the slower listing may have more.
+    // The status has only the latest backends. Use the slower listing if they do not reach back to `from`.
     if backends.last().is_some_and(|oldest| oldest.fencing_token > from) {
         let mut query = BackendQuery::default();
         (query.key, query.namespace) = (Some(of.name.clone()), Some(of.namespace.clone()));
@@ -223,7 +221,7 @@ async fn next_backend(client: &Client, of: &KeyArgs, from: u64) -> Result<Option
     Ok(backends.into_iter().rfind(|backend| backend.fencing_token >= from))
 }
 
-/// Until then its drone may have no output to follow.
+/// Returns true once `backend` has started. Before that, its drone may have no output to follow.
 fn has_started(backend: &BackendInfo) -> bool {
     backend.status >= BackendStatus::Waiting
 }
@@ -232,20 +230,20 @@ fn announce(backend: &BackendInfo, out: &Out) {
     out.note(&clean(&format!("[holdfast: {} on {}, {}]", backend.id, backend.drone, outcome(backend))));
 }
 
-/// Whether a refusal says that the drone with the output is gone or does not respond.
+/// Returns true if an error message says that the drone with the output is gone or unresponsive.
 fn is_out_of_reach(message: &str) -> bool {
     message.starts_with("the output is on")
 }
 
 async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(), CliError> {
     let mut output = output.map_err(|error| match error {
-        // Its code is `NoLeader`, so that clients retry, which would mislead a person.
+        // Show only the message: the error's code is `NoLeader`, to make clients retry, and would mislead.
         ClientError::Refused(error, _) if is_out_of_reach(&error.message) => {
             CliError::Failed(clean(&error.message))
         }
         other => other.into(),
     })?;
-    // A pipe often ends at a terminal too, so only a file gets the bytes as they are.
+    // Escape control sequences unless stdout is a file, since a pipe often ends at a terminal too.
     let is_file = std::fs::metadata("/proc/self/fd/1").is_ok_and(|stdout| stdout.is_file());
     let mut filter = EscapeFilter::default();
     let ended = loop {
@@ -259,7 +257,7 @@ async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(
     ended
 }
 
-/// A controller aborts the response on purpose when the output is cut short, so the error must not blame it.
+/// Rewords a truncated response so as not to blame the controller, which aborts it if the output is cut.
 fn incomplete(error: ClientError) -> CliError {
     match error {
         ClientError::BadResponse { detail, .. } => CliError::Failed(detail),

@@ -1,5 +1,3 @@
-//! `holdfast backends`.
-
 mod escapes;
 pub(crate) mod logs;
 
@@ -19,13 +17,13 @@ use serde_json::json;
 pub(crate) enum BackendsCommand {
     /// List the backends, including recently terminated ones, newest first
     List {
-        /// Only those of this key
+        /// Only the backends of this key
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
         /// Only this namespace
         #[arg(long)]
         namespace: Option<String>,
-        /// Only those that were started from this template
+        /// Only backends that were started from this template
         #[arg(long, value_name = "NAME")]
         template: Option<String>,
         /// Only ids with this prefix
@@ -61,7 +59,7 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
             query.prefix = prefix;
             let all = listing::newest_backends(client, query).await?;
             let backends = listing::collect(stream::iter(all.into_iter().map(Ok)), limit.rows, out).await?;
-            // Ages are counted in cluster time, which a listing does not tell.
+            // Fetch the cluster time to compute ages, since the listing does not include it.
             let now = match backends.is_empty() || out.json {
                 true => None,
                 false => client.get_cluster().await.ok().map(|info| info.cluster_time),

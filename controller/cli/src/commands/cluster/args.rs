@@ -1,5 +1,3 @@
-//! The command line of `holdfast cluster`.
-
 use crate::common::ANY_MS;
 use clap::{Args, Subcommand};
 use holdfast_api::LeaseConfig;
@@ -17,7 +15,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         watch: bool,
     },
-    /// Wait up to --timeout until every --controller can serve requests, or all of a `holdfast dev`; for scripts
+    /// Wait up to --timeout until every --controller, or a whole `holdfast dev` cluster, can serve requests;
+    /// for scripts
     Ready,
     /// List the controllers
     Members,
@@ -38,7 +37,8 @@ Example:
             value_parser = checked("members", check_host_port)
         )]
         members: Vec<String>,
-        /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
+        /// Lease durations of keys without a --ttl; the defaults are shown. If the flag is given without
+        /// renew, renew is 30s
         #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
         /// Longest --ttl of a key; by default the lease's expiry. A restored cluster acquires no key for this
@@ -63,8 +63,8 @@ Example:
             value_parser = duration_ms("wait-timeout", ANY_MS)
         )]
         wait_timeout_ms: u64,
-        /// Let it vote before a majority has all saves of the built-in store; the loss of one controller can
-        /// then lose saves
+        /// Let the controller vote before a majority has all saves of the built-in store; the loss of one
+        /// controller can then lose saves
         #[arg(long)]
         accept_loss: bool,
     },
@@ -80,8 +80,8 @@ Example:
     Remove {
         /// Id of the member
         id: u64,
-        /// Do not wait until the other controllers have all saves of the built-in store; those that only this
-        /// one has are lost
+        /// Do not wait until the other controllers have all saves of the built-in store; saves that only this
+        /// controller has are lost
         #[arg(long)]
         accept_loss: bool,
     },
@@ -95,7 +95,7 @@ shows the index and the checksums.")]
         /// The correct checksum
         value: String,
     },
-    /// Grant and renew keys again in a cluster that has stopped because another goes on in its place after a restore
+    /// Grant and renew keys again in a cluster that has stopped because a restored cluster replaced it
     #[command(after_help = "First stop the other cluster and its backends, or a key can run in both.")]
     Resume,
     /// Show the format level, or raise it once every controller runs a version that supports the new one
@@ -105,7 +105,7 @@ started on the cluster's data directories.")]
     FormatLevel {
         /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
-        /// Raise it although its rules may stop the applications that a refusal has named
+        /// Raise the level even though its rules may stop the applications that the refusal listed
         #[arg(long, requires = "level")]
         force: bool,
     },
@@ -139,8 +139,8 @@ pub(crate) struct DrillArgs {
     /// Do not move the leader; measure for this long while you stop a controller or cut it off
     #[arg(long = "watch", value_name = "DURATION", value_parser = duration_ms("watch", 1_000..=86_400_000))]
     pub(super) watch_ms: Option<u64>,
-    /// Fail if writes pause for longer; by default the longest pause that keys without a --ttl survive. Keys whose ttl the drill
-    /// cannot read are taken to survive it
+    /// Fail if writes pause for longer than this; by default the longest pause that keys without a --ttl
+    /// survive. Keys whose ttl the drill cannot read are assumed to survive it
     #[arg(long = "max-pause", value_name = "DURATION", value_parser = duration_ms("max-pause", 1..=u64::MAX))]
     pub(super) max_pause_ms: Option<u64>,
 }

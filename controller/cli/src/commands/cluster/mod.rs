@@ -1,5 +1,3 @@
-//! `holdfast cluster`.
-
 pub(crate) mod args;
 mod drill;
 mod status;
@@ -21,9 +19,8 @@ use tokio::time::Instant;
 
 /// How long `init` waits for the first leader. The members create their databases first, which can be slow.
 const FIRST_LEADER_MAX: Duration = Duration::from_secs(60);
-/// After so many failed requests `init` gives up earlier. They fail that fast only if the controller is gone.
+/// `init` gives up early after this many failed polls, which indicate that the controller is gone.
 const FAILED_POLLS_MAX: u32 = 25;
-/// Time between two requests of a command that waits.
 const WAIT_POLL: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(
@@ -101,7 +98,7 @@ fn format_levels(info: &ClusterInfo) -> String {
     format!("format level {}\n\n{}", info.format_level, table(rows))
 }
 
-/// Asks the first controller that can be reached, since an interrupted init must be repeated at the same one.
+/// Forms the cluster through the first reachable controller, so that a repeated init uses the same one.
 async fn init(
     client: &Client,
     urls: &[ControllerUrl],
@@ -119,7 +116,8 @@ async fn init(
                     .collect();
                 let members = members.join(", ");
                 let id = &formed.cluster_id;
-                // Until the first leader is elected, only the disk of this controller holds the members.
+                // Wait for the first leader. Until then, the member list exists only on this controller's
+                // disk.
                 if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -154,7 +152,7 @@ async fn elects_first_leader(client: &Client, url: &ControllerUrl) -> bool {
     false
 }
 
-/// Asks at least once, and returns the last answer.
+/// Polls the controller's readiness at least once, up to `until`, and returns the last result.
 async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> Result<bool, ClientError> {
     loop {
         let ready = client.ready_at(url.as_str()).await;
@@ -178,7 +176,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
-        // A dev has opened its socket before any of its controllers is ready.
+        // `holdfast dev` opens its socket before any of its controllers is ready, so it can be asked here.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -218,7 +216,7 @@ async fn add(
     out.result(&done, &text)
 }
 
-/// Fails at `until`: a script that continued might remove another member next.
+/// Waits until member `id` votes. Fails at `until`, since a script might otherwise remove a member next.
 pub(crate) async fn wait_for_vote(
     client: &Client,
     change: &SetMember,
@@ -231,7 +229,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // It can lead before its promotion has ended. A repeated request tells.
+            // The member can lead before its promotion completes, so repeat the request to learn its role.
             Some("leader") => when_free(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };
@@ -246,7 +244,7 @@ pub(crate) async fn wait_for_vote(
         }
         bar.set_length(info.members.iter().filter_map(|member| member.last_log).max().unwrap_or(1));
         bar.set_position(member.and_then(|member| member.last_log).unwrap_or(0));
-        // The member of a small cluster votes within one full pause.
+        // Poll quickly at first, because in a small cluster the member votes in less than `WAIT_POLL`.
         tokio::time::sleep((began.elapsed() / 10).clamp(WAIT_POLL / 20, WAIT_POLL)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! `holdfast cluster status`: one screen that says whether the cluster is healthy and, if not, what to do.
 //!
-//! The verdict is the controllers'. This program only adds what it alone can see from here.
+//! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
 use crate::common::format::{clean, count, or_dash, time, yes_no};
 use crate::common::{Cell, CliError, Out, fields, sharing, table};
@@ -19,45 +19,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// How long it looks for a leader, in milliseconds: longer than an election takes.
+/// Timeout for finding a leader. It is longer than an election takes.
 const LEADER_MS_MAX: u64 = 3_000;
-/// How long one controller may take to answer how far it is, in milliseconds.
+/// Timeout for one controller to report its own view of the cluster.
 const MEMBER_MS_MAX: u64 = 1_000;
-/// Time between two polls of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
-/// What each member that has answered sees itself, by member id.
+/// Each responding member's own view of the cluster, by member id.
 type Views = BTreeMap<u64, ClusterInfo>;
 
-/// What the members have responded to this program.
+/// The result of querying every member directly.
 struct Responses {
     views: Views,
-    /// The URL at which the controller that described the cluster has responded.
+    /// The URL at which the controller that described the cluster was reached.
     answering: Option<String>,
     /// Whether no member has responded at its advertised URL, as through a port-forward or a load balancer.
     is_indirect: bool,
 }
 
-/// What is shown. In JSON it is the cluster as the controllers describe it, and whether it is healthy.
+/// The output of `cluster status`: the controllers' description of the cluster, plus its health.
 #[derive(Debug, Serialize)]
 pub(super) struct Status {
     #[serde(flatten)]
     view: ClusterInfo,
     /// Whether a controller leads and writes succeed, so that keys can be acquired and renewed.
     pub(super) serving: bool,
-    /// Whether there is nothing to do.
+    /// Whether `problems` is empty.
     healthy: bool,
-    /// What is wrong, and what to do about it; the worst first.
+    /// The problems, each with its remedy, worst first.
     pub(super) problems: Vec<String>,
-    /// Why leadership cannot safely be moved away and back. Problems of drones and keys do not count.
+    /// Reasons why leadership cannot safely be moved away and back. Drone and key problems do not count.
     #[serde(skip)]
     pub(super) handover_obstacles: Vec<String>,
-    /// What is worth knowing, although nothing has failed.
+    /// Informational findings, which do not make the cluster unhealthy.
     notes: Vec<String>,
     #[serde(skip)]
     views: Views,
-    /// The first page of the drones; `None` if no one could list them.
+    /// The first page of drones; `None` if they could not be listed.
     #[serde(skip)]
     drones: Option<Vec<DroneInfo>>,
 }
@@ -85,7 +84,7 @@ pub(crate) async fn run(
     loop {
         let text = match poll(client, urls).await {
             Ok(status) => shown(&status),
-            // It may come back.
+            // Keep watching, since the cluster may recover.
             Err(CliError::Client(error)) => format!("NOT SERVING\n- {error}"),
             Err(error) => return Err(error),
         };
@@ -117,7 +116,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
-    // A handover goes to the leader's own URL, so here a member that only its peers reach counts too.
+    // A handover is sent to the leader's own URL, so a member that only its peers reach is an obstacle too.
     handover_obstacles
         .extend(view.members.iter().filter_map(|it| seen_from_here(it, &findings, &views, &[])));
     let mut notes = Vec::new();
@@ -157,7 +156,7 @@ fn explains_failed_read(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }
 
-/// Whether a problem concerns the controllers' replicated log.
+/// Returns true if `problem` affects the controllers' Raft log.
 fn degrades(problem: &Finding) -> bool {
     matches!(
         problem.known_kind(),
@@ -174,7 +173,7 @@ fn degrades(problem: &Finding) -> bool {
     )
 }
 
-/// The problems that `view` itself shows, for when the request for the verdict fails.
+/// Derives problems from `view` alone, as a fallback for when the verdict request fails.
 fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
     let compared = &view.checksum_agreement;
     let no_leader = view
@@ -186,7 +185,7 @@ fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
     no_leader.into_iter().chain(differ).collect()
 }
 
-/// The members that respond to the controller that gave `view`, but not to this program.
+/// Returns the members that respond to the controller that supplied `view`, but not to this program.
 fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
     let is_reached =
         |member: &&MemberInfo| member.answers == Some(true) || round_trip_ms(view, member.id).is_some();
@@ -198,8 +197,8 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
         .collect()
 }
 
-/// What the `findings` lack about a member: its own report, if the judging controller could not ask for it,
-/// or that it does not respond here, unless it is `hidden`.
+/// Returns a problem of `member` that `findings` lacks: either one that the member reports itself, or that it
+/// is unreachable from here. The latter is not reported for members in `hidden`.
 fn seen_from_here(
     member: &MemberInfo,
     findings: &[Finding],
@@ -221,7 +220,6 @@ fn seen_from_here(
     })
 }
 
-/// The first page of the drones; `None` if they cannot be listed.
 async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
     let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
     brief(client).list_drones_page(&filter, None).await.ok().map(|page| page.drones)
@@ -236,7 +234,7 @@ fn brief(client: &Client) -> Client {
     })
 }
 
-/// The leader's view or, without a leader, the possibly stale view and URL of the first that responds.
+/// Returns the leader's view or, without a leader, the possibly stale view and URL of the first responder.
 async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, Option<String>), CliError> {
     let error = match brief(client).get_cluster().await {
         Ok(view) => return Ok((view, None)),
@@ -251,13 +249,13 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
     Err(error.into())
 }
 
-/// Fills in what only each member itself knows, and replaces the round trips with the leader's.
+/// Queries each member to fill in its progress and URL in `view`, and takes the leader's round-trip times.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
     let mut asked: BTreeSet<(String, Option<u64>)> =
         view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
-    // A controller knows only the URLs of members that it has reached since its start, and URLs can change.
+    // Also query the given URLs: a controller's list of member URLs can be incomplete or stale.
     let is_listed =
         |url: &&ControllerUrl| view.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
     asked.extend(urls.iter().filter(|url| !is_listed(url)).map(|url| (url.as_str().to_owned(), None)));
@@ -265,7 +263,7 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
         let own = client.get_cluster_at(url).await.ok()?;
         Some((own.answered_by.or(*id)?, own, url.clone()))
     }));
-    // A removed controller, or one of another cluster, may still answer.
+    // Ignore responses from removed controllers and from those of another cluster.
     let is_member = |(id, own, _): &(u64, ClusterInfo, String)| {
         may_be_one_cluster(own, view) && view.members.iter().any(|member| member.id == *id)
     };
@@ -281,7 +279,7 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
             member.url = member.url.take().or_else(|| own.url.clone());
         }
     }
-    // Only now: a follower does not know how far the leader is.
+    // Compute the lags last, because a follower's view lacks the leader's applied index.
     let leader_applied = leader_of(view).and_then(|leader| leader.applied);
     for member in &mut view.members {
         if member.lag.is_none() {
@@ -297,7 +295,8 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
     Responses { views, answering, is_indirect }
 }
 
-/// A replica that has just joined knows no cluster id yet, nor does one that was killed just after the init.
+/// Returns false only if both ids are known and differ. A replica lacks the cluster id just after joining, or
+/// if it was killed just after the init.
 fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
     one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
 }
@@ -306,7 +305,7 @@ pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
     info.members.iter().find(|member| Some(member.id) == info.leader)
 }
 
-/// What a member says of itself.
+/// Returns member `id` as described in its own view.
 fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {
     views.get(&id)?.members.iter().find(|member| member.id == id)
 }
@@ -368,7 +367,7 @@ fn agreement(of: &ChecksumAgreement) -> String {
 fn drone_counts(drones: &[DroneInfo]) -> String {
     let ready = drones.iter().filter(|drone| drone.ready).count();
     let backends: u64 = drones.iter().map(|drone| drone.backend_count).sum();
-    // A longer listing is cut off.
+    // A full page may be truncated, so mark the counts as lower bounds.
     let more = if drones.len() >= LIST_LIMIT_MAX { "+" } else { "" };
     let expected = drones.iter().filter(|drone| drone.ready || !drone.lost).count();
     format!("{ready} of {expected}{more} ready, {backends}{more} backends")

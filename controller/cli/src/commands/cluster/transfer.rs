@@ -1,5 +1,3 @@
-//! `holdfast cluster transfer-leader`.
-
 use super::status::leader_of;
 use crate::common::{CliError, Out};
 use holdfast_api::ControllerUrl;
@@ -17,8 +15,8 @@ pub(super) async fn run(
     out.result(&DrainResult { updated, remaining: None }, text)
 }
 
-/// Makes member `to` the leader, or else any other voter, and fails unless it leads afterwards. Returns
-/// whether the leader had to change.
+/// Transfers leadership to member `to`, or to any other voter, and fails unless that member leads afterwards.
+/// Returns false if `to` was already the leader.
 pub(super) async fn transfer(
     client: &Client,
     urls: &[ControllerUrl],
@@ -32,7 +30,7 @@ pub(super) async fn transfer(
         return Ok(false);
     }
     let mut response = client.transfer_leader_at(url, to).await;
-    // Through port-forwards the leader is reached only under a URL that was given. Followers refuse.
+    // Behind a port-forward, the leader is reachable only at a given URL. Find it, since followers refuse.
     for given in urls.iter().filter(|given| given.as_str() != url) {
         if matches!(response, Err(ClientError::Unreachable { .. }))
             && (urls.len() == 1
@@ -42,7 +40,7 @@ pub(super) async fn transfer(
         }
     }
     response?;
-    // The response only says whether the leader has stepped down. Any voter may have won the election.
+    // Check who leads: the response only says that the leader stepped down, and any voter may have won.
     match failure(old, to, client.get_cluster().await?.leader) {
         Some(why) => Err(CliError::Failed(format!("{why}; see `holdfast cluster status`"))),
         None => Ok(true),

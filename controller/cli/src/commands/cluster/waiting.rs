@@ -1,4 +1,4 @@
-//! Repeats a request that is refused as `ChangeInProgress`. The message of that refusal is the progress.
+//! Retries a request that is refused as `ChangeInProgress`, and shows the refusal's message as progress.
 
 use super::WAIT_POLL;
 use crate::common::format::clean;
@@ -8,10 +8,10 @@ use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Without a terminal, the progress is printed as lines, which are at least this far apart.
+/// Minimum interval between progress lines when there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Waits for a change of the membership, and gives up once the progress has been the same for `--timeout`.
+/// Retries `ask` during a membership change. Gives up if there is no progress for `--timeout`.
 pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
     client: &Client,
     ask: impl Fn() -> F,
@@ -19,7 +19,7 @@ pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
     repeat(Duration::from_millis(client.options().deadline_ms), ask).await
 }
 
-/// Waits without a limit.
+/// Retries `ask` without a time limit while it is refused as `ChangeInProgress`.
 pub(crate) async fn when_done<T, F: Future<Output = Result<T, ClientError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {

@@ -1,14 +1,12 @@
-//! `--env-file`: the syntax that dotenv libraries share. No IO in here.
+//! Parses an `--env-file`, in the syntax that dotenv libraries have in common.
 //!
-//! The crate `dotenvy` does not fit, because it expands `$NAME` and refuses unquoted values with spaces.
-//! Errors give a line's number and nothing of its text, since even what looks like a name may be
-//! a part of a secret.
+//! The `dotenvy` crate is unsuitable: it expands `$NAME` and rejects unquoted values with spaces. Errors give
+//! only the line number, since even an apparent variable name may be part of a secret.
 
 const NOT_A_VARIABLE: &str = "is not NAME=VALUE; a value of several lines needs quotes around it";
-/// Tools wrap base64 at more characters than this.
+/// Lower bound on the line length at which tools wrap base64.
 const WRAPPED_BYTES_MIN: usize = 60;
 
-/// Returns the names and values of the variables, in their order.
 pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<Vec<(String, String)>, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut variables = Vec::new();
@@ -42,12 +40,12 @@ fn split_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
-/// Whether it has only white space and a comment.
+/// Returns true if `line` has nothing but white space or a comment.
 fn is_blank(line: &str) -> bool {
     line.trim_start().chars().next().is_none_or(|first| first == '#')
 }
 
-/// Whether the `=` in `line` is the padding of an unquoted value that `base64` has wrapped.
+/// Returns true if `line` looks like the rest of a wrapped base64 value, so that its `=` is padding.
 fn continues_base64(previous: &str, line: &str) -> bool {
     let is_base64 = |text: &str| {
         text.len().is_multiple_of(4)
@@ -59,7 +57,7 @@ fn continues_base64(previous: &str, line: &str) -> bool {
     value.len() >= WRAPPED_BYTES_MIN && is_base64(value) && is_base64(line)
 }
 
-/// Reads what follows a `=`. Returns the value, and the text after its last line.
+/// Parses the value after a `=`. Returns it, and the text after its last line.
 fn read_value(text: &str) -> Result<(String, &str), &'static str> {
     let (line, next) = split_line(text);
     let Some(quote @ ('"' | '\'')) = line.trim_start().chars().next() else {

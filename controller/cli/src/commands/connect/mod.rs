@@ -1,5 +1,3 @@
-//! `holdfast connect`.
-
 pub(crate) mod env_file;
 pub(crate) mod spawn_args;
 
@@ -98,7 +96,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
         true => wait(&client, &mut response, Duration::from_millis(args.wait_timeout_ms), out).await,
         false => Ok(()),
     };
-    // Also if the backend did not get ready.
+    // Print the result even if the backend did not become ready.
     out.result(&response, &status_lines(&response))?;
     end
 }
@@ -108,7 +106,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     let needs_name = !args.namespace.is_empty() || !args.tag.is_empty();
     let key = match &args.key {
         Some(name) => Some(name.clone()),
-        // The service chooses a name only for a key without namespace and tag.
+        // Generate a name here, since the controllers do so only for a key without namespace and tag.
         None if needs_name => Some(format!("lk-{:032x}", rand::random::<u128>())),
         None => None,
     };
@@ -155,7 +153,7 @@ fn shown(response: &ConnectResponse, clock: &Clock) -> String {
     ])
 }
 
-/// What `--wait` changes, aligned with the fields that were printed before.
+/// Formats the status and address, which `--wait` changes, aligned with the fields printed earlier.
 fn status_lines(response: &ConnectResponse) -> String {
     let address = response.address.map(|address| format!("\n{:13}  {address}", "address"));
     format!("{:13}  {}{}", "status", response.status, address.unwrap_or_default())
@@ -194,7 +192,7 @@ async fn follow(
     let begun = Instant::now();
     let mut stream = pin!(stream);
     while let Some(mut message) = stream.try_next().await? {
-        // The stream is public, so it leaves out paths and URLs.
+        // The public status stream redacts paths and URLs, so fetch the full message.
         if message.message.as_ref().is_some_and(|text| text.contains('…'))
             && let Ok(Some(backend)) = client.get_backend(&response.backend_id).await
         {
@@ -207,7 +205,8 @@ async fn follow(
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(why_not_ready(&response.backend_id, &message)));
             }
-            // The stream has no address. Neither has a terminating backend, so the stream then continues.
+            // Fetch the address, which the stream omits. If the backend has none, it is terminating: keep
+            // reading.
             BackendStatus::Ready => {
                 if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address
@@ -225,7 +224,7 @@ async fn follow(
     )))
 }
 
-/// The error for a backend that has terminated. A program that never started has no output to point to.
+/// Explains why a backend terminated before it was ready. Mentions its logs only if the program started.
 fn why_not_ready(id: &str, end: &BackendStatusMessage) -> String {
     let has_run = end.exit_code.is_some() || end.signal.is_some();
     match &end.message {
@@ -242,7 +241,7 @@ fn why_not_ready(id: &str, end: &BackendStatusMessage) -> String {
     }
 }
 
-/// The status, with its cause in parentheses, and what the drone says of it.
+/// Formats a status, with its cause in parentheses, followed by the drone's message.
 fn described(message: &BackendStatusMessage) -> String {
     let mut text = message.status.to_string();
     let mut causes = Vec::from_iter(message.termination_kind.map(|kind| word(&kind)));

@@ -1,4 +1,4 @@
-//! The flags of `holdfast connect` that say what to start, and how.
+//! The flags of `holdfast connect` that configure a new backend.
 
 use super::env_file;
 use crate::common::CliError;
@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// What a new backend runs.
+/// The image or command that a new backend runs.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("executable").args(["image", "command"]))]
 pub(crate) struct SpawnArgs {
@@ -30,7 +30,7 @@ pub(crate) struct SpawnArgs {
     how: How,
 }
 
-/// Each of these has an effect only on a new backend.
+/// Flags that affect only a newly started backend.
 #[derive(Debug, Args)]
 #[group(requires = "executable")]
 #[command(next_help_heading = "New backend")]
@@ -41,7 +41,7 @@ struct How {
     /// Cluster to start the backend in; if omitted, the controllers' default cluster
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
     cluster: Option<String>,
-    /// Only a drone with this label; may be repeated
+    /// Start the backend only on a drone with this label; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
     label: Vec<(String, String)>,
     /// Environment variable of the backend; may be repeated, and overrides --env-file
@@ -58,24 +58,25 @@ struct How {
     /// It is also a command's HOME, unless --env sets that
     #[arg(long, conflicts_with = "mount")]
     files: bool,
-    /// What waits until --files are saved: every byte for a client, also of reads, streams and WebSockets
-    /// (always, the default), responses to methods other than GET, HEAD and OPTIONS (response), or nothing
-    /// (interval)
+    /// Which output is held back until --files are saved: every byte for a client, including reads, streams
+    /// and WebSockets (always, the default), responses to methods other than GET, HEAD and OPTIONS
+    /// (response), or nothing (interval)
     #[arg(long, value_name = "response|interval|always", value_parser = save_mode, requires = "files")]
     save: Option<SaveMode>,
-    /// Save what has changed in --files this often, with any --save; by default 10
+    /// Save changes to --files every this many seconds, with any --save; by default 10
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..=i64::from(EVERY_SECONDS_MAX)), requires = "files")]
     every_seconds: Option<u32>,
-    /// If the machine with unsaved --files is lost: go on from the last save, or wait for the machine; by default resume
+    /// If the machine with unsaved --files is lost: resume from the last save, or wait for the machine; by
+    /// default resume
     #[arg(long, value_name = "resume|wait", value_parser = on_loss, requires = "files")]
     on_loss: Option<OnLoss>,
-    /// Do not save what this pattern matches in --files, as in .gitignore; may be repeated
+    /// Do not save paths in --files that match this pattern, as in .gitignore; may be repeated
     #[arg(long, value_name = "PATTERN", requires = "files")]
     exclude: Vec<String>,
-    /// Kill the backend if its --files grow beyond so many bytes, excluded files included
+    /// Kill the backend if its --files grow beyond this many bytes, counting excluded files
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..=LIMIT_MAX), requires = "files")]
     max_bytes: Option<u64>,
-    /// Kill the backend if its --files grow beyond so many files, directories and links
+    /// Kill the backend if its --files grow beyond this many files, directories and links
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..=LIMIT_MAX), requires = "files")]
     max_files: Option<u64>,
     /// Terminate the backend after this long without a connection
@@ -154,7 +155,7 @@ struct How {
 }
 
 impl SpawnArgs {
-    /// `None` if there is nothing to start.
+    /// Builds the spawn config. Returns `None` if neither an image nor a command was given.
     pub(crate) fn config(&self, pool: &str) -> Result<Option<SpawnConfig>, CliError> {
         let how = &self.how;
         let mut executable = match &self.image {
@@ -235,14 +236,13 @@ impl How {
     }
 }
 
-/// An object without its null fields, or null if it has no others.
+/// Removes the null fields of `object`. Returns null if no field remains.
 fn given(mut object: Value) -> Value {
     let Value::Object(fields) = &mut object else { return object };
     fields.retain(|_, value| !value.is_null());
     if fields.is_empty() { Value::Null } else { object }
 }
 
-/// Reads the variables of an `--env-file`.
 pub(crate) fn read_env_file(
     path: &Path,
     is_name: fn(&str) -> bool,
@@ -300,7 +300,7 @@ pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A duration of whole seconds, as the API takes them.
+/// Returns a parser for durations that must be whole seconds, as the API requires.
 pub(crate) fn seconds(flag: &'static str) -> impl Fn(&str) -> Result<i32, FieldError> + Clone {
     move |text| {
         let ms = parse_duration_ms(flag, text)?;

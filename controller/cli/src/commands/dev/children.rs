@@ -1,4 +1,4 @@
-//! Child processes, which never outlive this one.
+//! The child processes of `holdfast dev`, which never outlive it.
 
 use super::plan::Process;
 use crate::common::CliError;
@@ -22,19 +22,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The `HOLDFAST_` variables that children inherit. All other settings are given to them as flags.
 const KEPT_VARIABLES: [&str; 2] = ["HOLDFAST_LOG", "HOLDFAST_LOG_FORMAT"];
-/// How long killed processes get to end. They run no more code meanwhile.
+/// How long to wait for processes to exit after SIGKILL. They run no more code in that time.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Time between two checks whether killed processes have ended.
 const EXIT_POLL: Duration = Duration::from_millis(5);
 
-/// A child process.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) label: String,
     pub(crate) pid: u32,
     pub(crate) log: PathBuf,
     child: Child,
-    /// Whether its end was observed.
+    /// Whether the process's exit has been observed.
     ended: bool,
     /// The arguments of [`start`], for a restart.
     started_as: (PathBuf, Process, Signal),
@@ -67,7 +65,7 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
     unsafe {
         command.pre_exec(move || {
             set_pdeathsig(orphan_signal)?;
-            // If the parent has died before the call above, the signal never comes.
+            // Fail if the parent died before `set_pdeathsig`, because the signal would never arrive.
             if getppid() != parent {
                 return Err(std::io::ErrorKind::NotConnected.into());
             }
@@ -92,16 +90,16 @@ impl Running {
         !self.ended
     }
 
-    /// Kills the process and all below it, as the death of their machine would. For a drone, that includes the backends in
-    /// its `data_dir` that an earlier process has started.
+    /// Kills the process and its descendants, to simulate the loss of their machine. For a drone, also kills
+    /// the backends in `data_dir` that an earlier drone process started.
     pub(crate) async fn kill_tree(&mut self, data_dir: Option<&Path>) -> std::io::Result<()> {
         let root = self.child.id().and_then(|pid| i32::try_from(pid).ok());
-        // All are stopped first, so that none can report the death of another.
+        // Send SIGSTOP to all of them first, so that none can report the death of another.
         self.signal(Signal::SIGSTOP);
         let mut handles = BTreeMap::new();
         let stopped = stop_family(root, data_dir, &mut handles);
-        // The orphans come to this process. A container's first process may never reap them, and a backend's PID
-        // namespace would then not end.
+        // Become a subreaper to reap the orphans. A container's init may never reap them, which would keep a
+        // backend's PID namespace alive.
         set_child_subreaper(true)?;
         self.signal(Signal::SIGKILL);
         handles.retain(|_, handle| processes::signal(handle, Signal::SIGKILL as i32).is_ok());
@@ -140,8 +138,8 @@ impl Running {
     }
 }
 
-/// Sends SIGSTOP to the descendants of `root` and the backends in `data_dir`, also to processes that they start
-/// meanwhile, and collects their handles.
+/// Sends SIGSTOP to the descendants of `root` and the backends in `data_dir`, and collects their handles.
+/// Repeats until it finds no new process.
 fn stop_family(
     root: Option<i32>,
     data_dir: Option<&Path>,
@@ -155,7 +153,7 @@ fn stop_family(
         for process in family {
             let Entry::Vacant(entry) = handles.entry(process.pid) else { continue };
             let Some(handle) = processes::handle(process.pid)? else { continue };
-            // The pid may have gone to another process since the scan.
+            // Compare start times, since the pid may have been reused after the scan.
             if processes::one(process.pid)
                 .is_ok_and(|now| now.is_some_and(|now| now.started == process.started))
             {
@@ -168,7 +166,7 @@ fn stop_family(
     }
 }
 
-/// Reaps a killed process if it is a child of this one by now.
+/// Reaps a killed process if it has been reparented to this one. Returns true if the process is gone.
 fn is_reaped(pid: i32) -> bool {
     matches!(processes::reap(Some(pid)), Ok(Some(_))) || matches!(processes::one(pid), Ok(None))
 }
@@ -201,12 +199,10 @@ pub(crate) fn any_alive(children: &[Running]) -> bool {
     children.iter().any(|running| !running.ended)
 }
 
-/// How long children may take to end.
+/// How long to wait for children to exit after the first SIGTERM, and after the second.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StopTimeouts {
-    /// After the first SIGTERM.
     pub(crate) first: Duration,
-    /// After the second SIGTERM.
     pub(crate) second: Duration,
 }
 
@@ -220,7 +216,7 @@ pub(crate) async fn stop(children: &mut [Running], timeouts: StopTimeouts, hurry
     }
     if any_alive(children) {
         ask(children);
-        // Those that are left are killed below.
+        // Ignore the timeout: the remaining children are killed below.
         let _ = timeout(timeouts.second, all_ended(children)).await;
     }
     children.iter().for_each(Running::kill_group);

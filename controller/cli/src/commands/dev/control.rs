@@ -8,9 +8,9 @@
 //!   dev ──new pid──▶ command      the victim has been started again
 //! ```
 //!
-//! Each message is a line of JSON, and dev's are results. dev serves one command at a time, and kills only its own
-//! children, so no pid file can go stale. The sockets are abstract, and named after the controllers' URLs: like
-//! their ports, they belong to one network namespace and disappear with the process.
+//! Each message is a line of JSON, and those from dev are `Result`s. dev serves one command at a time and
+//! kills only its own children, so no pid file can go stale. The sockets are abstract and named after the
+//! controllers' URLs: like ports, they belong to one network namespace and vanish with the process.
 
 use crate::common::CliError;
 use futures::future::select_all;
@@ -23,7 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
-/// What runs at this moment.
+/// dev's first message on a connection, which describes the running controllers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Welcome {
     pub(super) controller_urls: Vec<String>,
@@ -38,17 +38,17 @@ pub(super) enum Victim {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Killed {
-    /// Such as `drone dr-a`.
+    /// The killed process's label, such as `drone dr-a`.
     pub(super) label: String,
     pub(super) pid: u32,
 }
 
-/// The leading NUL makes the name abstract.
+/// Returns the socket name for a controller's URL. The leading NUL makes it an abstract socket.
 fn socket_name(controller_url: &str) -> String {
     format!("\0holdfast-dev/{}", controller_url.replace("//localhost:", "//127.0.0.1:"))
 }
 
-/// dev's end. Connections wait in the kernel's queue until [`Self::accept`] is called.
+/// The listening sockets of dev. Connections wait in the backlog until [`Self::accept`] is called.
 pub(super) struct ControlSockets(Vec<UnixListener>);
 
 impl ControlSockets {
@@ -80,7 +80,7 @@ impl ControlConnection {
         None
     }
 
-    /// Whether the other end runs as this user or as root. An abstract socket has no permissions.
+    /// Returns true if the peer runs as this user or root. Abstract sockets have no file permissions.
     pub(super) fn is_trusted(&self) -> bool {
         self.0.get_ref().peer_cred().is_ok_and(|peer| [0, geteuid().as_raw()].contains(&peer.uid()))
     }
@@ -90,22 +90,21 @@ impl ControlConnection {
         self.0.write_all(line.as_bytes()).await
     }
 
-    /// Returns `None` if the other end has finished or sends something else.
+    /// Reads one message. Returns `None` if the peer has closed the connection or the message is invalid.
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
         let mut line = String::new();
         (&mut self.0).take(LINE_BYTES_MAX).read_line(&mut line).await.ok()?;
         serde_json::from_str(&line).ok()
     }
 
-    /// Reads one of dev's messages.
+    /// Reads a reply from dev. Fails if the reply is an error, or if dev has stopped.
     pub(super) async fn reply<T: DeserializeOwned>(&mut self) -> Result<T, CliError> {
         let reply: Option<Result<T, String>> = self.receive().await;
         reply.unwrap_or_else(|| Err("`holdfast dev` has stopped".to_owned())).map_err(CliError::Failed)
     }
 
-    /// Tells dev that nothing more follows.
     pub(super) async fn finish(&mut self) {
-        // If dev has gone, the next read says so.
+        // Ignore errors: if dev has exited, the next read fails.
         let _ = self.0.shutdown().await;
     }
 }

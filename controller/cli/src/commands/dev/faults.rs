@@ -1,4 +1,4 @@
-//! dev's side of `holdfast dev kill`.
+//! The server side of `holdfast dev kill`, which runs in the `holdfast dev` process.
 
 use super::children::Running;
 use super::control::{ControlConnection, Killed, Victim, Welcome};
@@ -6,9 +6,9 @@ use super::plan::Plan;
 use crate::common::{CliError, Out};
 use std::path::Path;
 
-/// Serves one command until it ends its side of the connection. Whatever it has had killed is then started again.
+/// Serves one `dev kill` command: kills the victim, and restarts it when the command closes its side.
 ///
-/// `children` are in the order of the plan. Failed writes are ignored, since they mean that the command has gone.
+/// `children` are in the plan's order. Write errors are ignored, since they mean that the command exited.
 pub(super) async fn serve(mut command: ControlConnection, plan: &Plan, children: &mut [Running], out: &Out) {
     let welcome = if command.is_trusted() {
         Ok(welcome(plan, children))
@@ -40,7 +40,7 @@ fn welcome(plan: &Plan, children: &[Running]) -> Welcome {
     Welcome { controller_urls: plan.urls(), live_controllers }
 }
 
-/// The victim's index among the children, and a drone's data directory.
+/// Returns the victim's index among the children and, for a drone, its data directory.
 fn find<'a>(victim: &Victim, plan: &'a Plan) -> Option<(usize, Option<&'a Path>)> {
     match victim {
         Victim::Controller { url } => Some((plan.controllers.iter().position(|it| it.url == *url)?, None)),

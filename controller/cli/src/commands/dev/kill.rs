@@ -1,4 +1,4 @@
-//! `holdfast dev kill`: has the running `dev` kill one of its processes, and follows the failover.
+//! `holdfast dev kill`: asks the running `dev` to kill one of its processes, and reports the failover.
 
 use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
@@ -14,12 +14,12 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The command does not wait for a drone that may rejoin only later than this.
+/// If a wiped drone is barred from rejoining for longer than this, the command does not wait for it.
 const REJOIN_WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KillCommand {
-    /// Kill the controller that leads, and show that another takes over with the same keys
+    /// Kill the leader, and show that another controller takes over with the same keys
     Leader,
     /// Kill the drone that runs a key, with all its backends, and show where the key comes back
     Drone {
@@ -50,7 +50,7 @@ pub(super) async fn run(
         ))
     })?;
     let welcome: Welcome = timeout(limit, dev.reply()).await.map_err(|_| ready::dev_is_busy())??;
-    // The only controller may be the one that is killed.
+    // Retry failed connections for the whole timeout, since the victim may be the only controller.
     let options = RequestOptions { all_unreachable_ms: options.deadline_ms, ..options };
     let client = Client::new(welcome.controller_urls.clone())?.with_options(options);
     let mut failover = Failover { dev, welcome, client, limit, is_restarted: false, out };
@@ -65,7 +65,7 @@ struct Failover<'a> {
     dev: ControlConnection,
     welcome: Welcome,
     client: Client,
-    /// How long each step may take, apart from the wait for a lease.
+    /// Timeout of each step, not counting the wait for a lease to expire.
     limit: Duration,
     is_restarted: bool,
     out: &'a Out,
@@ -117,7 +117,8 @@ impl Failover<'_> {
         let (own, others): (Vec<_>, Vec<_>) = drones.into_iter().partition(|drone| drone.name == old.drone);
         let keys = self.held_keys().await?;
         let leases = keys.iter().filter(|key| key.drone == old.drone).map(lease_left_ms);
-        // A drone with an empty disk cannot show that its backends have ended, so it rejoins only after their leases.
+        // A wiped drone cannot prove that its backends are gone, so it rejoins only after their leases
+        // expire.
         let barred_ms = if wipe { leases.max().unwrap_or_default() } else { 0 };
         let began = Instant::now();
         let victim = Victim::Drone { cluster: old.cluster.clone(), name: old.drone.clone(), wipe };
@@ -191,8 +192,8 @@ impl Failover<'_> {
         Ok((held, backend))
     }
 
-    /// Does what a request for the key's URL does, until another backend is ready. A key without a template is only
-    /// watched until it is free. `obstacle` says what it is waiting for.
+    /// Connects to the key repeatedly until a new backend is ready. For a key without a template, returns
+    /// `None` once it is free. Updates `obstacle` with the current reason for waiting.
     async fn successor(
         &self,
         old: &BackendInfo,
@@ -237,7 +238,7 @@ impl Failover<'_> {
         timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())?
     }
 
-    /// Has the victim started again, unless that is done already.
+    /// Asks dev to restart the victim, unless it has already been restarted.
     async fn restart(&mut self) -> Result<(), CliError> {
         if !std::mem::replace(&mut self.is_restarted, true) {
             self.dev.finish().await;
@@ -263,7 +264,6 @@ impl Failover<'_> {
 }
 
 fn is_same_hold(old: &KeyInfo, new: &KeyInfo) -> bool {
-    // No two acquisitions of a key have the same token.
     old.token == new.token && old.name == new.name && old.namespace == new.namespace
 }
 

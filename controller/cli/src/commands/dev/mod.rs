@@ -6,7 +6,8 @@
 //!                 └──────────────▶ print the end of its log, stop               └ the last ends: stop
 //! ```
 //!
-//! While it watches, it serves `holdfast dev kill` and `holdfast cluster ready` on the socket of [`control`].
+//! While the cluster runs, `dev` serves `holdfast dev kill` and `holdfast cluster ready` on the socket in
+//! [`control`].
 
 mod children;
 mod control;
@@ -45,27 +46,25 @@ use tempfile::TempDir;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, timeout};
 
-/// Controllers that `dev` can start.
 const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
-/// Drones that `dev` can start: their names end in one letter.
+/// Allowed number of drones. The limit is 26 because their names differ by one letter.
 const DEV_DRONES: RangeInclusive<u16> = 0..=26;
 /// How long controllers, and then drones, may take to be ready.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// Timeout of a request that asks whether they are ready. It is longer than a controller takes to respond that it is not ready.
+/// Timeout of one readiness request. It exceeds the time that a controller takes to respond "not ready".
 const READY_ATTEMPT_MS: u64 = 2_000;
-/// How long drones and the proxy may take to end. Drones end their backends first, within 36 s.
+/// Shutdown timeouts for drones and the proxy. Drones first stop their backends, within 36 s.
 const DRONE_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(40), second: Duration::from_secs(10) };
-/// How long controllers may take to end.
 const CONTROLLER_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(10), second: Duration::from_secs(2) };
-/// What controllers get if this process is killed. They lose nothing by it.
+/// Signal that controllers receive if this process is killed. They lose no data by it.
 const CONTROLLER_ORPHANED: Signal = Signal::SIGKILL;
-/// What the proxy gets if this process is killed. It has nothing to lose either.
+/// Signal that the proxy receives if this process is killed. It has no state to lose.
 const PROXY_ORPHANED: Signal = Signal::SIGKILL;
 /// Sent to drones if this process is killed, so that their backends do not run until the hard deadline.
 const DRONE_ORPHANED: Signal = Signal::SIGTERM;
-/// How much of a process's log is shown if it ends too early, in bytes.
+/// How much of a process's log is shown if the process exits during startup.
 const LOG_TAIL_BYTES: u64 = 2_048;
 
 #[derive(Debug, Args)]
@@ -116,10 +115,9 @@ Examples:
     Kill(KillCommand),
 }
 
-/// The directory of all data and logs.
 struct DataDir {
     path: PathBuf,
-    /// Set if the directory is removed at the end.
+    /// Set if the directory is temporary, and so is removed on exit.
     temporary: Option<TempDir>,
 }
 
@@ -129,7 +127,7 @@ impl DataDir {
             Some(path) => {
                 let failed = |error| CliError::io(format!("making {}", path.display()), error);
                 std::fs::create_dir_all(path).map_err(failed)?;
-                // Keys name their store by its URL, which must not depend on how the directory was spelt.
+                // Canonicalize, because keys record their store's URL, which must be the same on every run.
                 Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None })
             }
             None => {
@@ -144,7 +142,7 @@ impl DataDir {
 
     fn remove(self) -> Result<(), CliError> {
         let doing = format!("removing {}", self.path.display());
-        // A backend may have left directories without write permission.
+        // Use `remove_tree`, which handles directories that a backend left without write permission.
         let removed = self.temporary.map_or(Ok(()), |dir| holdfast_files::remove_tree(dir.path()));
         removed.map_err(|error| CliError::io(doing, error))
     }
@@ -156,7 +154,7 @@ pub(crate) async fn run(
     options: RequestOptions,
     out: &Out,
 ) -> Result<(), CliError> {
-    // Checks the flags before a directory is made.
+    // Validate the flags before creating a directory.
     let planned = Plan::new(&args, Path::new("/"), false)?;
     let Some(DevCommand::Kill(command)) = args.command else { return run_cluster(args, out).await };
     let given = Vec::from_iter(controllers.iter().map(|url| url.as_str().to_owned()));
@@ -184,7 +182,7 @@ async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
     let dir = DataDir::new(args.data_dir.as_deref())?;
     let plan = Plan::new(&args, &dir.path, dir.path.join(DIRECTORY_STORE).is_dir())?;
     let _reserved = reserve_ports(&plan)?;
-    // Under root, a backend may run as another user, who must reach its mount.
+    // Under root, let others traverse the directory: a backend may run as another user.
     let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
     DirBuilder::new()
         .recursive(true)
@@ -193,7 +191,7 @@ async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
         .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
     let mut signals =
         Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
-    // Controllers first, the proxy last.
+    // `children` holds the controllers, then the drones, then the proxy.
     let mut children = Vec::new();
     let lived = live(&plan, &programs, &dir, &mut children, &mut signals, out).await;
     end(&plan, &mut children, &mut signals, out).await;
@@ -201,14 +199,13 @@ async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
     lived.and(removed)
 }
 
-/// Where the other programs are.
 struct Programs {
     controller: PathBuf,
     drone: PathBuf,
     proxy: PathBuf,
 }
 
-/// Starts everything, and returns when a signal comes or something has failed.
+/// Starts all processes, and runs until a signal arrives or something fails.
 async fn live(
     plan: &Plan,
     programs: &Programs,
@@ -218,7 +215,7 @@ async fn live(
     out: &Out,
 ) -> Result<(), CliError> {
     let begun = Instant::now();
-    // Bound before any controller is ready, so that `cluster ready` finds it, and closed when the cluster stops.
+    // Bind before any controller is ready, so that `cluster ready` always finds the sockets.
     let sockets = ControlSockets::bind(&plan.urls())?;
     let client = Client::new(plan.urls())?.with_options(RequestOptions {
         deadline_ms: READY_ATTEMPT_MS,
@@ -291,8 +288,7 @@ async fn get_ready(
     }
 }
 
-/// Serves other commands, and reports processes that end by themselves. Returns when a signal comes, and fails when no
-/// process is left.
+/// Serves the control sockets and reports unexpected exits, until a signal arrives. Fails if all exit.
 async fn watch(
     plan: &Plan,
     sockets: &ControlSockets,
@@ -321,8 +317,8 @@ async fn watch(
     Err(CliError::Failed("all processes have exited unexpectedly; see their logs".to_owned()))
 }
 
-/// Ends the drones and the proxy first, so that drones can still report the end of their backends. A further signal
-/// shortens the wait.
+/// Stops the drones and the proxy before the controllers, so that drones can still report their terminated
+/// backends. Another signal shortens the wait.
 async fn end(plan: &Plan, children: &mut [Running], signals: &mut Signals, out: &Out) {
     if any_alive(children) {
         out.note("stopping all processes (Ctrl-C again to force)");
@@ -347,7 +343,7 @@ fn reserve_ports(plan: &Plan) -> Result<Vec<OwnedFd>, CliError> {
     Ok(reserved)
 }
 
-/// The last lines of a process's log, with its label in front of each.
+/// Returns the last lines of a process's log, each prefixed with the process's label.
 fn log_end(running: &Running) -> String {
     let read = || -> std::io::Result<String> {
         let mut file = std::fs::File::open(&running.log)?;

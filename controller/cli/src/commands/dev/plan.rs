@@ -1,4 +1,4 @@
-//! What `dev` starts: names, ports, directories and flags. No IO in here.
+//! Computes the names, ports, directories and flags of the processes that `dev` starts, without IO.
 
 use super::DevArgs;
 use crate::common::CliError;
@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 const BASE_PORT_DEFAULT: u16 = 7100;
 /// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
-/// The `file://` store that version 0.4 made in every data directory. It stays in use, since keys name it.
+/// Directory of the `file://` store in data directories of version 0.4. Existing keys still refer to it.
 pub(crate) const DIRECTORY_STORE: &str = "files-store";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Process {
-    /// Its name in messages.
+    /// The process's name in messages.
     pub(crate) label: String,
     pub(crate) args: Vec<String>,
     pub(crate) log: PathBuf,
@@ -45,17 +45,14 @@ pub(crate) struct Proxy {
     pub(crate) process: Process,
 }
 
-/// A whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// Name of the cluster, for controllers and drones.
     pub(crate) cluster: String,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) drones: Vec<Drone>,
     pub(crate) proxy: Proxy,
-    /// The drones' `--mount-base`, which they do not create.
+    /// The drones' `--mount-base`, which `dev` must create for them.
     pub(crate) mount_base: PathBuf,
-    /// The drones' `--files-store`.
     pub(crate) store_url: String,
     lease: Option<LeaseConfig>,
     max_ttl_ms: Option<u64>,
@@ -116,7 +113,8 @@ impl Plan {
                 ("--files-store", store_url.clone()),
                 ("--runtime", "process".to_owned()),
                 ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                // All backends are one person's, so they run as that person, who needs no privileges.
+                // Run backends as the developer who started `dev`, since switching users would need
+                // privileges.
                 ("--backend-user", "root".to_owned()),
                 ("--isolate-backends", args.isolate_backends.to_string()),
                 ("--shared-user", (!args.isolate_backends).to_string()),
@@ -137,7 +135,6 @@ impl Plan {
         Ok(Self { cluster, controllers, drones, proxy, mount_base, store_url, lease, max_ttl_ms })
     }
 
-    /// The request that forms the cluster.
     pub(crate) fn init(&self) -> InitCluster {
         let members = self.controllers.iter().map(|controller| controller.peer_listen.to_string()).collect();
         let mut init = InitCluster::new(members);
@@ -150,12 +147,12 @@ impl Plan {
     }
 }
 
-/// Whether these are the controllers that every command uses unless it is given others.
+/// Returns true if `urls` are the default value of `--controller`.
 pub(crate) fn are_default(urls: &[String]) -> bool {
     urls == ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"]
 }
 
-/// Percent-encodes the path, which may have a space, `%`, `?` or `#`.
+/// Returns the `file://` URL of `path`, percent-encoding characters such as space, `%`, `?` and `#`.
 fn file_url(path: &Path) -> String {
     let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
         b'/' | b'-' | b'_' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => char::from(byte).to_string(),

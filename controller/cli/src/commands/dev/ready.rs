@@ -1,4 +1,4 @@
-//! Waits for the parts of a dev cluster. The callers limit how long.
+//! Waits for the parts of a dev cluster to become ready. The callers apply the timeouts.
 
 use super::control::{ControlConnection, Welcome};
 use super::plan::{Plan, are_default};
@@ -11,16 +11,15 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Time between two requests that ask whether something is ready.
 pub(super) const READY_POLL: Duration = Duration::from_millis(50);
-/// A running dev responds at once, so even `--timeout 0s` gives it this long.
+/// Minimum wait for dev's welcome, even with `--timeout 0s`. A running dev responds well within it.
 const WELCOME_WAIT_MIN: Duration = Duration::from_secs(1);
 const COPIES_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too. Returns how
 /// many of the URLs to expect, since a dev cluster may have fewer controllers than the default list.
 pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant) -> Result<usize, CliError> {
-    // Another user could take the socket's name, and must not be able to fail a health check with it.
+    // Ignore an untrusted peer: another user could bind the socket's name to make a health check fail.
     let dev = ControlConnection::find(controller_urls).await.filter(ControlConnection::is_trusted);
     let Some(mut dev) = dev else { return Ok(controller_urls.len()) };
     let until = until.max(Instant::now() + WELCOME_WAIT_MIN);
@@ -57,9 +56,9 @@ pub(super) async fn controller_ready(client: &Client, url: &str) {
     poll(async || matches!(client.ready_at(url).await, Ok(true))).await;
 }
 
-/// Waits for everything that a first command may need besides the controllers.
+/// Waits for the proxy, the drones and the built-in store, which a first command may need.
 pub(super) async fn serving(client: &Client, plan: &Plan) {
-    // The proxy holds requests until it has a controller.
+    // An open port is enough, because the proxy holds requests until it has a controller.
     poll(async || TcpStream::connect(plan.proxy.listen).await.is_ok()).await;
     poll(async || {
         let known = drones(client, &plan.cluster).await;
@@ -69,8 +68,8 @@ pub(super) async fn serving(client: &Client, plan: &Plan) {
     copies_complete(client).await;
 }
 
-/// A controller that has just started checks its copy of the built-in store, and the cluster is not healthy until then.
-/// It serves meanwhile, so this wait ends by itself.
+/// Waits until each controller has checked its replica of the built-in store after starting. Gives up
+/// silently after `COPIES_WAIT_MAX`: the cluster serves meanwhile, although it is not healthy.
 pub(super) async fn copies_complete(client: &Client) {
     let are_complete = async || {
         let status = client.files_status().await;
@@ -79,7 +78,7 @@ pub(super) async fn copies_complete(client: &Client) {
     let _ = timeout(COPIES_WAIT_MAX, poll(are_complete)).await;
 }
 
-/// Waits until a drone is ready with another incarnation than `old`.
+/// Waits until the drone is ready with an incarnation other than `old`.
 pub(super) async fn drone_replaced(client: &Client, cluster: &str, name: &str, old: Option<&str>) {
     let is_new =
         |drone: &DroneInfo| drone.name == name && drone.ready && Some(drone.incarnation.as_str()) != old;

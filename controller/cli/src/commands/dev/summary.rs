@@ -1,4 +1,4 @@
-//! What `dev` prints when everything runs.
+//! The summary that `dev` prints once the cluster is ready.
 
 use super::children::Running;
 use super::plan::{Plan, are_default};
@@ -8,14 +8,13 @@ use std::path::Path;
 
 pub(crate) struct Summary<'a> {
     pub(crate) plan: &'a Plan,
-    /// Controllers, then drones, in the order of the plan, and the proxy.
+    /// The controllers, then the drones, then the proxy, in the plan's order.
     pub(crate) children: &'a [Running],
     pub(crate) dir: &'a Path,
-    /// Whether `dir` is removed at the end.
+    /// Whether `dir` is removed on exit.
     pub(crate) temporary: bool,
-    /// How long the start took, in milliseconds.
     pub(crate) took_ms: u64,
-    /// This program, as it was called.
+    /// The name by which this program was invoked (`argv[0]`).
     pub(crate) program: String,
 }
 
@@ -76,7 +75,7 @@ impl Summary<'_> {
         lines.join("\n")
     }
 
-    /// How to call this program: with `--controller` unless the controllers are the default ones.
+    /// Returns the command prefix for examples, with `--controller` unless the controllers are the default.
     fn called(&self) -> String {
         let urls = self.plan.urls();
         let program = shell_word(&self.program);
@@ -84,7 +83,7 @@ impl Summary<'_> {
     }
 }
 
-/// A command that answers HTTP on $PORT and works on this machine.
+/// Returns a sample command that serves HTTP on $PORT, using an interpreter found on this machine.
 fn sample_backend() -> &'static str {
     if on_path("python3") {
         r#"sh -c 'exec python3 -m http.server --bind "$HOST" "$PORT"'"#

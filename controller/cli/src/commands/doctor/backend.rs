@@ -1,22 +1,22 @@
-//! The backend that `holdfast doctor` starts. It is this program, since that is on every machine.
+//! The test backend that `holdfast doctor` starts. It is built into `holdfast`, which is on every machine.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-/// As the first argument, it makes the program that backend.
+/// When given as the first argument, makes `holdfast` run as the doctor's test backend.
 pub(crate) const BACKEND_ARGUMENT: &str = "--doctors-backend";
 const HEAD_BYTES_MAX: u64 = 64 * 1024;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Writes a file for each request, if it has files. It runs until a signal ends it.
+/// Serves HTTP until a signal ends the process. Each request writes a file, if the key has files.
 pub(crate) fn serve() -> io::Result<ExitCode> {
     let variable = |name| std::env::var(name).map_err(|error| io::Error::other(format!("{name}: {error}")));
     let port: u16 = variable("PORT")?.parse().map_err(io::Error::other)?;
     for stream in TcpListener::bind((variable("HOST")?, port))?.incoming() {
         let stream = stream?;
-        // The client reports what has gone wrong.
+        // Ignore errors here: the client reports a failed request.
         std::thread::spawn(move || respond(&stream));
     }
     Ok(ExitCode::SUCCESS)
@@ -25,7 +25,7 @@ pub(crate) fn serve() -> io::Result<ExitCode> {
 fn respond(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let head = BufReader::new(stream.take(HEAD_BYTES_MAX)).lines().map_while(Result::ok);
-    // The drone's check of the port sends nothing.
+    // An empty request is the drone's probe of the port, and needs no response.
     if head.take_while(|line| !line.is_empty()).count() == 0 {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! `holdfast doctor`: finds what would go wrong with controllers, drones or clients on this machine.
+//! `holdfast doctor`: checks whether controllers, drones and clients can work on this machine.
 
 mod backend;
 mod visit;
@@ -25,15 +25,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// How long one controller may take to answer.
+/// Timeout for one controller's response.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// How long clocks are compared. An answer that takes 10 ms longer than another is an error of 0.3 %.
+/// How long clock rates are measured. A 10 ms difference in response times gives an error of 0.3 %.
 const CLOCK_WINDOW: Duration = Duration::from_secs(3);
-/// Writes that are synced.
+/// Number of synced writes in the disk benchmark.
 const SYNCS: usize = 50;
-/// A disk whose median sync takes longer makes each acquisition slow, in microseconds.
+/// Warning threshold for the median sync time. Every acquisition waits for a sync.
 const SYNC_US_MAX: u128 = 10_000;
-/// A disk that takes longer once looks like a dead leader: the default election time-out, in microseconds.
+/// Warning threshold for the slowest sync: the default election timeout, after which a leader seems dead.
 const SYNC_WORST_US_MAX: u128 = 200_000;
 
 #[derive(Debug, Args)]
@@ -107,7 +107,7 @@ pub(crate) async fn run(
     }
 }
 
-/// What can be seen of the controllers from here, and whether they are the key store alone.
+/// Checks the controllers from this machine. Also returns whether the cluster is only a key store.
 async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bool) {
     let brief = client.with_options(RequestOptions {
         attempt_ms: u64::try_from(ANSWER_MAX.as_millis()).unwrap_or(u64::MAX),
@@ -148,7 +148,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bo
     (findings, info.key_store_only)
 }
 
-/// Whether each proxy reaches the backends' ports of each drone.
+/// Checks that each proxy can reach the backend ports of each drone.
 async fn paths(client: &Client) -> Vec<Diagnosis> {
     const WHAT: &str = "proxy to drone";
     let paths = match client.proxy_paths().await {
@@ -186,7 +186,7 @@ fn versions(info: &ClusterInfo, own: &str) -> Diagnosis {
     }
 }
 
-/// Whether a controller on this machine could talk to the others.
+/// Checks that this machine can reach every member's peer address, as a controller here would have to.
 async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
     let tried = join_all(info.members.iter().map(async |member| {
         let connected = timeout(ANSWER_MAX, holdfast_resolver::connect(&member.peer_addr)).await;
@@ -204,7 +204,7 @@ async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
     tried.await.into_iter().flatten().collect()
 }
 
-/// How fast this machine's clock runs, compared with that of the leader.
+/// Compares the rate of this machine's clock with the leader's.
 async fn clock(client: &Client) -> Option<Diagnosis> {
     let look = async || {
         let before = since_boot();
@@ -220,7 +220,7 @@ async fn clock(client: &Client) -> Option<Diagnosis> {
     Some(clock_finding(passed_ms, to_ms.saturating_sub(from_ms), unsure_ms))
 }
 
-/// `own_ms` passed here while `leader_ms` passed at the leader, give or take `unsure_ms`.
+/// Grades the clock rate: `own_ms` passed here during `leader_ms` at the leader, give or take `unsure_ms`.
 fn clock_finding(own_ms: u64, leader_ms: u64, unsure_ms: u64) -> Diagnosis {
     let off_ms = own_ms.abs_diff(leader_ms).saturating_sub(unsure_ms);
     let tenths = off_ms * 1_000 / leader_ms.max(1);
@@ -258,7 +258,7 @@ fn disk(dir: &Path) -> Vec<Diagnosis> {
     vec![operations, syncs, free]
 }
 
-/// How long it takes to write a page durably, for some pages in a row.
+/// Measures the time to write and sync one page, `SYNCS` times.
 fn sync_times_us(dir: &Path) -> std::io::Result<Vec<u128>> {
     let mut file = tempfile::tempfile_in(dir)?;
     let mut times = Vec::with_capacity(SYNCS);
@@ -292,7 +292,7 @@ fn millis(us: u128) -> String {
     format!("{}.{} ms", us / 1_000, us / 100 % 10)
 }
 
-/// What a drone can and can't guarantee here.
+/// Reports which guarantees a drone can give on this machine.
 async fn drone() -> Vec<Diagnosis> {
     let guarantees = match drone_guarantees().await {
         Ok(guarantees) => guarantees,

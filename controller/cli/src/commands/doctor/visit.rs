@@ -1,4 +1,4 @@
-//! Follows one request through each proxy to a backend, and to the save of what that has written.
+//! Sends one request through each proxy to a test backend, and checks that the backend's write is saved.
 
 use super::backend::BACKEND_ARGUMENT;
 use super::{Diagnosis, Grade, millis};
@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 const NAMESPACE: &str = "holdfast";
-/// Ends the backend if this command is interrupted.
+/// Lifetime limit of the test backend, so that it ends even if this command is interrupted.
 const LIFETIME_SECONDS: u32 = 300;
 const START_DEADLINE: Duration = Duration::from_secs(30);
-/// Longer than a proxy waits for a save by default.
+/// Timeout of a request through a proxy. It exceeds the proxy's default wait for a save.
 const VISIT_DEADLINE: Duration = Duration::from_secs(35);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 
-/// `ca` is the file with the API's CA. That of the proxies is beside it.
+/// Runs the end-to-end check. `ca` is the API's CA file; the proxies' CA is in the same directory.
 pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
     let name = format!("doctor-{}", nix::unistd::gethostname().unwrap_or_default().to_string_lossy());
     let (backend, lacks_files) = match start(client, &name).await {
@@ -44,14 +44,14 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
             None => {}
         }
     }
-    // Only an administrator may delete a key. The next run reuses a key that is left.
+    // Deleting a key needs an admin token. Failing that, kill the backend; the next run reuses the key.
     if client.delete_key(&name, NAMESPACE).await.is_err() {
         let _ = client.terminate(&backend.backend_id, TerminationKind::Hard).await;
     }
     findings
 }
 
-/// Also returns why it could not have files.
+/// Starts the test backend with files. If no drone accepts that, starts it without and returns the refusal.
 async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<ClientError>), Diagnosis> {
     let unchecked = |why: &dyn std::fmt::Display| Grade::Warn.of("backend", format!("not checked: {why}"));
     let program = std::env::current_exe().map_err(|error| unchecked(&error))?;

@@ -1,5 +1,3 @@
-//! The command line of `holdfast files`.
-
 use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use crate::help::RESTORES;
@@ -12,7 +10,7 @@ use holdfast_settings::duration_ms;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The variable of the drone's `--files-store`, so that one setting serves both programs.
+/// The environment variable of the drone's `--files-store`, shared so that one setting serves both.
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
 
 #[derive(Debug, Subcommand)]
@@ -25,17 +23,18 @@ pub(crate) enum FilesCommand {
         /// Only names with this prefix
         #[arg(long)]
         prefix: Option<String>,
-        /// By size, the largest come first, and each namespace's total follows
+        /// Sort order; size lists the largest first, followed by each namespace's total
         #[arg(long, value_enum, default_value_t = ListOrder::Name)]
         sort: ListOrder,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Show how far a key's files are saved
+    /// Show the state of a key's files and their last save
     Show(KeyArgs),
     /// Show the controllers' copies of the files, and the age and result of backups
     Status {
-        /// Stop reporting on the backups to this URL until the next one runs, which may then begin afresh
+        /// Stop reporting on the backups to this URL until the next one runs, which may then start from an
+        /// empty target
         #[arg(long, value_name = "URL")]
         forget_backup: Option<String>,
     },
@@ -52,12 +51,12 @@ Example:
         /// Keep the save under this name until `holdfast files forget`
         #[arg(long = "name", value_name = "SAVE", value_parser = save_name)]
         checkpoint: Option<String>,
-        /// Then give the files to this template, in place of the one that had them last; '' leaves them to whatever
-        /// starts the key next
+        /// After saving, transfer the files from the template that last had them to this one; '' leaves them
+        /// to whatever starts the key next
         #[arg(long, value_name = "TEMPLATE", conflicts_with = "checkpoint")]
         give_to: Option<String>,
     },
-    /// Remove the name of a save, which then stays only as long as the history keeps it
+    /// Remove the name of a save; the save then remains only as long as the history keeps it
     Forget {
         #[command(flatten)]
         key: KeyArgs,
@@ -98,14 +97,15 @@ Examples:
     Import(ImportArgs),
     /// Make this cluster the owner of a store, as after `holdfast snapshot restore`
     TakeOver(TakeOverArgs),
-    /// Copy each key's last save and named saves to another store, and check what that has
+    /// Copy each key's last save and named saves to another store, and check that store's content
     Backup(BackupArgs),
-    /// List the generations of a backup, or what it has of one key; this needs no cluster
+    /// List the generations of a backup, or its saves of one key; this needs no cluster
     Generations(GenerationsArgs),
     /// Read everything in a backup, or in the controllers' copies, and exit with 1 if anything cannot be
     /// restored
     Verify {
-        /// The backup, which needs no cluster. Without it, the controllers read and repair their copies
+        /// The backup to verify, which needs no cluster. If omitted, the controllers read and repair their
+        /// copies
         url: Option<String>,
     },
     /// Remove a key from all generations of a backup
@@ -129,7 +129,7 @@ pub(crate) struct TakeOverArgs {
     /// back to earlier saves
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// First copy what `holdfast files backup` has put into this store to the built-in one; needs
+    /// First copy the backup at this URL, made by `holdfast files backup`, to the built-in store; needs
     /// --accept-loss
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<String>,
@@ -151,8 +151,8 @@ pub(crate) struct BackupArgs {
     /// The store to copy from, if several have keys
     #[arg(long, value_name = "URL")]
     pub(super) files_store: Option<String>,
-    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept, and
-    /// those of the generations
+    /// Also store a backup of the controllers in the target, for `holdfast snapshot fetch`; the newest 48 are
+    /// kept, as are those that belong to a generation
     #[arg(long)]
     pub(super) with_controllers: bool,
     /// Keep hourly generations for a day, and daily ones for this long; 0 keeps only the last. The target
@@ -218,7 +218,7 @@ pub(crate) struct RestoreArgs {
     /// Name of the save, or its id from `holdfast files history`; by default the last one
     #[arg(long, value_name = "SAVE")]
     pub(super) save: Option<SaveArg>,
-    /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as
+    /// Restore the newest kept save that was made by this time, in RFC 3339 with an offset, such as
     /// 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
@@ -226,8 +226,8 @@ pub(crate) struct RestoreArgs {
     /// or with --from are refused during the upload
     #[arg(long)]
     pub(super) restart: bool,
-    /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what
-    /// it has
+    /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists the
+    /// backup's saves
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<String>,
 }
@@ -313,7 +313,6 @@ impl FromStr for SaveArg {
     }
 }
 
-/// Parses the name of a save.
 fn save_name(text: &str) -> Result<String, FieldError> {
     check_checkpoint_name(text).map(|()| text.to_owned())
 }

@@ -1,7 +1,7 @@
 //! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
-//! The target is a valid store with the source's claims, so `files export` reads it, and a take-over gets a
-//! later epoch than any of its saves has.
+//! The target is a valid store with the source's claims, so `files export` can read it, and a take-over gets
+//! a later epoch than any of its saves.
 
 use super::args::BackupArgs;
 use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
@@ -22,10 +22,9 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use std::collections::{BTreeMap, HashMap};
 
-/// If this machine's clock differs from the cluster's by more, the cluster's labels the generation.
+/// If the local clock is further than this from the leader's, the generation gets the leader's time.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// What a run that has succeeded prints.
 struct BackupSummary {
     keep_ms: u64,
     json: serde_json::Value,
@@ -39,7 +38,7 @@ pub(super) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let target = open_external(&args.url);
-    // Wrong AWS_* variables are a backup that fails, but a URL that names no target is only a usage error.
+    // Report bad AWS_* variables as a failed backup. An invalid URL is only a usage error.
     if let Err(error) = &target
         && args.url.starts_with("s3://")
     {
@@ -78,8 +77,8 @@ async fn back_up(
     check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;
 
-    // Taken before the keys are listed and stored after they are copied, so that it names no later save than
-    // the target has.
+    // Take the snapshot before listing the keys, and store it after copying them, so that it refers to no
+    // save newer than the target's.
     let controllers =
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;
@@ -87,7 +86,7 @@ async fn back_up(
     let settings = settings(client, source, args).await?;
     let run = BackupRun::begin(target, verified(&source.store), settings).await?;
     let changed = copy_keys(&run, source, &keys, &records, target).await;
-    // A failure must not stop the controllers' backup, or the collection that a full target needs.
+    // Continue even if keys failed: the controllers' backup and garbage collection must still run.
     let mut stored = Ok(None);
     if let Some((file, summary)) = controllers {
         let put = target.put_controller_backup(summary.made_at, file.as_file());
@@ -148,7 +147,7 @@ async fn settings(
     })
 }
 
-/// Returns the bytes copied for each changed key. Keys that fail are reported to the run.
+/// Copies the keys, and returns the bytes copied for each changed key. Reports failed keys to `run`.
 async fn copy_keys(
     run: &BackupRun<'_>,
     source: &SourceStore<'_>,

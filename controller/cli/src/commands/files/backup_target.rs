@@ -1,4 +1,4 @@
-//! Which stores a backup may change, and the lock that lets one command at a time do so.
+//! Checks that a store may serve as a backup target, and locks it against concurrent commands.
 
 use super::source::SourceStore;
 use crate::commands::run::holder;
@@ -12,9 +12,8 @@ use holdfast_client::{Client, ClientError, Lease};
 use holdfast_files::{Owner, Store, claim_object};
 use nix::unistd::getpid;
 
-/// The namespace of the lock, whose name ends with the target's URL.
 const LOCK_NAMESPACE: &str = "holdfast";
-/// How long a command waits for the lock. `holdfast-backup.service` allows for this wait and the run after it.
+/// Timeout for acquiring the lock. `holdfast-backup.service` allows for this wait plus the backup itself.
 const LOCK_WAIT_MS: u64 = 30 * 60_000;
 
 pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> Result<(), CliError> {
@@ -27,8 +26,8 @@ pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> 
     refuse_copy(target)
 }
 
-/// Refuses an empty target that has had a backup. It may be the bare mount point of a disk, and a run that
-/// succeeded there would hide that the real backup ages.
+/// Refuses an empty target that once had a backup. It may be the mount point of an unmounted disk, where a
+/// successful run would hide that the real backup is going stale.
 pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     if !target.claims().await?.is_empty() {
         return Ok(());
@@ -66,7 +65,7 @@ pub(super) async fn check_claims(
         return Ok(());
     };
     let mut advice = "Name an unused prefix or directory".to_owned();
-    // With an ancestor in common, the other cluster is a branch of this one.
+    // A shared claim means that the other cluster branched from this one, so it may be a rehearsal.
     if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
         let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
         let objects =
@@ -112,8 +111,8 @@ async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<
     }
 }
 
-/// Runs `work` while it holds the lock of `target`. A backup deletes what its saves do not need, and so could
-/// delete what another one has just found present.
+/// Runs `work` while holding the lock of `target`. Without the lock, one backup's garbage collection could
+/// delete objects that a concurrent backup has just found present.
 pub(super) async fn while_locked<T>(
     client: &Client,
     target: &Store,

@@ -10,7 +10,7 @@ use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveId};
 use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 
-/// The id of a save. Only the cluster knows the names.
+/// Asks the cluster for the id of the save called `name`, since the store does not record names.
 pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {
     let info = client.files(&of.name, &of.namespace).await?;
     info.checkpoints.get(name).map(|save| save.id).ok_or_else(|| {
@@ -26,7 +26,7 @@ async fn save_completely(
 ) -> Result<FilesInfo, CliError> {
     let saving = (|| client.save_files(request))
         .retry(every(POLL, Duration::from_millis(wait_ms)))
-        // The save has outlasted the request.
+        // Retry if the request timed out while the save was still in progress.
         .when(|error| matches!(error, ClientError::OutcomeUnknown { .. }));
     Ok(progress::until("saving", saving).await?)
 }

@@ -7,10 +7,10 @@ use futures::{StreamExt, stream};
 use holdfast_files::Store;
 
 const KEYS_AT_ONCE: usize = 8;
-/// Most keys that an error names.
+/// Limit on the keys listed in one error message.
 const NAMED_MAX: usize = 20;
 
-/// The keys for which something has failed, each with the cause.
+/// The keys that have failed, each with its error.
 #[derive(Debug, Default)]
 pub(super) struct Failures(Vec<String>);
 
@@ -19,7 +19,7 @@ impl Failures {
         self.0.push(format!("\n- {}: {why}", key(&of.namespace, &of.name)));
     }
 
-    /// Fails if there are any. `what` goes before their number, as in "cannot copy".
+    /// Fails if any key has failed. `what` begins the message, as in "cannot copy".
     pub(super) fn check(mut self, what: &str, advice: &str) -> Result<(), CliError> {
         if self.0.is_empty() {
             return Ok(());
@@ -43,7 +43,7 @@ pub(super) async fn each_key<'a, T, F: Future<Output = Result<T, CliError>>>(
     each_key_doing("copying", keys, copy).await
 }
 
-/// The same with another word for the progress bar.
+/// Like [`each_key`], with `doing` as the label of the progress bar.
 pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>>>(
     doing: &str,
     keys: &'a [SourceKey],

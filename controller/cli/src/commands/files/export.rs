@@ -16,7 +16,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// `save` is the id of the one that `args` names.
+/// Exports a save as a tar archive. `save` is the resolved id of `--save`, or `None` for the newest.
 pub(super) async fn run(
     access: Access<'_>,
     args: ExportArgs,
@@ -30,7 +30,7 @@ pub(super) async fn run(
             "the archive cannot be written to a terminal, or next to JSON; name a file with -o FILE";
         return Err(CliError::Usage(problem.to_owned()));
     }
-    // The rename would replace a device or a link instead of writing to it.
+    // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if !to_stdout && output.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         let output = output.display();
         return Err(CliError::Usage(format!(
@@ -63,7 +63,7 @@ pub(super) async fn run(
     if out.json { out.json(&json!({ "file": output.to_string_lossy(), "save": save })) } else { Ok(()) }
 }
 
-/// The built-in store is the default, and keeps a key's outdated saves for a while after a move.
+/// Fails if the key has moved out of the built-in store, which keeps its stale saves for a while.
 pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
     match client.files(&of.name, &of.namespace).await {
         Ok(info) if info.store != CLUSTER_STORE => Err(CliError::Failed(format!(
@@ -71,12 +71,12 @@ pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), Cl
             key(&of.namespace, &of.name),
             clean(&info.store)
         ))),
-        // An export must also work where the record is missing or cannot be read, as after a restore.
+        // Allow the export if the record is missing or unreadable, as it may be after a restore.
         _ => Ok(()),
     }
 }
 
-/// Writes a temporary file, which is removed unless it is complete and has been renamed to `target`.
+/// Replaces `target` atomically with the archive, through a temporary file that is removed on failure.
 async fn replace(files: &KeyStore, save: &Save, target: &Path) -> Result<(), CliError> {
     let dir = target.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let doing = format!("writing {}", target.display());
@@ -106,7 +106,7 @@ async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result
     }
 }
 
-/// Keeps the first errno, which a `FilesError` lacks, so that a closed pipe can end the command silently.
+/// A writer that records the first errno, which `FilesError` drops, so that a closed pipe is recognized.
 struct Sink {
     file: File,
     failure: Arc<OnceLock<i32>>,

@@ -14,7 +14,7 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, FilesError, KeptSaves, KeyStore, Progress, Store};
 use std::os::fd::OwnedFd;
 
-/// A save in a backup, and the cluster's store that is to get it.
+/// A save in a backup, and the cluster's store into which it will be restored.
 pub(super) struct BackupRestore {
     pub(super) save: Save,
     from: KeyStore,
@@ -22,7 +22,7 @@ pub(super) struct BackupRestore {
 }
 
 impl BackupRestore {
-    /// Changes nothing, so that a mistyped name does not cost the key its backend.
+    /// Finds the save and its destination without changing anything, so that a typo cannot stop a backend.
     pub(super) async fn find(
         client: &Client,
         access: Access<'_>,
@@ -50,7 +50,7 @@ impl BackupRestore {
             info => Some(info?),
         };
         let stores = client.files_stores().await?;
-        // A deleted key may begin again in another store, and has to if no drone offers its own.
+        // Ignore the recorded store of a deleted key if no drone offers it: the key may restart in another.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {
@@ -60,7 +60,7 @@ impl BackupRestore {
         Ok(Self { save, from, to: store::open(&to, access)? })
     }
 
-    /// `request` names the key, and says whether the controller is to stop its backend.
+    /// Restores the save. `request` names the key, and says whether to stop its backend first.
     pub(super) async fn run(
         &self,
         client: &Client,
@@ -72,13 +72,13 @@ impl BackupRestore {
         let archive = OwnedFd::from(reader).into();
         let origin = SaveOrigin { kind: SaveKind::Restore, as_of_ms: self.save.as_of_ms };
         let progress = Progress::default();
-        // An export that fails leaves the archive without its end, which the import refuses.
+        // A failed export leaves a truncated archive, which the import refuses.
         let (exported, imported) = tokio::join!(
             self.from.export(self.save.id, writer, &progress),
             import::replace_files(client, &self.to, &request, archive, Some(origin), out)
         );
         match exported {
-            // The pipe breaks when the import fails.
+            // A disk error here is the broken pipe of a failed import, so report the import's error.
             Ok(()) | Err(FilesError::Disk(_)) => Ok(imported?.0),
             Err(error) => Err(CliError::Failed(format!(
                 "nothing was restored, because the save {} cannot be read from the backup: {}",

@@ -1,4 +1,4 @@
-//! `holdfast files generations` and `erase`: what a backup has, and how a key leaves it early.
+//! `holdfast files generations` and `erase`: list a backup's content, and remove a key from it.
 
 use super::args::{EraseArgs, GenerationsArgs};
 use super::backup_target::{refuse_store_in_use, while_locked};
@@ -100,7 +100,8 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
     let cluster_id = client.get_cluster().await?.cluster_id;
     let erase = async {
         let mut backup = Backup::open(&target).await?;
-        // The lock does not exclude other clusters, and a store without generations may be a live one.
+        // Check the owner and generations: the lock does not exclude other clusters, and a store without
+        // generations may be a live one.
         let is_own =
             matches!(target.owner().await?, Owner::Cluster { id, .. } if Some(&id) == cluster_id.as_ref());
         if !is_own || backup.generations().is_empty() {

@@ -1,4 +1,4 @@
-//! `holdfast files import`: uploads a save under a lock of the key, and has the cluster commit it.
+//! `holdfast files import`: locks the key, uploads a save, and asks the cluster to commit it.
 
 use super::POLL;
 use super::args::ImportArgs;
@@ -20,14 +20,14 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
+/// Timeout for releasing the lock after a failure. If the release fails too, the lock expires.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
-/// The holder's name that the cluster gives to the lock.
+/// The holder name under which the cluster records the lock of a `files` command.
 const LOCK_HOLDER: &str = "holdfast files";
 const INTERRUPTED: &str = "\
 interrupted; running the same command again completes it. `holdfast files show` shows the key's last save";
 
-/// What a new save records if its archive is the export of an earlier save.
+/// The kind and time to record in a new save whose archive was exported from an earlier save.
 #[derive(Clone, Copy)]
 pub(super) struct SaveOrigin {
     pub(super) kind: SaveKind,
@@ -59,8 +59,8 @@ pub(super) async fn run(
     out.result(&info, &format!("imported the save {} of {named}", described(&save)))
 }
 
-/// Waits until the lock of a command that was killed has ended. It returns as soon as the lock is renewed
-/// or cannot be read, since the request for the lock then reports why it fails.
+/// Waits for the lock of a killed `files` command to expire. Returns early if the lock is renewed or cannot
+/// be read, since the caller's own lock request then reports the error.
 pub(crate) async fn wait_for_abandoned_lock(client: &Client, of: &KeyArgs) {
     let lease_end = async || {
         let held = client.get_key(&of.name, &of.namespace).await.ok()?;
@@ -73,7 +73,7 @@ pub(crate) async fn wait_for_abandoned_lock(client: &Client, of: &KeyArgs) {
     }
 }
 
-/// Makes the content of an archive the key's files.
+/// Replaces the key's files with the content of `archive`, while holding the key's lock.
 pub(super) async fn replace_files(
     client: &Client,
     store: &Store,
@@ -134,7 +134,7 @@ fn open(path: &Path) -> Result<File, CliError> {
     Ok(file)
 }
 
-/// Returns the parent and the new save.
+/// Uploads `archive` as a new save. Returns the parent's id and the new save.
 async fn upload(
     store: &Store,
     request: &FilesRequest,
@@ -149,8 +149,8 @@ async fn upload(
     let now_ms = WallTime::now().wall_ms();
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
     let origin = origin.unwrap_or(SaveOrigin { kind: SaveKind::Import, as_of_ms: id.sequence });
-    // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
-    // Only the drones know `--files-keep`, so nothing expires here.
+    // Reuse no blocks of the parent, since an import is also the remedy for a damaged save. Expire no saves,
+    // since only the drones know `--files-keep`.
     let new = NewSave {
         id,
         kind: origin.kind,
@@ -164,7 +164,7 @@ async fn upload(
     };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
-    // A compressed archive is smaller than its files, so the bar shows the position in it.
+    // Measure progress by the position in the archive, since a compressed one is smaller than its files.
     let twin = if total.is_some() { archive.try_clone().ok() } else { None };
     let done_bytes = || twin.as_ref().and_then(|mut it| it.stream_position().ok()).unwrap_or(progress.done());
     let import = files.import(archive, new, &progress);

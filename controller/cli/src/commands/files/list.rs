@@ -1,5 +1,3 @@
-//! `holdfast files list`.
-
 use super::args::ListOrder;
 use super::text;
 use crate::common::{Cell, CliError, Out, listing, table};
@@ -14,7 +12,7 @@ fn bytes(info: &FilesInfo) -> u64 {
     info.head.map_or(0, |head| head.bytes)
 }
 
-/// A disk can also run out of inodes.
+/// Returns a table row with an added file count, since a disk can also run out of inodes.
 fn row_with_count(info: &FilesInfo) -> Vec<Cell> {
     let mut row = text::row(info);
     let at = row.iter().position(|cell| matches!(cell, Cell::Right("SIZE", _))).unwrap_or(row.len());
@@ -35,7 +33,7 @@ impl Totals {
         }
     }
 
-    /// The largest `limit` namespaces.
+    /// Formats the totals of the `limit` largest namespaces.
     fn table(&self, limit: usize) -> String {
         let mut totals: Vec<_> = self.0.iter().collect();
         totals.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
@@ -49,7 +47,7 @@ impl Totals {
     }
 }
 
-/// Sorting by size reads all pages, because the controllers sort by name. Only then are totals printed.
+/// Lists keys with files. Sorting by size reads every page and prints totals; controllers sort by name.
 pub(super) async fn run(
     client: &Client,
     mut filter: KeyFilter,

@@ -1,5 +1,3 @@
-//! `holdfast files`.
-
 pub(crate) mod args;
 mod backup;
 mod backup_target;
@@ -32,7 +30,6 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
 
-/// Time between two polls while a save is under way.
 const POLL: Duration = Duration::from_millis(250);
 /// How long a command waits for a backend that is terminating: twice the default grace period.
 const END_WAIT: Duration = Duration::from_secs(60);
@@ -70,7 +67,8 @@ pub(crate) async fn run(
         FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
             let (saves, info) = match files_store {
-                // Only the cluster knows the names and the versions.
+                // Reading the store directly yields no save names or versions, since only the cluster records
+                // them.
                 Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, None),
                 None => history(&client()?, &of).await?,
             };
@@ -109,7 +107,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A key's saves, and what the cluster knows of its files.
+/// Returns a key's saves, and the cluster's record of its files if there is one.
 async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
     match client.files(&of.name, &of.namespace).await {
@@ -119,7 +117,8 @@ async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<Fil
     }
 }
 
-/// The client reads `FilesUnavailable` as `NoDroneAvailable`, whose name and advice fit only a connect.
+/// Reduces a `NoDroneAvailable` error to its message. The client maps `FilesUnavailable` to that kind, whose
+/// name and advice fit only a connect.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal, _))
@@ -131,7 +130,8 @@ pub(crate) fn plain(error: CliError) -> CliError {
     }
 }
 
-/// A controller waits for less than a grace period, so the request is repeated while the backend is terminating and may still write.
+/// Requests a save, and repeats the request while the backend is terminating and may still write. A
+/// controller itself waits for less than a grace period.
 async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
     let began = Instant::now();
     let request = FilesRequest::new(&of.name, &of.namespace);
@@ -163,7 +163,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
     let has_time = || began.elapsed() < Duration::from_millis(wait_ms);
     let ask = async || loop {
         match ask_to_save(client, of).await {
-            // A running backend's save has outlasted the request.
+            // The request timed out while a running backend was still being saved, so ask again.
             Err(ClientError::OutcomeUnknown { .. }) if has_time() => tokio::time::sleep(POLL).await,
             asked => break asked,
         }
@@ -173,7 +173,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A start has cancelled the save. Only the response to a request shows that a running backend's files are saved.
+            // A new backend cancelled the save. Ask again: only the response proves a running backend saved.
             info = ask().await?;
         }
     }
@@ -245,14 +245,14 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
     report(&info, "deleted", out)
 }
 
-/// Is `false` also if that cannot be read, as with a token that is restricted to templates.
+/// Returns true if the key has an alarm, and false on any error, as with a template-restricted token.
 async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
     let filter = KeyFilter {
         namespace: Some(of.namespace.clone()),
         prefix: Some(of.name.clone()),
         page_rows: Some(1),
     };
-    // A name comes before all that begin with it.
+    // Check only the first row, since an exact name sorts before all longer names with that prefix.
     let first = pin!(client.list_all_keys(filter)).next().await;
     matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
 }
@@ -263,11 +263,11 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
     Ok(request)
 }
 
-/// What a restore or import would set aside, if anything. It is printed once that has happened.
+/// Returns a note about the unsaved changes, if any, that a restore or import would set aside.
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
     let mut info = client.files(&of.name, &of.namespace).await;
     if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
-        // Waits for the backend's end and its save. On failure, the state or the next request says why.
+        // Wait for the backend's exit and final save. Ignore errors, which the state or next request shows.
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
@@ -280,7 +280,7 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
     }
 }
 
-/// Whether the key's backend was asked to end, or is gone.
+/// Returns true if the key's backend was asked to terminate, or is gone.
 async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
     let backend = match client.get_key(&of.name, &of.namespace).await {
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
@@ -289,7 +289,7 @@ async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
     Ok(backend.is_none_or(|it| it.termination_kind.is_some() || it.status >= BackendStatus::Terminating))
 }
 
-/// The client has not retried the request, and the operator should check before doing so.
+/// Adds to an `OutcomeUnknown` error the advice to check the history before retrying.
 fn explained(error: ClientError) -> CliError {
     match error {
         ClientError::OutcomeUnknown { .. } => {

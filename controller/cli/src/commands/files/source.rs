@@ -1,4 +1,4 @@
-//! The store that a backup or a move reads: which of the cluster's it is, its keys, and their last saves.
+//! The source store of a backup or a move: choosing it, and finding its keys and their last saves.
 
 use super::store::{self, Access};
 use crate::common::CliError;
@@ -12,9 +12,9 @@ use holdfast_client::Client;
 use holdfast_files::{Completed, FilesError, KeyStore, Source, Store};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often copying is retried with a later save, because the source has collected the earlier one.
+/// Limit on retries with a later save, after the source has garbage-collected the save being copied.
 const RETARGETS_MAX: usize = 10;
-/// For each key.
+/// Number of objects copied concurrently for each key.
 const OBJECTS_AT_ONCE: usize = 4;
 
 pub(super) fn verified(store: &Store) -> Source<'_> {
@@ -27,9 +27,9 @@ pub(super) struct SourceKey {
     pub(super) name: String,
     /// The last save that the cluster knows of.
     pub(super) known: Option<Save>,
-    /// After a restore of the controllers, a key may be only in the store.
+    /// Whether the cluster has a record of the key. After a restore, a key may exist only in the store.
     pub(super) has_record: bool,
-    /// Its saves that have names.
+    /// The ids of the key's named saves.
     pub(super) named: Vec<SaveId>,
 }
 
@@ -50,7 +50,7 @@ impl SourceKey {
     }
 }
 
-/// `2 keys`, or `2 keys and the code of 1 template`.
+/// Formats the number of keys, as in `2 keys` or `2 keys and the code of 1 template`.
 pub(super) fn counted(keys: &[SourceKey]) -> String {
     let templates = keys.iter().filter(|key| is_code_key(&key.namespace, &key.name)).count() as u64;
     let others = count(keys.len() as u64 - templates, "key");
@@ -76,7 +76,7 @@ impl<'a> SourceStore<'a> {
         Ok(source)
     }
 
-    /// As [`Self::open`], without reading the store's claims.
+    /// Like [`Self::open`], but trusts the cluster's record instead of checking the store's claims.
     pub(super) async fn on_record(
         client: &'a Client,
         access: Access<'_>,
@@ -92,12 +92,12 @@ impl<'a> SourceStore<'a> {
         Ok(Self { client, store, cluster_id, epoch })
     }
 
-    /// The records of the keys in all stores.
+    /// Returns the cluster's file records for all stores, not only this one.
     pub(super) async fn records(&self) -> Result<Vec<FilesInfo>, CliError> {
         Ok(self.client.list_files_and_code().await?)
     }
 
-    /// The store's keys, with or without a record, except those whose record names another store.
+    /// Lists the store's keys, with or without a record, except keys whose record names another store.
     pub(super) async fn keys(&self, records: &[FilesInfo]) -> Result<Vec<SourceKey>, CliError> {
         if self.store.url() == CLUSTER_STORE {
             let heads: Vec<KeyHead> = self.client.list_files_heads(None).try_collect().await?;
@@ -110,8 +110,8 @@ impl<'a> SourceStore<'a> {
         Ok(keys)
     }
 
-    /// The save from which the key would start. After a take-over, a bucket or a directory may have a later
-    /// one than the record.
+    /// Returns the save from which the key would start. After a take-over, an external store may have a later
+    /// save than the record names.
     pub(super) async fn last_save(&self, key: &SourceKey) -> Result<Option<Save>, CliError> {
         let known = key.known.map(|save| save.id);
         if self.store.url() == CLUSTER_STORE || known.is_some_and(|id| id.generation.epoch == self.epoch) {
@@ -121,7 +121,7 @@ impl<'a> SourceStore<'a> {
         if !key.has_record {
             return Ok(files.largest().await?);
         }
-        // A save of this epoch that the record lacks was never committed.
+        // Consider only earlier epochs: a save of this epoch that the record lacks was never committed.
         let inherited = files.save_ids().await?.into_iter().find(|id| id.generation.epoch < self.epoch);
         match inherited.filter(|id| Some(*id) > known) {
             Some(id) => Ok(Some(files.read_save(id).await?)),
@@ -129,7 +129,7 @@ impl<'a> SourceStore<'a> {
         }
     }
 
-    /// Makes the save complete in the target, or a later one if this one is gone.
+    /// Copies `save` to `target`, or a later save if `save` has been garbage-collected.
     pub(super) async fn copy(
         &self,
         key: &SourceKey,
@@ -140,7 +140,7 @@ impl<'a> SourceStore<'a> {
         self.with_latest(key, save, |save| files.complete(save.id, None, verified(&self.store))).await
     }
 
-    /// Calls `copy` with the save, and again with the key's present head if that save is gone.
+    /// Calls `copy` with `save`, and retries with the key's current head if that save is gone.
     pub(super) async fn with_latest<T, F: Future<Output = Result<T, FilesError>>>(
         &self,
         key: &SourceKey,
@@ -170,7 +170,7 @@ impl<'a> SourceStore<'a> {
     }
 }
 
-/// The keys whose records are in this store, and those of its `heads` that have no record.
+/// Merges the records of the store at `url` with its `heads`, omitting keys recorded in another store.
 fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKey> {
     let mut found = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
@@ -201,7 +201,7 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     .collect()
 }
 
-/// The named store, else the only one besides the target that has keys, else the only one in use.
+/// Chooses the source: the `named` store, else the only non-target with keys, else the only one in use.
 pub(super) fn choose<'a>(
     stores: &'a [FilesStoreInfo],
     named: Option<&str>,

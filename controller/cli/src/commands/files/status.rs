@@ -1,4 +1,4 @@
-//! `holdfast files status`: the replicas of the built-in store, and the backups, whose runs report here.
+//! `holdfast files status`: shows the built-in store's replicas and the backups. Also reports backup runs.
 
 use crate::common::format::{clean, count, duration, yes_no};
 use crate::common::{Cell, CliError, Out, table};
@@ -20,16 +20,16 @@ backup, it begins afresh, even on a bare mount point, so mount the storage first
 
 pub(super) enum BackupRun<'a> {
     Started,
-    /// With the time for which the target keeps generations.
+    /// The run succeeded. `keep_ms` is how long the target keeps generations.
     Succeeded {
         keep_ms: Option<u64>,
     },
     Failed(&'a CliError),
 }
 
-/// Tells the cluster about a run. If that fails, the backup goes on, and becomes overdue in the status.
+/// Reports a backup run to the cluster. If reporting fails, the backup continues, but shows as overdue.
 pub(super) async fn report(client: &Client, url: &str, run: BackupRun<'_>, out: &Out) {
-    // No store has such a URL, and it may hold a password.
+    // Do not report a URL with a query or user info: it is invalid, and may contain a password.
     if url.contains('?') || (url.contains('@') && !url.starts_with("file:///")) {
         return;
     }
@@ -100,8 +100,8 @@ pub(super) fn shown(status: &FilesStatus, stores: &[FilesStoreInfo]) -> String {
     format!("{}{lost}\n\n{}", summary(status), table(status.controllers.iter().map(row)))
 }
 
-/// The store that the cluster has claimed last, if all keys have left the built-in one and no drone waits for
-/// it after a restore.
+/// Returns the most recently claimed store if all keys have left the built-in store, and no drone is waiting
+/// for the built-in store after a restore.
 fn moved_to(stores: &[FilesStoreInfo]) -> Option<&str> {
     let left = stores
         .iter()
@@ -142,7 +142,7 @@ fn row(copy: &CopyStatus) -> Vec<Cell> {
     };
     let damaged =
         if copy.damaged_objects > 0 { count(copy.damaged_objects, "object") } else { String::new() };
-    // A controller that does not respond has no figures.
+    // An unresponsive controller reports zero sizes, so show them as unknown.
     let is_unknown = copy.problem.is_some() && copy.bytes == 0 && copy.room_bytes == 0;
     let size = |bytes| if is_unknown { "-".to_owned() } else { HumanBytes(bytes).to_string() };
     vec![

@@ -1,4 +1,4 @@
-//! Direct use of a store, with this machine's credentials.
+//! Direct access to a store, with this machine's credentials.
 
 use crate::common::format::{clean, key};
 use crate::common::stores::open_external;
@@ -10,24 +10,23 @@ use holdfast_files::{ClusterAccess, FilesError, KeyStore, Store};
 use std::pin::pin;
 use std::time::Duration;
 
-/// Time between two updates of a progress bar.
 const UPDATE: Duration = Duration::from_millis(100);
 
 impl From<FilesError> for CliError {
-    /// The message may quote the store, or a name from an archive.
+    /// Sanitizes the message, which may quote the store's response or a file name from an archive.
     fn from(error: FilesError) -> Self {
         Self::Failed(clean(&error.to_string()))
     }
 }
 
-/// Reads the credentials for the built-in store. No other store needs them.
+/// A callback that loads the credentials for the built-in store. Other stores do not call it.
 pub(crate) type Access<'a> = &'a dyn Fn() -> Result<ClusterAccess, CliError>;
 
 pub(super) fn open(url: &str, access: Access<'_>) -> Result<Store, CliError> {
     if is_cluster_store(url) { Ok(Store::of_cluster(access()?)?) } else { open_external(url) }
 }
 
-/// The URL as drones report it.
+/// Normalizes a store URL to the form in which drones report it.
 pub(super) fn normal_url(url: Option<&str>) -> Result<Option<String>, CliError> {
     match url {
         None => Ok(None),
@@ -36,7 +35,7 @@ pub(super) fn normal_url(url: Option<&str>) -> Result<Option<String>, CliError> 
     }
 }
 
-/// The save with this id, or else the store's largest.
+/// Returns the save with `id`, or else the key's newest save in the store.
 pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Result<Save, CliError> {
     let _spinner = progress::spinner("reading the store");
     let files = store.key(&of.namespace, &of.name);
@@ -71,7 +70,7 @@ fn no_save(store: &Store, of: &KeyArgs) -> CliError {
     CliError::Failed(format!("{} has no save of {key}; check the URL, the name and --namespace", store.url()))
 }
 
-/// The history of the store's largest save, without that save if its manifest is damaged.
+/// Returns the history of the key's newest save, omitting that save if its manifest is damaged.
 async fn readable(files: &KeyStore) -> Result<Vec<Save>, FilesError> {
     let Some(head) = files.largest_id().await? else { return Ok(Vec::new()) };
     files.history(head, None, WallTime::now().wall_ms(), u64::MAX).await
@@ -90,7 +89,7 @@ pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Ve
     Ok([vec![*last], progress::until("reading the store", files.without_incomplete(earlier)).await?].concat())
 }
 
-/// Shows `done_bytes` in a bar until `work` is done.
+/// Runs `work`, and shows `done_bytes` in a progress bar until it completes.
 pub(crate) async fn with_bar<T>(
     doing: &str,
     total: Option<u64>,

@@ -1,4 +1,4 @@
-//! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
+//! Formats files and saves as text. Save times are already wall-clock times, so they need no [`Clock`].
 
 use crate::common::format::{clean, duration, key, or_dash, time, word};
 use crate::common::saves::{as_of, described};
@@ -9,7 +9,7 @@ use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 use std::collections::BTreeMap;
 
-/// The drone of a [`FilesLoss`] that a take-over of the store has recorded.
+/// The drone name in a [`FilesLoss`] that was recorded by a take-over of the store.
 const UNKNOWN_DRONE: &str = "an unknown drone";
 
 pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
@@ -27,7 +27,7 @@ pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
     ]
 }
 
-/// `, 3s ago` for the last save of a running backend, and otherwise nothing.
+/// Returns the age of the last save, as in `, 3s ago`, if the backend is running; else an empty string.
 fn age(info: &FilesInfo) -> String {
     let head =
         if info.state == FilesState::Running { info.head.filter(|head| head.as_of_ms > 0) } else { None };
@@ -35,7 +35,7 @@ fn age(info: &FilesInfo) -> String {
         .unwrap_or_default()
 }
 
-/// The checkpoints that were given a name. The others stand under their ids.
+/// Returns the checkpoints that have a name, skipping those listed only under their id.
 fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator<Item = (&String, &Save)> {
     checkpoints.iter().filter(|(name, save)| !is_unnamed(name, save))
 }
@@ -57,7 +57,7 @@ pub(super) fn save_row(save: &Save, info: Option<&FilesInfo>) -> Vec<Cell> {
     ]
 }
 
-/// The state of the files, for `files show` and `keys show`. `label` names the first line.
+/// Returns the fields that describe the files in `files show` and `keys show`. `label` names the first.
 pub(crate) fn state_fields(
     label: &'static str,
     info: &FilesInfo,
@@ -73,8 +73,8 @@ pub(crate) fn state_fields(
     ]
 }
 
-/// Every failover is recorded, since nobody can ask the lost drone whether it had unsaved changes. Only after a
-/// take-over of the store is there a reason to think that saves are missing.
+/// Formats a loss record. Every failover leaves one, since the lost drone cannot be asked about unsaved
+/// changes. Only a record from a store take-over suggests missing saves, so only that is called a loss.
 fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
     let at = clock.time(loss.at_ms);
     let drone = &loss.drone;
@@ -100,7 +100,7 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
     fields(&lines)
 }
 
-/// What a restore or import gives up, if anything. With a running backend both are refused.
+/// Describes the unsaved changes that a restore or import discards. Both refuse a running backend.
 pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     let key = key(&info.namespace, &info.name);
     let drone = clean(info.drone.as_deref().unwrap_or("its drone"));

@@ -1,4 +1,4 @@
-//! `holdfast files verify`: reads all of a backup, or has each controller read all of its replica.
+//! `holdfast files verify`: reads a whole backup, or asks each controller to read its whole replica.
 
 use super::copying::each_key_doing;
 use super::source::{SourceKey, counted};
@@ -13,7 +13,7 @@ use serde_json::json;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(500);
-/// For so many polls a replica may be incomplete or silent, since one that is a save behind has no fault.
+/// Number of polls for which a replica may be incomplete or silent, since a healthy one can lag by a save.
 const FAULTY_POLLS_MAX: usize = 20;
 
 pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
@@ -27,7 +27,7 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
     let is_whole = async |key: &SourceKey| Ok(verify_key(&backup, &store, key).await.is_ok());
     let (read, _) = each_key_doing("reading", &keys, is_whole).await;
 
-    // A run may have collected or repaired saves meanwhile.
+    // Recheck the failed keys, since a concurrent backup may have collected or repaired their saves.
     let suspects: Vec<SourceKey> =
         read.into_iter().filter(|(_, is_whole)| !is_whole).map(|(key, _)| key.clone()).collect();
     let backup = Backup::open(&store).await?;
@@ -63,7 +63,7 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     let mut status = client.verify_files().await?;
     let spinner = progress::spinner("the controllers are reading their copies");
     let mut faulty_polls = 0;
-    // Under steady writes the replicas need not all be complete at the same moment.
+    // Remember each replica once it is seen complete: under steady writes they may never all be at once.
     let mut whole = Vec::new();
     loop {
         let done = status.controllers.iter().filter(|copy| !copy.verifying && fault(copy).is_none());

@@ -1,5 +1,3 @@
-//! `holdfast hosts acme`.
-
 use crate::common::certificates::{acme_request, acme_requirements};
 use crate::common::{CliError, Out, fields};
 use clap::Args;
@@ -14,7 +12,7 @@ Without arguments it shows the settings. Run it again after you have corrected t
 Example:
   holdfast hosts acme you@example.net")]
 pub(crate) struct AcmeArgs {
-    /// Contact address for the CA, whose terms of service you accept with this
+    /// Contact address for the CA; giving it accepts the CA's terms of service
     email: Option<String>,
     /// Directory of the CA; by default the one in use, or else that of Let's Encrypt
     #[arg(long, value_name = "URL")]
@@ -51,7 +49,7 @@ pub(super) async fn run(client: &Client, args: AcmeArgs, out: &Out) -> Result<()
     out.result(&status, &format!("{settings}\n\n{}", acme_requirements(&status.names)))
 }
 
-/// Says where a new host name gets its certificate, unless the caller may not ask.
+/// Returns a note on how a new host name gets its certificate, or `None` if the settings are unreadable.
 pub(super) async fn note_for(client: &Client, host: &str) -> Option<String> {
     if host.ends_with(".localhost") {
         return None;
@@ -68,7 +66,7 @@ fn note(acme: &AcmeStatus, host: &str) -> String {
     if let Some(wildcard) = holdfast_tls::wildcard_of(host).filter(|it| acme.names.contains(it)) {
         return format!("it uses the certificate of {wildcard}");
     }
-    // After a change of domain there are several, and the list does not say which is current.
+    // Suggest a CNAME only for a single target. After a domain change, the current one is not known.
     let targets = Vec::from_iter(acme.names.iter().filter(|name| !name.starts_with('*')));
     let alias = match targets[..] {
         [target] => format!("`{host}. CNAME {target}.`, or "),

@@ -1,5 +1,3 @@
-//! `holdfast hosts certificate`.
-
 use crate::common::certificates::cells;
 use crate::common::format::{clean, time, word};
 use crate::common::listing::{self, Limit};
@@ -85,7 +83,8 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
         };
         match text {
             Ok(text) if text.contains("-----BEGIN ") => {
-                // With certbot's `*.pem`, fullchain.pem repeats the two files before it.
+                // Drop files that this one contains, as certbot's fullchain.pem contains cert.pem and
+                // chain.pem.
                 texts.retain(|earlier| !text.contains(earlier.trim()));
                 texts.push(text);
             }
@@ -107,7 +106,7 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
 fn next_order(certificate: &CertificateInfo) -> String {
     let Some(at_ms) = certificate.next_attempt_at else { return String::new() };
     let is_after_expiry = certificate.expires_at.is_some_and(|expiry_ms| expiry_ms < at_ms);
-    // A date after the expiry would read as a gap, but it is that of the successor's renewal.
+    // Hide a date after the expiry. It is the renewal of the ordered successor, but would look like a gap.
     if is_after_expiry && certificate.source == CertificateSource::Own && certificate.reason.is_none() {
         return "an ordered one takes over".to_owned();
     }

@@ -1,5 +1,3 @@
-//! `holdfast hosts`.
-
 mod acme;
 mod certificate;
 mod risks;
@@ -41,7 +39,7 @@ Example:
         /// need a key URL's token
         #[arg(long)]
         public: bool,
-        /// Do not ask before changing who gets in, or which template or tag the key's visitors get
+        /// Do not ask before changing who has access, or which template or tag the key's visitors get
         #[arg(long)]
         yes: bool,
     },
@@ -102,7 +100,7 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
     }
 }
 
-/// An international name as browsers send it. The controller judges all other names.
+/// Converts an international host name to ASCII, as browsers do. The controller validates other names.
 pub(crate) fn in_ascii(host: &str) -> Result<String, &'static str> {
     if host.is_ascii() {
         return Ok(host.to_owned());

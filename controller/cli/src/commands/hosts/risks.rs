@@ -1,4 +1,4 @@
-//! What a change of host names would do to a site that is live.
+//! Warnings about the effects of `hosts add` on a live site.
 
 use crate::common::format::{clean, key};
 use crate::common::if_readable;
@@ -8,18 +8,18 @@ use holdfast_client::{Client, ClientError, KeyFilter};
 use std::future::ready;
 use std::pin::pin;
 
-/// The sentences to show before `wanted` is added. What the caller may not read is not checked.
+/// Returns the warnings to confirm before adding `wanted`. Skips checks that the token may not make.
 pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Result<Vec<String>, ClientError> {
     let KeyHost { name, namespace, .. } = wanted;
     let template = if_readable(client.get_key(name, namespace).await)?.and_then(|held| held.template);
     Ok(judge(wanted, present(client, wanted).await?.as_ref(), template.as_deref()))
 }
 
-/// The name as the key has it now.
+/// Returns the existing entry for the host name, if it belongs to the same key.
 async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, ClientError> {
     let host = wanted.host.trim_end_matches('.').to_ascii_lowercase();
     let namespace = Some(wanted.namespace.clone());
-    // Listing a namespace's names is slow, and most names are new.
+    // Check the key first: listing a namespace's host names is slow, and most added names are new.
     let filter =
         KeyFilter { namespace: namespace.clone(), prefix: Some(wanted.name.clone()), page_rows: Some(1) };
     if let Some(first) = if_readable(pin!(client.list_all_keys(filter)).try_next().await)?
@@ -32,7 +32,7 @@ async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, C
     Ok(first.filter(|it| it.host == host && it.name == wanted.name))
 }
 
-/// `template` is the one whose backend holds the key.
+/// Compares `wanted` with the `present` entry. `template` is the template of the key's running backend.
 fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) -> Vec<String> {
     let host = clean(&wanted.host);
     let named = key(&wanted.namespace, &wanted.name);

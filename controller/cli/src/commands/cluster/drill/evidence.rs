@@ -1,7 +1,7 @@
-//! What a drill has observed. No IO and no clock in here.
+//! The observations of a drill. This module does no IO and reads no clock.
 //!
-//! Observations arrive in the order in which they happened, and are checked at once, so memory does not grow
-//! with the length of a drill. All times are milliseconds since its start.
+//! Observations arrive in order and are checked immediately, so memory use does not grow with the length of a
+//! drill. All times are milliseconds since the drill began.
 
 use super::held_keys::{HeldKeys, KeyTenure};
 use holdfast_api::http::ClusterInfo;
@@ -9,11 +9,11 @@ use holdfast_api::reach::Reach;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A pause of writes appears in the timeline from this length on.
+/// Minimum length of a write pause that is shown in the timeline.
 const NOTABLE_PAUSE_MS: u64 = 250;
-/// Most events in the timeline. Later observations still count for the verdict.
+/// Limit on timeline events. Observations beyond it still count for the verdict.
 const TIMELINE_EVENTS_MAX: usize = 1_000;
-/// Most violations of one kind in the timeline.
+/// Limit on the violations of each kind that the timeline shows.
 const SHOWN_VIOLATIONS_MAX: u64 = 5;
 
 #[derive(Debug, Clone, Serialize)]
@@ -47,7 +47,7 @@ pub(super) struct Counts {
     pub(super) refusals: u64,
     pub(super) renewals: u64,
     pub(super) leader_changes: u64,
-    /// How often a member has stopped responding.
+    /// Number of times that a member stopped responding.
     pub(super) member_outages: u64,
     /// Keys that expired because their backends ran on a controller's machine that was down.
     pub(super) keys_of_lost_machines: u64,
@@ -56,7 +56,7 @@ pub(super) struct Counts {
 #[derive(Debug, Default)]
 struct KeyHistory {
     highest_token: u64,
-    /// The hard deadlines of those who may be using the key, by token.
+    /// The hard deadline of each holder that may still be using the key, by fencing token.
     holders: BTreeMap<u64, u64>,
     refusals: u64,
 }
@@ -70,15 +70,15 @@ pub(super) struct Evidence {
     pub(super) compared_tokens: u64,
     pub(super) longest_pause_ms: u64,
     pub(super) held_keys: HeldKeys,
-    /// Whether writes had not resumed at the end, so that the length of the last pause is unknown.
+    /// Whether the drill ended during a write pause, whose full length is therefore unknown.
     pub(super) ended_in_pause: bool,
-    /// Which controllers the drones and proxies reach; `None` if the cluster has not told.
+    /// Which controllers the drones and proxies can reach; `None` if the check failed.
     pub(super) reach: Option<Reach>,
-    /// The highest token that the watch of all keys has shown.
+    /// The highest fencing token seen by the watch on all keys.
     pub(super) watched_token: u64,
-    /// Whether that watch has shown every event up to the end of the drill.
+    /// Whether the key watch delivered every event up to the end of the drill.
     pub(super) is_watch_complete: bool,
-    /// Why the drill has ended early.
+    /// The reason why the drill ended early, if it did.
     pub(super) cut_short: Option<String>,
     keys: BTreeMap<String, KeyHistory>,
     last_write_ms: u64,
@@ -106,7 +106,7 @@ impl Evidence {
         }
     }
 
-    /// Records the expiry of a key that is not the drill's.
+    /// Records the expiry of another program's key. It is a violation unless the key's machine was down.
     pub(super) fn expired(&mut self, at_ms: u64, key: &str, lost_machine: Option<String>) {
         let Some(machine) = lost_machine else {
             return self.violated(at_ms, Violation::ForeignExpiry, format!("key {key} expired"));
@@ -117,17 +117,17 @@ impl Evidence {
         }
     }
 
-    /// Records that a key that is not the drill's was released or has expired.
+    /// Records that another program's key was released or has expired.
     pub(super) fn freed(&mut self, at_ms: u64, tenure: &KeyTenure) {
         self.held_keys.freed(self.last_write_ms, at_ms, tenure);
     }
 
-    /// Whether the drill's own locks or handovers have gone wrong, so that it must disturb nothing further.
+    /// Returns true if the drill's own locks or handovers failed, in which case the drill must stop.
     pub(super) fn has_own_violation(&self) -> bool {
         self.violations.keys().any(|kind| *kind != Violation::ForeignExpiry)
     }
 
-    /// Records a response that needed an entry in the log.
+    /// Records a successful write, that is, a response that required a Raft log entry.
     pub(super) fn wrote(&mut self, at_ms: u64) {
         self.counts.writes += 1;
         self.end_pause(at_ms);
@@ -135,7 +135,7 @@ impl Evidence {
 
     /// Ends the measurement. A pause counts even if no write follows it.
     pub(super) fn finish(&mut self, at_ms: u64, cut_short: Option<String>) {
-        // A drill that runs to its end has waited for writes after the last failure.
+        // Only an aborted drill can end in a pause: a complete one waits for writes after the last failure.
         self.ended_in_pause =
             cut_short.is_some() && at_ms.saturating_sub(self.last_write_ms) >= NOTABLE_PAUSE_MS;
         self.cut_short = cut_short;
@@ -154,7 +154,7 @@ impl Evidence {
 
     pub(super) fn acquired(&mut self, at_ms: u64, key: &str, token: u64, hard_at_ms: u64) {
         self.wrote(at_ms);
-        // After the deadline the key may rightly have had further holders, so the response proves nothing.
+        // Ignore a response that arrives after its deadline: the key may validly have had newer holders.
         if at_ms >= hard_at_ms {
             return;
         }
@@ -176,7 +176,7 @@ impl Evidence {
         }
     }
 
-    /// Only an entry in the log says that a key is held, so a refusal is a write too.
+    /// Records a refused acquisition. It counts as a write, because a refusal also goes through the log.
     pub(super) fn refused(&mut self, at_ms: u64, key: &str) {
         self.wrote(at_ms);
         self.counts.refusals += 1;
@@ -188,7 +188,7 @@ impl Evidence {
         self.counts.renewals += 1;
     }
 
-    /// Moves the end of a holder's use of a key: to a new deadline, or to the present before a release.
+    /// Sets the time until which `token` may use `key`: a new deadline, or the current time before a release.
     pub(super) fn holds_until(&mut self, key: &str, token: u64, until_ms: u64) {
         self.keys.entry(key.to_owned()).or_default().holders.insert(token, until_ms);
     }
@@ -201,7 +201,7 @@ impl Evidence {
         self.keys.values().map(|history| history.highest_token).max().unwrap_or(0)
     }
 
-    /// The first view is the baseline: what had failed before the drill does not count as tested by it.
+    /// Records leader changes and member outages. The first view is the baseline, and is not counted.
     pub(super) fn saw_cluster(&mut self, at_ms: u64, view: &ClusterInfo) {
         let Some(leader) = view.leader else { return };
         if Some(view.term) < self.term {
@@ -225,7 +225,7 @@ impl Evidence {
     }
 }
 
-/// Whether a member responds to the controller that gave the view, as far as that one measures it.
+/// Returns true if member `id` responds to the controller that supplied `view`, or if nothing was measured.
 pub(super) fn responds(view: &ClusterInfo, id: u64) -> bool {
     view.round_trips.is_empty() || view.round_trips.iter().any(|trip| trip.member == id)
 }

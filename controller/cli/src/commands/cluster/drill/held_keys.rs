@@ -1,7 +1,7 @@
-//! Which keys of other programs a pause of writes may have cost their holders. No IO and no clock in here.
+//! Finds other programs' keys whose holders may not have survived a write pause. No IO and no clock.
 //!
-//! The cluster cannot tell: its time stands still in an outage, and a holder that has given up releases its
-//! key like any other. So the drill compares each pause with the timelines of the keys that were held in it.
+//! The cluster cannot detect this: cluster time stops in an outage, and a holder that gives up releases its
+//! key normally. The drill therefore compares each pause with the leases that were held during it.
 
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::KeyInfo;
@@ -9,17 +9,17 @@ use holdfast_api::lease::BACKEND_TTL_MS_MIN;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Most keys that the drill lists and tracks. A name and a namespace are bounded in bytes.
+/// Limit on tracked keys. It also bounds memory, since names and namespaces have a maximum length.
 pub(super) const TRACKED_KEYS_MAX: usize = 100_000;
-/// A pause up to this length cannot be told from the drill's own pace.
+/// Pauses up to this length are ignored: they are indistinguishable from the gaps between requests.
 const PACE_MS_MAX: u64 = 100;
-/// Longest time between a holder's attempts at a renewal.
+/// Longest interval between a holder's renewal retries.
 const RETRY_MS_MAX: u64 = 2_000;
 
-/// The longest pause that a healthy holder is sure to survive.
+/// Returns the longest write pause that a healthy holder is sure to survive.
 ///
-/// At worst the pause begins just before a renewal, which leaves `soft` minus `renew`. The holder needs the
-/// last part of that to retry, which it may do later than the drill.
+/// At worst the pause begins just before a renewal, which leaves `soft` minus `renew`. The end of that window
+/// is reserved for the holder's retry, which may come later than the drill's.
 fn safe_pause_ms(lease: LeaseConfig) -> u64 {
     let window_ms = lease.soft_terminate_ms.saturating_sub(lease.renew_ms);
     window_ms - (window_ms / 3).min(RETRY_MS_MAX)
@@ -50,14 +50,14 @@ pub(super) struct KeyAtRisk {
 
 #[derive(Debug, Default)]
 pub(super) struct HeldKeys {
-    /// The timeline that the cluster was formed with.
+    /// The cluster's default lease durations.
     formed: LeaseConfig,
     known: BTreeMap<KeyTenure, TrackedKey>,
-    /// Since when each key is held whose ttl has not been read. An event of the watch has no ttl.
+    /// The acquisition time of each key whose ttl has not been read yet. Watch events carry no ttl.
     unread: BTreeMap<KeyTenure, u64>,
-    /// Whether the cluster has held keys that are not tracked.
+    /// Whether some held keys are untracked, because `TRACKED_KEYS_MAX` was reached.
     pub(super) is_partial: bool,
-    /// Of the keys at risk, the one with the shortest ttl.
+    /// The at-risk key with the shortest ttl.
     pub(super) at_risk: Option<KeyAtRisk>,
     /// The longest pause in which a key of unknown ttl was held.
     pub(super) unchecked_pause_ms: u64,
@@ -68,7 +68,7 @@ impl HeldKeys {
         Self { formed, ..Self::default() }
     }
 
-    /// The longest pause that every backend and every lock with a backend's ttl is sure to survive.
+    /// Returns the longest pause that keys with the default lease or the minimum backend ttl survive.
     pub(super) fn assumed_safe_pause_ms(&self) -> u64 {
         safe_pause_ms(LeaseConfig::of_ttl(BACKEND_TTL_MS_MIN)).min(safe_pause_ms(self.formed))
     }
@@ -79,7 +79,7 @@ impl HeldKeys {
     }
 
     pub(super) fn acquired(&mut self, at_ms: u64, tenure: KeyTenure) {
-        // The watch repeats what later pages of the listing have shown.
+        // Skip duplicates: the watch replays acquisitions that later pages of the listing already showed.
         if self.known.contains_key(&tenure) {
             return;
         }
@@ -90,7 +90,7 @@ impl HeldKeys {
         }
     }
 
-    /// The oldest key of unknown ttl with a token above this one.
+    /// Returns the oldest key of unknown ttl whose fencing token is above `token`.
     pub(super) fn unread_after(&self, token: u64) -> Option<KeyTenure> {
         self.unread.keys().find(|tenure| tenure.token > token).cloned()
     }
@@ -104,7 +104,7 @@ impl HeldKeys {
     }
 
     fn track(&mut self, key: KeyInfo, since_ms: u64) {
-        // Such a key ends whether or not writes pause.
+        // Skip keys that are expired or cannot be renewed: they end whether or not writes pause.
         if !key.allow_renew || key.expires_in_ms <= 0 {
             return;
         }
@@ -124,7 +124,7 @@ impl HeldKeys {
         }
     }
 
-    /// Records a time without a successful write.
+    /// Records an interval without a successful write, and updates the key most at risk.
     pub(super) fn paused(&mut self, from_ms: u64, to_ms: u64) {
         if to_ms.saturating_sub(from_ms) <= PACE_MS_MAX {
             return;
@@ -158,7 +158,7 @@ impl HeldKeys {
     }
 }
 
-/// How much of a pause has passed since a key was acquired.
+/// Returns how much of the pause `from_ms..to_ms` lies after the key's acquisition at `since_ms`.
 fn overlap_ms(since_ms: u64, from_ms: u64, to_ms: u64) -> u64 {
     to_ms.saturating_sub(from_ms.max(since_ms))
 }

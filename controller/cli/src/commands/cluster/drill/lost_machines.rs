@@ -1,4 +1,4 @@
-//! Tells the keys that a controller's machine has taken with it from those that a failover has cost.
+//! Distinguishes keys that expired because their machine went down from keys lost to a failover.
 
 use holdfast_api::machine::drone_name;
 use holdfast_api::machines::API_PORT;
@@ -12,12 +12,12 @@ use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For each drone that has lost a key, the name of its machine if that was down.
+/// Caches, for each drone that lost a key, the name of its machine if that machine was down.
 #[derive(Default)]
 pub(super) struct LostMachines(BTreeMap<String, Option<String>>);
 
 impl LostMachines {
-    /// The machine on which an expired key's backend ran, if it has a controller and is down or cut off.
+    /// Returns the machine that ran an expired key's backend, if it hosts a controller and is unreachable.
     pub(super) async fn of_key(&mut self, client: &Client, expired: &KeyEvent) -> Option<String> {
         let backends = client.key_status(&expired.name, &expired.namespace).await.ok()?.backends;
         let drone = backends.into_iter().find(|backend| backend.fencing_token == expired.token)?.drone;
@@ -34,7 +34,7 @@ async fn lost_machine(client: &Client, drone: &str) -> Option<String> {
     is_down(&machine.address, API_PORT).await.then_some(machine.name)
 }
 
-/// A machine that refuses the connection has lost only its controller, so its drone should keep its keys.
+/// Returns true if the machine is unreachable. A refused connection means that only its controller is down.
 async fn is_down(address: &str, port: u16) -> bool {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
         Ok(connected) => connected.is_err_and(|error| {

@@ -107,7 +107,7 @@ async fn drill(
     report(&recorder.evidence(), &criteria, out)
 }
 
-/// Lists the keys of other programs, up to a bound. A watch from the returned position misses no change.
+/// Lists other programs' keys, up to a limit. A watch from the returned position misses no change.
 async fn list_held_keys(
     client: &Client,
     formed: LeaseConfig,
@@ -148,7 +148,7 @@ async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, Cl
     }
 }
 
-/// Asks the cluster what the drill holds, because its contenders were dropped in the middle of requests.
+/// Releases the drill's locks. Lists them first, because the contenders were cancelled in mid-request.
 async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
     client.finish_withdrawals().await;
     for key in client.list_keys_page(&own_keys(), None).await?.keys {
@@ -163,7 +163,7 @@ async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
 
 fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), CliError> {
     let report = judge(evidence, criteria);
-    // A closed pipe exits with 0, which must not hide the verdict.
+    // Defer a printing error: a closed pipe exits with 0, which must not hide a failed verdict.
     let printed = out.result(&report, &report.text());
     let outcome = match report.verdict {
         Grade::Passed => return printed,

@@ -1,4 +1,4 @@
-//! What a drill does while its workload runs.
+//! The steps of a drill: leader handovers, or waiting for the operator, while the workload runs.
 
 use super::evidence::{Evidence, Violation};
 use super::verdict::voters;
@@ -14,15 +14,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long each member leads at least, so that drones and clients follow it.
+/// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// How many responses of each kind show that the cluster serves. At most two can have been in flight before.
+/// Responses of each kind needed to prove that the cluster serves. Up to two may predate the failover.
 const RESPONSES_MIN: u64 = 3;
-/// A healthy member can miss a handover because it is busy for a moment.
+/// Attempts per handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Errors in here say why the drill ends early.
+/// Runs the drill's steps. An error from a step is the reason why the drill ended early.
 pub(super) struct Steps<'a> {
     pub(super) client: &'a Client,
     pub(super) urls: &'a [ControllerUrl],
@@ -32,7 +32,7 @@ pub(super) struct Steps<'a> {
 
 impl Steps<'_> {
     pub(super) async fn run(&self, baseline: &ClusterInfo, watch_ms: Option<u64>) -> Result<(), CliError> {
-        // This comes first, because no one reaches a controller that the operator has stopped.
+        // Check reachability first, before the operator stops a controller.
         self.interruptible(self.check_reach()).await?;
         self.wait_for_service().await?;
         if let Some(watch_ms) = watch_ms {
@@ -62,7 +62,7 @@ impl Steps<'_> {
         };
         self.recorder.note("checking which controllers the drones and proxies reach");
         let mut reach = self.client.reach().await;
-        // A busy machine can miss one probe.
+        // Retry once, because a busy machine can miss one probe.
         if !reach.as_ref().is_ok_and(is_whole) {
             reach = self.client.reach().await.or(reach);
         }
@@ -93,7 +93,7 @@ impl Steps<'_> {
         self.hand_over(first).await
     }
 
-    /// Not interruptible: an abandoned request could move the leader after the drill has given it back.
+    /// Makes member `id` the leader. Not interruptible: an abandoned request could move the leader later.
     async fn hand_over(&self, id: u64) -> Result<(), CliError> {
         self.recorder.note(format!("handing the leadership to member {id}"));
         let mut attempts = 1;
@@ -134,7 +134,7 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Waits until the present leader has granted and renewed locks, and has refused the drill's own.
+    /// Waits until the current leader has granted and renewed locks, and refused the held [`DRILL_LOCK`].
     async fn wait_for_service(&self) -> Result<(), CliError> {
         let progress =
             |seen: &Evidence| [seen.counts.acquisitions, seen.counts.renewals, seen.refusals_of(DRILL_LOCK)];

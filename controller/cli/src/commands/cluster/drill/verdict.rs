@@ -9,10 +9,10 @@ use holdfast_api::http::ClusterInfo;
 use holdfast_api::reach::{ProgramKind, ProgramReach, ReachVerdict};
 use serde::Serialize;
 
-/// Most drones and proxies that the text names. The JSON has all that did not pass.
+/// Limit on the drones and proxies named in the text output. The JSON lists all that did not pass.
 const NAMED_PROGRAMS_MAX: usize = 3;
 
-/// Ordered from best to worst.
+/// The result of a check, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Grade {
@@ -25,9 +25,9 @@ pub(super) struct Criteria {
     /// The cluster before the drill.
     pub(super) baseline: ClusterInfo,
     pub(super) pause_ms_max: u64,
-    /// Whether the operator gave that limit, which then stands for the keys of unknown ttl.
+    /// Whether the operator gave `--max-pause`. Keys of unknown ttl are then assumed to survive that pause.
     pub(super) has_chosen_pause: bool,
-    /// Whether the operator causes the failure.
+    /// Whether `--watch` was given, so that the operator causes the failure instead of the drill.
     pub(super) is_watch: bool,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct DrillReport<'a> {
 }
 
 impl DrillReport<'_> {
-    /// The checks and the verdict. The timeline has been printed while it grew.
+    /// Formats the checks and the verdict, without the timeline, which was printed during the drill.
     pub(super) fn text(&self) -> String {
         let shown = |grade| if grade == Passed { word(&grade) } else { word(&grade).to_uppercase() };
         let rows = self.checks.iter().map(|check| {
@@ -64,7 +64,7 @@ impl DrillReport<'_> {
         format!("\n{}\n\nverdict: {}", table(rows), shown(self.verdict))
     }
 
-    /// The names of the checks that decide the verdict.
+    /// Returns the names of the checks whose grade determined the verdict.
     pub(super) fn worst_checks(&self) -> String {
         let worst = self.checks.iter().filter(|check| check.result == self.verdict);
         Vec::from_iter(worst.map(|check| check.name)).join(", ")
@@ -175,7 +175,7 @@ fn describe_risk(risk: &KeyAtRisk) -> String {
         exact_duration(risk.ttl_ms),
         risk.pause_ms,
         exact_duration(risk.safe_pause_ms),
-        // A ttl of its own survives at least a third of itself.
+        // Suggest three times the pause, since a key with its own ttl survives at least a third of the ttl.
         (risk.pause_ms * 3).max(risk.ttl_ms + 1).div_ceil(1_000),
     )
 }
@@ -190,7 +190,7 @@ fn observed_losses(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) 
         _ if !evidence.is_watch_complete => {
             (Inconclusive, "the drill kept its locks, but did not watch the other keys to the end".to_owned())
         }
-        // The handovers take seconds, so the holder of such a key has most likely stopped before them.
+        // Do not fail: handovers take only seconds, so the key's holder probably stopped before the drill.
         Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
         None if evidence.counts.keys_of_lost_machines > 0 => {
             let keys = count(evidence.counts.keys_of_lost_machines, "key");
@@ -231,7 +231,7 @@ fn majority(view: &ClusterInfo) -> (Grade, String) {
     }
 }
 
-/// Those that certainly miss a voter come first.
+/// Returns the drones and proxies not seen to reach every voter, with the definite failures first.
 fn programs_at_risk(evidence: &Evidence) -> Vec<&ProgramReach> {
     let programs = evidence.reach.iter().flat_map(|reach| &reach.programs);
     let mut at_risk = Vec::from_iter(programs.filter(|program| program.verdict != ReachVerdict::All));

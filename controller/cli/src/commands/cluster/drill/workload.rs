@@ -1,4 +1,4 @@
-//! The requests that run throughout a drill, and record what they see.
+//! The workload that runs throughout a drill and records its observations.
 
 use super::evidence::{Evidence, Violation};
 use super::held_keys::KeyTenure;
@@ -17,16 +17,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 pub(super) const NAMESPACE: &str = "holdfast-drill";
-/// Held from the start of a drill to its end. It must survive every failover, and it keeps other drills out.
+/// The lock held for the whole drill. It must survive every failover, and it keeps other drills out.
 pub(super) const DRILL_LOCK: &str = "drill";
 /// A contender's average pause between two requests. Five contenders make about 100 writes per second.
 pub(super) const STEP: Duration = Duration::from_millis(50);
 const MEMBERS_POLL: Duration = Duration::from_millis(250);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(500);
-/// Requests are retried through any outage, since an abandoned acquisition could leave its key held.
+/// Retry limit, long enough for any outage, since an abandoned acquisition could leave its key held.
 const RETRY_MS: u64 = 2 * 86_400_000;
 
-/// Gives observations their time, and prints the timeline as it grows.
+/// Timestamps observations, and prints the timeline as it grows.
 pub(super) struct Recorder {
     evidence: RefCell<Evidence>,
     began_ms: u64,
@@ -46,7 +46,7 @@ impl Recorder {
         self.evidence.borrow()
     }
 
-    /// Calls `observe` with the evidence and the present time.
+    /// Calls `observe` with the evidence and the current time, then prints any new timeline events.
     pub(super) fn record(&self, observe: impl FnOnce(&mut Evidence, u64)) {
         let mut evidence = self.evidence.borrow_mut();
         let printed = evidence.timeline.len();
@@ -56,7 +56,7 @@ impl Recorder {
             if self.out.json {
                 self.out.note(&line);
             } else {
-                // The drill must go on to its cleanup even if no one reads it.
+                // Ignore write errors: the drill must reach its cleanup even if stdout is closed.
                 let _ = self.out.text(&line);
             }
         }
@@ -91,9 +91,9 @@ impl<'a> Workload<'a> {
         Self { client: client.with_options(options), recorder }
     }
 
-    /// Runs until it is dropped. `lease` holds [`DRILL_LOCK`].
+    /// Runs the workload until the future is dropped. `lease` holds [`DRILL_LOCK`].
     pub(super) async fn run(self, lease: Lease, holder: &str, watch_from: Option<KeyPosition>) {
-        // The names are new, because the locks of a drill that was killed may still be held.
+        // Use fresh key names, because the locks of a killed drill may still be held.
         let [a, b] = ["a", "b"].map(|letter| format!("{}-{letter}", lease.token()));
         let contenders = [DRILL_LOCK, &a, &a, &b, &b].map(|name| self.contend(lock_request(name, holder)));
         tokio::join!(
@@ -148,7 +148,7 @@ impl<'a> Workload<'a> {
         }
         pause().await;
         self.recorder.record(|seen, now_ms| seen.holds_until(&held.name, held.token, now_ms));
-        // A release that finds the key free is no lapse: it may be the retry of one that has freed it.
+        // Finding the key already free is not a lapse, since this may be the retry of a successful release.
         while let Err(error) = self.client.release_lock(held).await {
             self.failed("a write", &error).await;
         }
@@ -204,7 +204,7 @@ impl<'a> Workload<'a> {
         });
     }
 
-    /// Reads the ttls of keys that are acquired during the drill, at a pace that a busy cluster cannot raise.
+    /// Reads the ttls of keys acquired during the drill, at most one per `STEP` to limit the load.
     async fn read_ttls(&self) {
         let mut last_token = 0;
         loop {
@@ -212,7 +212,7 @@ impl<'a> Workload<'a> {
             let next = self.recorder.evidence().held_keys.unread_after(last_token);
             let Some(tenure) = next else { continue };
             last_token = tenure.token;
-            // After an error the key is free already, or counts as one of unknown ttl.
+            // Ignore errors: the key is either free already, or keeps counting as having an unknown ttl.
             if let Ok(info) = self.client.get_key(&tenure.name, &tenure.namespace).await {
                 self.recorder.record(|seen, _| seen.held_keys.read(info));
             }
@@ -230,7 +230,7 @@ impl<'a> Workload<'a> {
     }
 }
 
-/// The length is random, so that the contenders do not fall into step.
+/// Sleeps for about `STEP`, with jitter so that the contenders do not synchronize.
 async fn pause() {
     sleep(STEP.mul_f64(0.5 + rand::random::<f64>())).await;
 }

@@ -1,4 +1,4 @@
-//! The steps of a move that concern the machines of `holdfast init`: their drains, and their shared settings.
+//! The steps of a move for clusters set up by `holdfast init`: draining drones and updating shared settings.
 
 use crate::commands::files::store::normal_url;
 use crate::commands::machines::change::{Change, SAVE_ARCHIVE, WILL_FOLLOW};
@@ -17,13 +17,13 @@ use holdfast_api::machines::MachineInfo;
 use holdfast_client::Client;
 use std::collections::BTreeSet;
 
-/// Lists the drones that a move has drained, so that a rerun can tell them from those an operator drained.
+/// File that lists the drones drained by a move, so that a rerun can tell them from an operator's drains.
 const DRAINED: &str = "controller/drained-by-move.json";
 
 pub(super) struct MovingMachines<'a> {
     client: &'a Client,
     change: Change<'a>,
-    /// Of the target.
+    /// The credentials for the target store.
     access: StoreAccess,
 }
 
@@ -61,7 +61,7 @@ impl<'a> MovingMachines<'a> {
         if problems.is_empty() { Ok(Some(Self { client, change, access })) } else { Err(failure(&problems)) }
     }
 
-    /// Their clusters and names.
+    /// Returns the cluster and name of each drone that a move has drained.
     fn drained(&self) -> Result<BTreeSet<(String, String)>, CliError> {
         Ok(self
             .change
@@ -71,7 +71,7 @@ impl<'a> MovingMachines<'a> {
             .unwrap_or_default())
     }
 
-    /// Keeps new backends off these drones. Those that run there stay.
+    /// Drains `drones` without terminating their backends, and records them for `undrain`.
     pub(super) async fn drain(&self, drones: &[DroneInfo]) -> Result<(), CliError> {
         let undrained = || drones.iter().filter(|drone| !drone.draining);
         let mut drained = self.drained()?;
@@ -105,7 +105,7 @@ impl<'a> MovingMachines<'a> {
         let mut next = self.change.authority.clone();
         let settings = &mut next.settings;
         if settings.files_store.as_deref() != Some(to) || !settings.former_stores.contains(from) {
-            // Both as the drones' settings spell it, and as drones report it.
+            // Record the old URL both as the settings spell it and as drones report it.
             settings.former_stores.extend(settings.files_store.replace(to.to_owned()));
             settings.former_stores.insert(from.to_owned());
             settings.former_stores.remove(to);

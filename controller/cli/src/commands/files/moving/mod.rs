@@ -1,8 +1,8 @@
 //! `holdfast files move`: copies every key with its history to another store, and switches the records.
 //!
-//! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the
-//! copied ones. Every step can be repeated, and nothing is deleted from a bucket or a directory. A key whose
-//! last changes the source has refused moves with its last save, and its drone saves the rest to the target.
+//! The target is claimed in a later epoch than the source, so that the keys' next saves sort after the copied
+//! ones. Every step is idempotent, and nothing is deleted from a bucket or directory. If the source refused a
+//! key's last changes, the key moves with its last save, and its drone saves the rest to the target.
 
 mod machines;
 
@@ -32,27 +32,27 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// How long the keys may take to stop, after the last one that did.
+/// How long to wait for keys to stop, counted from the last time that one stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL: Duration = Duration::from_secs(1);
-/// A key that was starting when its drone was drained is stopped only in the next round.
+/// Limit on stop-and-move rounds. A key that was starting during the drain is stopped in the next round.
 const ROUNDS_MAX: u32 = 5;
 const NOT_COPIED_ADVICE: &str = "\
 No key was switched. Run this command again; if a key's last save is damaged, restore an earlier one or delete its files first.";
 
-/// A key with the save that the target has of it.
+/// A key, and its save that has been copied to the target.
 type Copied<'a> = (&'a SourceKey, Option<Save>);
 
 struct Mover<'a> {
     client: &'a Client,
     source: SourceStore<'a>,
     target: Store,
-    /// Of the target.
+    /// The epoch in which the target is claimed.
     epoch: u64,
-    /// Whether keys may be in the target, where they cannot start until the machines have it too.
+    /// Whether some keys may be in the target, where they cannot start until the machines are switched too.
     is_half_done: AtomicBool,
     out: &'a Out,
-    /// Those that were printed, since each key is copied several times.
+    /// Warnings already printed, to avoid repeats, since each key is copied several times.
     warnings: Mutex<HashSet<String>>,
 }
 
@@ -72,14 +72,14 @@ pub(super) async fn run(
     }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
-    // When a move is repeated after its last key, the source is the store that was left last.
+    // If no other store is in use, this is the rerun of a move: the source is the one with the latest epoch.
     let others = || stores.iter().filter(|store| store.url != target.url());
     let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
     let named =
         if others().all(|store| store.keys == 0 && store.drones == 0) { named.or(last) } else { named };
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
     let source = SourceStore::on_record(client, access, chosen).await?;
-    // Voters need no replica of a built-in store that all keys have left, so it may be unreadable.
+    // Do not read a built-in store that all keys have left: the voters may have no replicas of it.
     let is_left = chosen.url == CLUSTER_STORE
         && chosen.keys == 0
         && stores.iter().any(|store| store.url == target.url() && store.epoch > chosen.epoch);
@@ -88,7 +88,7 @@ pub(super) async fn run(
         source.store.check_owner(&source.cluster_id, source.epoch).await?;
         claims = source.store.claims().await?;
     }
-    // A script that has not consented gets neither its backends terminated nor its machines changed.
+    // Without a terminal or `--yes`, do not terminate backends or reconfigure machines.
     let machines = if args.yes || std::io::stdin().is_terminal() {
         MovingMachines::find(client, &args.place, source.store.url(), target.url(), out).await?
     } else {
@@ -102,7 +102,7 @@ pub(super) async fn run(
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
-        // Those drones cannot use the target until the cluster's record has the epoch of the claim.
+        // Record the new epoch now, because drones that offer the target cannot use it until then.
         mover.switch(&[]).await?;
     }
 
@@ -138,8 +138,8 @@ pub(super) async fn run(
     out.result(&result(keys), &format!("moved {} from {from} to {to}.\n{notes}", count(keys as u64, "key")))
 }
 
-/// Completes when a signal ends the move. Once keys are being switched, the quickest way to have them start
-/// again is to finish, so only a further Ctrl-C counts. A lost terminal can send SIGHUP twice.
+/// Completes when a signal aborts the move. Once keys are being switched, finishing is the fastest way to
+/// restart them, so only a further Ctrl-C aborts. SIGHUP does not, as a lost terminal can send it twice.
 async fn until_given_up(
     mut next_signal: impl AsyncFnMut() -> i32,
     is_half_done: &AtomicBool,
@@ -154,7 +154,7 @@ async fn until_given_up(
     CliError::Failed("interrupted: keys that have moved cannot start until this is run again".to_owned())
 }
 
-/// The saves that this run has copied with their history, each with its key's namespace and name.
+/// The saves that this run has already copied with their history, as (namespace, name, save).
 type Present<'a> = HashSet<(&'a str, &'a str, Option<Save>)>;
 
 impl Mover<'_> {
@@ -177,7 +177,7 @@ impl Mover<'_> {
         )))
     }
 
-    /// Stops and switches the keys, and then the machines. It leaves the drones drained.
+    /// Stops and switches the keys, and then switches the machines. Leaves the drones drained.
     async fn finish(
         &self,
         machines: &mut MovingMachines<'_>,
@@ -185,7 +185,7 @@ impl Mover<'_> {
     ) -> Result<(usize, String), CliError> {
         let moved = self.stop_and_move(machines, present).await?;
         let notes = machines.switch(self.source.store.url(), self.target.url()).await?;
-        // Until the settings changed, a drone that came up could still begin a key in the source.
+        // Check again: until the settings changed, a starting drone could still create a key in the source.
         let late = self.source.records().await?.iter().any(|it| it.store == self.source.store.url());
         Ok((moved + if late { self.stop_and_move(machines, present).await? } else { 0 }, notes))
     }
@@ -227,7 +227,7 @@ impl Mover<'_> {
                 )));
             }
             let running = futures::stream::iter(busy.iter().filter(|it| it.state == FilesState::Running));
-            // The backend may have ended meanwhile, and the next poll makes up for any other failure.
+            // Ignore errors: the backend may already have exited, and the next poll retries.
             let terminate = async |it: &&FilesInfo| {
                 if let Ok(held) = self.client.get_key(&it.name, &it.namespace).await {
                     let _ = self.client.terminate(&held.backend, TerminationKind::Soft).await;
@@ -238,14 +238,14 @@ impl Mover<'_> {
         }
     }
 
-    /// The keys of the source that cannot be switched yet.
+    /// Returns the source's keys that cannot be switched yet, because they are running or being saved.
     fn busy_keys<'r>(&self, records: &'r [FilesInfo]) -> Vec<&'r FilesInfo> {
         let mut open = open_keys(records, self.source.store.url());
         open.retain(|it| !matches!(it.state, FilesState::Unsaved | FilesState::Lost));
         open
     }
 
-    /// Copies what is new, and switches the keys. Returns their number.
+    /// Copies the saves that are not yet `present`, and switches the keys. Returns the number of keys.
     async fn move_keys(&self, records: &[FilesInfo], present: &Present<'_>) -> Result<usize, CliError> {
         let keys = self.source.keys(records).await?;
         let (copied, failures) = each_key(&keys, |key| self.copy_last(key, Some(present))).await;
@@ -279,7 +279,7 @@ impl Mover<'_> {
         Ok(save)
     }
 
-    /// Leaves out those that the source does not have whole, and returns them.
+    /// Copies the saves in `ids` to the target. Skips and returns any that are damaged in the source.
     async fn copy_earlier(
         &self,
         key: &SourceKey,
@@ -301,13 +301,14 @@ impl Mover<'_> {
     async fn copy(&self, key: &SourceKey, save: Option<Save>) -> Result<Option<Save>, CliError> {
         let Some(save) = save else { return Ok(None) };
         let completed = self.source.copy(key, save, &self.target).await?;
-        // Only the store's collector knows `--files-keep`, so everything that it has left is copied.
+        // Copy the whole remaining history, since only the store's garbage collector knows `--files-keep`.
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
-        // The cluster compares it with its own record.
+        // Return the original `save` if its id is unchanged, because the cluster compares it with its record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }
 
-    /// The drones that may offer the source. A listing shows only whether a drone has a store, and not which.
+    /// Returns the drones that may use the source. The listing shows only that a drone has a store, not
+    /// which.
     async fn drones_of_source(&self) -> Result<Vec<DroneInfo>, CliError> {
         let stores = self.client.files_stores().await?;
         if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
@@ -328,8 +329,8 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // The record is right if it was used since the take-over: the later save is then an upload of
-                // the former owner.
+                // Retry with the recorded save. If the key ran after the take-over, the record is right, and
+                // the later save was uploaded by the store's former owner.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
@@ -395,15 +396,15 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // By the earlier claims, a backup of the source is recognised as one of the target after a restore. They
-    // come second, so that an interruption cannot leave the target to a former cluster.
+    // Copy the earlier claims, so that after a restore a backup of the source also counts for the target.
+    // Write them after this cluster's claim, so that an interruption cannot leave a former cluster as owner.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;
     Ok(epoch)
 }
 
-/// The epoch in which the target is to be owned, or `None` if it is another cluster's.
+/// Returns the epoch in which to claim the target, or `None` if another cluster owns it.
 fn target_epoch(
     owner: &Owner,
     cluster_id: &str,
@@ -413,7 +414,7 @@ fn target_epoch(
     stores: &[FilesStoreInfo],
 ) -> Option<u64> {
     let record = stores.iter().find(|store| store.url == url);
-    // The cluster from which this one was restored has moved all keys from the target to the source.
+    // True if the claim is that of an ancestor cluster, which moved all keys from the target to the source.
     let has_left = |id: &str, epoch: u64| {
         record.is_some_and(|store| store.keys == 0)
             && source_claims
@@ -438,7 +439,7 @@ fn target_epoch(
     )
 }
 
-/// The keys of a store whose drones may have more than their last saves.
+/// Returns the keys in the store at `url` whose drones may hold unsaved changes.
 fn open_keys<'r>(records: &'r [FilesInfo], url: &str) -> Vec<&'r FilesInfo> {
     records
         .iter()
@@ -450,7 +451,7 @@ fn with_states(keys: &[&FilesInfo]) -> Vec<String> {
     keys.iter().map(|it| format!("{} ({})", key(&it.namespace, &it.name), word(&it.state))).collect()
 }
 
-/// A line for each reason not to switch yet.
+/// Formats the reasons why the keys cannot be switched yet, one per line.
 fn obstacles(busy: &[&FilesInfo], drones: &[DroneInfo]) -> String {
     let undrained: Vec<String> = drones.iter().filter(|it| !it.draining).map(|it| clean(&it.name)).collect();
     [("keys that are in use or not saved", with_states(busy)), ("drones that are not drained", undrained)]

@@ -1,4 +1,4 @@
-//! Copies from a backup of the files what the built-in store lacks. The take-over then finds it by listing.
+//! Copies saves that the built-in store lacks from a backup. The take-over then finds them by listing.
 
 use super::branch::{self, BranchChoice};
 use super::is_complete;
@@ -15,28 +15,27 @@ use holdfast_files::{Backup, FilesError, Store};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// How long a controller that has just started may take to open its directory.
-/// How long a request to the built-in store is repeated, since a controller may still be opening its directory.
+/// How long to retry a request to the built-in store, since a controller may still be opening its directory.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 const OPENING_POLL: Duration = Duration::from_millis(500);
 
 /// A key whose newest save is in the backup, and is damaged there.
 pub(crate) struct DamagedKey {
-    /// For people.
+    /// The message for the operator.
     pub(crate) text: String,
     pub(crate) has_earlier_save: bool,
 }
 
-/// What the operator must know before the take-over.
+/// The warnings from [`fill`] that the operator must see before the take-over.
 #[derive(Default)]
 pub(crate) struct FillReport {
     pub(crate) damaged: Vec<DamagedKey>,
-    /// Lists the keys whose saves in the copies may be of another branch than the backup's.
+    /// A table of the keys whose saves in the replicas may belong to another branch than the backup.
     pub(crate) mixed: Option<String>,
 }
 
-/// Copies the claims, each key's last save, and the saves that have names in `records`, as far as they are of
-/// the chosen branch. The cluster must not own the store yet.
+/// Copies the chosen branch's claims, each key's last save, and the named saves in `records` from the backup
+/// to the built-in store. The cluster must not own that store yet.
 pub(crate) async fn fill(
     client: &Client,
     records: &[FilesInfo],
@@ -50,7 +49,7 @@ pub(crate) async fn fill(
     let index = Backup::open(backup).await?;
     let cluster = client.get_cluster().await?;
     let mut copies = (|| built_in.claims()).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
-    // An interrupted take-over may have left this cluster's claim.
+    // Ignore this cluster's own claim, which an interrupted take-over may have left.
     copies.retain(|(id, _)| Some(id) != cluster.cluster_id.as_ref());
     let restored_from = cluster.restored_from.as_ref();
     let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
@@ -63,7 +62,7 @@ pub(crate) async fn fill(
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    // Another branch's claim would make its saves pass for an ancestor's when the command is repeated.
+    // Copy only the chosen claims: on a rerun, another branch's claim would pass for an ancestor's.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
     let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
@@ -102,7 +101,7 @@ fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
     (!keys.is_empty()).then(|| format!("{heading}\n{}", table(rows)))
 }
 
-/// The part of a backup that is used.
+/// A backup, and the claims of the branch whose saves are taken from it.
 struct BackupBranch<'a> {
     store: &'a Store,
     index: &'a Backup,
@@ -139,7 +138,7 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
             Err(FilesError::Damaged(why)) => _ = filled.damage.get_or_insert((save.id, why)),
             Err(error) => return Err(error.into()),
         }
-        // A deletion must not be undone, even if it is damaged.
+        // Stop at a deletion, even a damaged one: copying an earlier save would undo it.
         is_deleted = save.kind == SaveKind::Delete;
         if is_deleted || filled.copied.is_some() {
             break;
@@ -149,13 +148,13 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     is_deleted |= matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })));
-    // A restore brings back a deleted template, whose versions then need their code again.
+    // Skip a deleted key's named saves, except code: a restore can bring back a deleted template.
     if is_deleted && !is_code_key(&of.namespace, &of.name) {
         return Ok(filled);
     }
     for &id in &of.named {
         match target.complete(id, None, verified(backup)).await {
-            // The name of a save that no source has is removed after the take-over.
+            // Skip a damaged save. If no source has it, its name is removed after the take-over.
             Ok(_) | Err(FilesError::Damaged(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,4 @@
-//! Chooses whose saves to take from a backup that another branch has written to.
+//! Chooses which cluster's saves to take from a backup that a diverged cluster has also written to.
 
 use crate::commands::snapshot::{check, fetch};
 use crate::common::format::{or_dash, time};
@@ -7,11 +7,11 @@ use holdfast_api::files::FilesInfo;
 use holdfast_api::lineage::{FilesSources, KnownState, StoreClaim};
 use holdfast_files::{Backup, Store};
 
-/// Who decides if the backup has diverged.
+/// How to choose the branch if the backup has diverged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BranchChoice {
     Ask,
-    /// That of the copies and the restored state.
+    /// Take the branch of the controllers' replicas and the restored state, without asking.
     Own,
 }
 
@@ -21,7 +21,7 @@ impl BranchChoice {
     }
 }
 
-/// Fetches the controllers' states in the backup, unless the claims decide without them.
+/// Fetches the controller snapshots from the backup, unless the claims alone determine the branch.
 pub(super) async fn states(
     sources: FilesSources<'_>,
     backup: &Store,

@@ -1,4 +1,4 @@
-//! The restored records may name saves that the store has lost, or has collected since the backup.
+//! Cleans up restored checkpoints whose saves the store has lost or garbage-collected since the backup.
 
 use super::{is_complete, records};
 use crate::common::format::{clean, key};
@@ -11,7 +11,7 @@ use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 use holdfast_files::{KeyStore, Store};
 
-/// Removes those names, so that no history offers them and no backup looks for them.
+/// Removes the checkpoints whose saves are incomplete, so that no history or backup refers to them.
 pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Result<(), CliError> {
     let mut records = records(client).await?;
     records.retain(|record| record.store == store.url() && !record.checkpoints.is_empty());
@@ -21,7 +21,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
             report_lost_code(client, &record, &files, out).await?;
             continue;
         }
-        // The store may only look empty, as one that is not mounted does.
+        // Skip a key with no saves at all: the store may only look empty, for example if it is not mounted.
         if record.head.is_some() && files.largest_id().await?.is_none() {
             continue;
         }
@@ -40,7 +40,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
     Ok(())
 }
 
-/// Its pins stay, since versions of the template still name those saves.
+/// Warns of template versions whose code is lost. Keeps their checkpoints, which the versions refer to.
 async fn report_lost_code(
     client: &Client,
     record: &FilesInfo,

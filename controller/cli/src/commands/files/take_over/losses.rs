@@ -1,4 +1,4 @@
-//! Says what a take-over of the built-in store would lose. No IO.
+//! Describes the saves that a take-over of the built-in store would lose.
 
 use crate::common::format::{clean, count, duration, key, time};
 use crate::common::{Cell, table};
@@ -10,7 +10,7 @@ pub(crate) fn is_possible(plan: &TakeOverPlan) -> bool {
     plan.too_few_copies || plan.rollback_count > 0
 }
 
-/// Returns `None` if nothing can be lost. The keys' `records` only add remarks.
+/// Formats the possible losses, or returns `None` if there are none. `records` only supplies remarks.
 pub(crate) fn text(plan: &TakeOverPlan, records: &[FilesInfo]) -> Option<String> {
     if !is_possible(plan) {
         return None;

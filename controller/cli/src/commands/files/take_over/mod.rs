@@ -46,7 +46,7 @@ pub(super) async fn run(
     }
     let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
     let ask = || confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out);
-    // Without a terminal the question fails, which must happen before anything is copied.
+    // Without a terminal the confirmation fails, so fail now, before anything is copied.
     if !yes && !std::io::stdin().is_terminal() {
         return ask();
     }
@@ -82,7 +82,7 @@ pub(super) async fn run(
     if accept_loss && taken.url == CLUSTER_STORE {
         out.note(possible_loss(backup.as_ref()).trim_start());
     }
-    // The store is taken, so a failed listing must not fail the command.
+    // The take-over has succeeded, so a failed listing must not fail the command.
     let stores = client.files_stores().await.unwrap_or_default();
     for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
         out.note(&not_taken(other));
@@ -105,11 +105,11 @@ fn possible_loss(backup: Option<&Store>) -> String {
     )
 }
 
-/// If the requests fail, the controller chooses the store, or says why it cannot.
+/// Returns true if only the built-in store is in use. Returns false on errors, so the controller chooses.
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
-        // The controllers' backup may be older than the first use of the store.
+        // Look for data in the replicas, since the restored state may predate the store's first use.
         return client.files_status().await.is_ok_and(|it| it.controllers.iter().any(|copy| copy.bytes > 0));
     }
     let is_built_in = |store: &FilesStoreInfo| store.url == CLUSTER_STORE;
@@ -117,14 +117,15 @@ pub(crate) async fn has_only_built_in(client: &Client) -> bool {
         && stores.iter().all(|it| is_built_in(it) || (it.keys == 0 && it.drones == 0))
 }
 
-/// Says how to take over a store that remains.
+/// Returns a note on how to take over `store`, which this run has not taken over.
 pub(crate) fn not_taken(store: &FilesStoreInfo) -> String {
     let url = clean(&store.url);
     let when = if store.drones == 0 && url != CLUSTER_STORE { " once a drone offers it" } else { "" };
     format!("{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}")
 }
 
-/// The backup's claims could displace this cluster's own, and its saves would not count.
+/// Refuses `--from` if the cluster already owns the built-in store. The backup's claims could displace the
+/// cluster's own, and the backup's saves would be ignored.
 async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
         return Err(CliError::Failed(format!(
@@ -136,7 +137,7 @@ async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError
     Ok(())
 }
 
-/// Lists the keys that go back to an earlier save.
+/// Prints the keys that the take-over would roll back to an earlier save.
 async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
     let plan = when_done(|| client.prepare_files_take_over()).await?;
     if let Some(text) = losses::text(&plan, &records(client).await?) {
@@ -151,12 +152,11 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
     Ok(())
 }
 
-/// The records of the keys in all stores.
 pub(crate) async fn records(client: &Client) -> Result<Vec<FilesInfo>, CliError> {
     Ok(client.list_files_and_code().await?)
 }
 
-/// Whether the store has every object of a save.
+/// Returns true if the store has every object of the save `id`.
 async fn is_complete(files: &KeyStore, id: SaveId) -> Result<bool, FilesError> {
     match files.read_save(id).await {
         Ok(save) => Ok(!files.without_incomplete(&[save]).await?.is_empty()),
