@@ -1,12 +1,10 @@
-//! Arguments that several commands have.
-
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::http::check_auth_numbers;
 use serde_json::{Map, Value};
 use std::ops::RangeInclusive;
 
-/// For durations that have no bounds of their own.
+/// The range for duration flags that have no bounds of their own.
 pub(crate) const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
 
 #[derive(Debug, Args)]
@@ -19,7 +17,6 @@ pub(crate) struct KeyArgs {
     pub(crate) namespace: String,
 }
 
-/// Parses `--auth`.
 pub(crate) fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
     let object = serde_json::from_str(text).map_err(|error| {
         FieldError::new("auth", format!("must be a JSON object such as {{\"role\":\"editor\"}}: {error}"))

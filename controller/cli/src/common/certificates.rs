@@ -1,4 +1,4 @@
-//! What several commands say about the certificates of proxies, and about ordering them.
+//! Shared messages and checks about proxy certificates and ACME.
 
 use crate::common::error::CliError;
 use crate::common::format::{clean, time, word};
@@ -6,7 +6,7 @@ use crate::common::output::Cell;
 use holdfast_api::certificates::{CertificateInfo, EnableAcme};
 use holdfast_api::machines::connect_host;
 
-/// Checks the flags, so that a mistake shows before anything has changed.
+/// Validates the ACME flags and builds the request, so that a mistake shows before anything has changed.
 pub(crate) fn acme_request(
     email: Option<&str>,
     directory: Option<&str>,
@@ -28,7 +28,7 @@ pub(crate) fn names_of(domain: &str) -> [String; 2] {
     [format!("*.{domain}"), connect_host(domain)]
 }
 
-/// The DNS records and ports that the CA needs to validate these names of the cluster.
+/// Describes the DNS records and ports that the CA needs in order to validate `names`.
 pub(crate) fn acme_requirements(names: &[String]) -> String {
     let mut records = Vec::new();
     for name in names {
@@ -49,12 +49,12 @@ pub(crate) fn acme_requirements(names: &[String]) -> String {
     text + "\nTo see whether they have arrived, run `holdfast hosts certificate`."
 }
 
-/// What to say when a machine with a proxy has left.
+/// The DNS advice printed when a machine with a proxy leaves the cluster.
 pub(crate) const STALE_RECORDS: &str = "Its proxy is gone, so remove its public address from DNS: from the cluster's `*.DOMAIN`, and from \
     each host name that has A or AAAA records and no CNAME. If the cluster orders certificates, `holdfast hosts certificate` \
     shows the names that still have it.";
 
-/// The last columns of a table. They are left out if no row has a certificate.
+/// Returns a table row's certificate columns, which are omitted if no row has a certificate.
 pub(crate) fn cells(certificate: Option<&CertificateInfo>) -> [Cell; 3] {
     [
         Cell::Maybe("CERTIFICATE", certificate.map(|it| word(&it.state)).unwrap_or_default()),

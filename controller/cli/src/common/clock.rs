@@ -1,4 +1,4 @@
-//! Reads cluster time, and prints cluster times as times of day.
+//! Reads cluster time, and formats cluster times as wall-clock times.
 
 use crate::common::format::time;
 use crate::common::output::Out;
@@ -6,20 +6,20 @@ use holdfast_api::http::ClockOffsets;
 use holdfast_api::time::ClusterTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 
-/// How long the request for the offsets is retried, in milliseconds.
+/// Timeout for fetching the clock offsets.
 const DEADLINE_MS: u64 = 2_000;
 
-/// The present cluster time, which is the only one to compare the times of keys and backends with.
+/// Returns the current cluster time, the only time comparable with those of keys and backends.
 pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientError> {
     Ok(ClusterTime::from_ms(client.get_cluster().await?.cluster_time))
 }
 
-/// The default has no offsets, and prints cluster time as it is.
+/// Converts cluster time to wall-clock time. The default has no offsets, and converts nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 
 impl Clock {
-    /// Fetches the offsets, unless the output is JSON, which has cluster times. Errors are ignored.
+    /// Fetches the offsets. Returns `None` on errors, and for JSON output, which keeps cluster times.
     pub(crate) async fn read(client: &Client, out: &Out) -> Option<Self> {
         if out.json {
             return None;

@@ -6,7 +6,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientError;
 use std::io::IsTerminal;
 
-/// States the risk and asks the question. Without a terminal it fails, with a sentence that begins "Add --yes" and ends with `when`.
+/// Shows `risk` and asks for confirmation. Without a terminal, fails with the advice "Add --yes `when`."
 pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Result<(), CliError> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
@@ -21,7 +21,7 @@ pub(crate) fn confirm(risk: &str, question: &str, when: &str, out: &Out) -> Resu
     }
 }
 
-/// Asks for a value, and returns the line. Without a terminal it fails, and names the `flag` that gives the value.
+/// Prompts for a value. Without a terminal, fails and names the `flag` that supplies the value.
 pub(crate) fn ask_value(question: &str, flag: &str, out: &Out) -> Result<String, CliError> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
@@ -33,8 +33,8 @@ pub(crate) fn ask_value(question: &str, flag: &str, out: &Out) -> Result<String,
     Ok(answer.trim().to_owned())
 }
 
-/// Turns the refusal of a read that looks for a risk into `None`, if there is nothing to read or the caller may not
-/// read it. Any other error must end the command, which would otherwise skip its question.
+/// Maps `NotFound` and `Forbidden` to `None`, for reads that look for a risk. Any other error must end the
+/// command, which would otherwise skip its confirmation.
 pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match read {
         Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
@@ -44,7 +44,7 @@ pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, 
     }
 }
 
-/// Asks for one of `rows` rows that are numbered from 1, and returns its position, counted from 0.
+/// Prompts for a row number from 1 to `rows`, and returns its zero-based index.
 pub(crate) fn ask_number(question: &str, rows: usize, out: &Out) -> Result<usize, CliError> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

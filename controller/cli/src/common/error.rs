@@ -1,4 +1,4 @@
-//! Why a command has failed, and its exit code.
+//! The command line's error type, with its messages and exit codes.
 
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_client::ClientError;
@@ -8,32 +8,26 @@ use std::process::ExitCode;
 
 /// The settings file that `init` and `join` write.
 pub(crate) const MACHINE_CONFIG: &str = "/etc/holdfast/cli.toml";
-/// Exit code: refused by the service, or failed on this machine.
 const EXIT_REFUSED: u8 = 1;
-/// Exit code: wrong use.
 const EXIT_USAGE: u8 = 2;
-/// Exit code: no controller reachable.
 const EXIT_UNREACHABLE: u8 = 3;
 
-/// Why a command has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
-    /// Wrong use, found by clap; also `--help` and `--version`.
+    /// A usage error found by clap; also `--help` and `--version`.
     #[error(transparent)]
     Args(#[from] clap::Error),
-    /// Wrong use, found later.
+    /// A usage error found after parsing.
     #[error("{0}")]
     Usage(String),
-    /// A request to the controllers has failed.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A command needs every controller, and only some of them respond.
     #[error("{url} could not be reached: {detail}. Others respond; `holdfast cluster status` shows them")]
     PartlyUnreachable { url: String, detail: String },
-    /// Something else has failed.
     #[error("{0}")]
     Failed(String),
-    /// A file, a process or a signal of this machine.
+    /// A local IO error, involving a file, a process or a signal.
     #[error("{doing}: {error}")]
     Io { doing: String, error: std::io::Error },
 }
@@ -95,22 +89,22 @@ impl CliError {
             error => writeln!(stderr, "holdfast: {error}"),
         };
         match printed {
-            // If the user asked for help and it cannot be printed, the command has failed.
+            // Fail if the requested help could not be printed.
             Err(failed) if self.exit_code() == 0 && failed.kind() != ErrorKind::BrokenPipe => {
                 Self::io("writing", failed).report()
             }
-            // If stderr cannot be written to, the exit code alone has to tell.
+            // If stderr is not writable, the exit code is the only report.
             _ => ExitCode::from(self.exit_code()),
         }
     }
 }
 
-/// Whether a response is the one that a proxy gives to a path of the controllers' API.
+/// Returns true if `detail` is a proxy's response to a path of the controllers' API.
 fn is_from_proxy(detail: &str) -> bool {
     ["no session has this address", "this host name is not known"].iter().any(|text| detail.contains(text))
 }
 
-/// What to do about a refusal, unless its message says so already.
+/// Returns advice for an API error, unless its message already suggests a command.
 fn next_step(error: &ApiError) -> Option<&'static str> {
     if error.message.contains("holdfast ") {
         return None;

@@ -1,4 +1,4 @@
-//! Times and texts for people.
+//! Human-readable formatting of times, keys and other values.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::code::CODE_NAMESPACE;
@@ -7,8 +7,8 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`. `humantime` would print months,
-/// which no flag takes.
+/// Formats a duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`. `humantime` is not
+/// used because it prints months, which no flag accepts.
 pub(crate) fn duration(ms: u64) -> String {
     let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
         0 => format!("{big}{big_unit}"),
@@ -24,7 +24,6 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// Time until something expires, or `expired`.
 pub(crate) fn time_left(ms: i64) -> String {
     match u64::try_from(ms) {
         Ok(ms) if ms > 0 => duration(ms),
@@ -40,12 +39,12 @@ pub(crate) fn time(ms: u64) -> String {
         .to_string()
 }
 
-/// Text from elsewhere, made safe to print. Tables and fields do it for what is in them.
+/// Makes untrusted text safe to print. Tables and field lists do this for their own content.
 pub(crate) fn clean(text: &str) -> String {
     holdfast_logging::clean(text).into_owned()
 }
 
-/// A key in one word: `name`, or `namespace/name`. The reserved key of a template's code is described.
+/// Formats a key as `name` or `namespace/name`, or describes the reserved key of a template's code.
 pub(crate) fn key(namespace: &str, name: &str) -> String {
     match namespace {
         "" => clean(name),
@@ -58,7 +57,7 @@ pub(crate) fn named(config: &KeyConfig) -> String {
     key(&config.namespace, &config.name)
 }
 
-/// `TEMPLATE@VERSION`, or nothing for a backend without a template.
+/// Formats `TEMPLATE@VERSION`, or an empty string for a backend without a template.
 pub(crate) fn started_from(template: Option<&str>, version: Option<u64>) -> String {
     template.zip(version).map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
 }
@@ -71,12 +70,12 @@ pub(crate) fn yes_no(truth: bool) -> String {
     if truth { "yes" } else { "no" }.to_owned()
 }
 
-/// `1 key`, `2 keys`.
+/// Formats a number with its noun, as in `1 key` or `2 keys`.
 pub(crate) fn count(number: u64, one: &str) -> String {
     format!("{number} {one}{}", if number == 1 { "" } else { "s" })
 }
 
-/// `a, b, c, d, e and 2 more`.
+/// Lists up to five names, as in `a, b, c, d, e and 2 more`.
 pub(crate) fn first_few(names: &[String]) -> String {
     const NAMED_MAX: usize = 5;
     let first = names[..names.len().min(NAMED_MAX)].join(", ");
@@ -86,8 +85,8 @@ pub(crate) fn first_few(names: &[String]) -> String {
     }
 }
 
-/// A word, quoted for a POSIX shell if it needs it. The settings files need one pair of single quotes around a
-/// value, so the crate `shlex`, which mixes quotes at a `^` or a backslash, does not fit.
+/// Quotes `word` for a POSIX shell if necessary. `shlex` is not used because it mixes quote styles at a `^`
+/// or a backslash, and the settings files need one pair of single quotes around a value.
 pub(crate) fn shell_word(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -97,29 +96,28 @@ pub(crate) fn shell_word(word: &str) -> String {
     }
 }
 
-/// How a process has ended, if it was seen.
+/// Describes a process's exit by its signal or exit code, if either is known.
 pub(crate) fn exit(code: Option<i32>, by: Option<i32>) -> Option<String> {
     by.map(|by| format!("ended by {}", signal(by))).or_else(|| code.map(|code| format!("exit code {code}")))
 }
 
-/// A backend's status, with what is known of why it has ended.
+/// Formats a backend's status, followed by any known causes of its termination.
 pub(crate) fn outcome(backend: &BackendInfo) -> String {
     let reason = backend.termination_reason.map(|reason| word(&reason));
     let causes = [reason, exit(backend.exit_code, backend.signal), backend.message.clone()];
     causes.into_iter().flatten().fold(backend.status.to_string(), |text, cause| format!("{text}, {cause}"))
 }
 
-/// Which backend has ended, and how.
+/// Formats a terminated backend's id and outcome.
 pub(crate) fn cause(ended: &BackendInfo) -> String {
     format!("{} {}", ended.id, clean(&outcome(ended)))
 }
 
-/// The name of a signal; real-time ones have none.
 pub(crate) fn signal(number: i32) -> String {
     Signal::try_from(number).map_or_else(|_| format!("signal {number}"), |signal| signal.to_string())
 }
 
-/// The name that a value has in JSON.
+/// Returns the string to which `value` serializes in JSON, such as an enum variant's name.
 pub(crate) fn word(value: &impl Serialize) -> String {
     serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }

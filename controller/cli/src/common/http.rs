@@ -1,4 +1,4 @@
-//! One request on a connection that is already open, for probes that choose the address themselves.
+//! A minimal HTTP client for probes that open the connection to an address themselves.
 
 use std::io;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};

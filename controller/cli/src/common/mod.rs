@@ -1,4 +1,4 @@
-//! What several commands use. Nothing in here uses a command.
+//! Helpers shared by several commands. Nothing here depends on a command.
 
 mod args;
 pub(crate) mod certificates;

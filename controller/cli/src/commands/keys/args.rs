@@ -1,5 +1,3 @@
-//! The command line of `holdfast keys`.
-
 use super::env::EnvArgs;
 use super::exec::ExecArgs;
 use super::restart::RestartArgs;
@@ -20,7 +18,7 @@ pub(crate) enum KeysCommand {
 Example:
   holdfast keys list --all --prefix room-")]
     List {
-        /// Sleeping keys too, with their size, alarm and host names
+        /// Also list sleeping keys, with their size, alarm and host names
         #[arg(long)]
         all: bool,
         /// Only this namespace
@@ -60,7 +58,7 @@ The exit code is 1 if the key is free. With --json only a held key is printed.
 Example:
   holdfast keys show room-1")]
     Show(KeyArgs),
-    /// Print the output of a key's last backend, or of all its backends of up to a week
+    /// Print the output of a key's last backend, or of all its backends from up to a week ago
     #[command(after_help = "\
 Examples:
   holdfast keys logs room-1 --follow
@@ -77,7 +75,7 @@ Examples:
         #[arg(long = "since", value_name = "DURATION", value_parser = duration_ms("since", 0..=u64::MAX))]
         #[arg(conflicts_with = "follow")]
         since_ms: Option<u64>,
-        /// Keep printing new output, also that of the key's later backends, until Ctrl-C
+        /// Keep printing new output, including that of the key's later backends, until Ctrl-C
         #[arg(long, short)]
         follow: bool,
     },
@@ -119,11 +117,12 @@ Example:
     Revoke(KeyArgs),
     /// Print a key URL without starting the key; the first request to it does that
     Url(UrlArgs),
-    /// Revoke the key URLs and connection tokens that were issued for a key, and close their connections; a connect token revokes only those that it has issued
+    /// Revoke the key URLs and connection tokens that were issued for a key, and close their connections; a
+    /// connect token revokes only the ones it issued
     RevokeTokens {
         #[command(flatten)]
         key: KeyArgs,
-        /// Only those of this user; by default everyone's
+        /// Only revoke this user's URLs and tokens; by default everyone's
         #[arg(long)]
         user: Option<String>,
         /// Has no effect: connections are always closed

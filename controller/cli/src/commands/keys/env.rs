@@ -1,5 +1,3 @@
-//! `holdfast keys env`.
-
 use crate::commands::connect::spawn_args::read_env_file;
 use crate::common::format::{clean, count, key};
 use crate::common::{CliError, KeyArgs, Out};
@@ -42,7 +40,7 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
         request.env.extend(variables.into_iter().map(|(name, value)| (name, Some(value))));
     }
     for (given, number) in args.variables.iter().zip(1..) {
-        // It is not quoted, since it may be a part of a secret.
+        // Do not quote the argument in the error, since it may be part of a secret.
         let wrong =
             || CliError::Usage(format!("variable {number} is not NAME=VALUE; --unset NAME removes one"));
         let (variable, value) = given.split_once('=').ok_or_else(wrong)?;
@@ -72,7 +70,7 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
     out.result(&found, &if lines.is_empty() { "no variables".to_owned() } else { lines.join("\n") })
 }
 
-/// A misspelt name would otherwise be stored, and silently never take effect.
+/// Warns of variables that no template lists in `key_env`, since a misspelt name would have no effect.
 async fn warn_of_unlisted(client: &Client, request: &ChangeKeyEnv, out: &Out) {
     let Ok(templates) = client.templates(None).try_collect::<Vec<_>>().await else { return };
     let configs = templates.iter().map(|template| TemplateConfig::of_shown(&template.spawn_config));
@@ -84,7 +82,7 @@ async fn warn_of_unlisted(client: &Client, request: &ChangeKeyEnv, out: &Out) {
     for (variable, value) in
         request.env.iter().filter(|(variable, value)| value.is_some() && !listed.contains(variable))
     {
-        // The last line of a secret in base64 reads as a name without a value.
+        // Hide a name that may be the last line of a base64 secret, which parses as a name without a value.
         let may_be_secret = matches!(value.as_deref(), Some("" | "=")) && !variable.contains('_');
         let variable = if may_be_secret { "one of the empty variables" } else { variable.as_str() };
         out.note(&format!("warning: no template has {variable} in its key_env, so no backend gets it yet"));

@@ -1,5 +1,3 @@
-//! `holdfast keys exec`.
-
 use super::terminal::{self, RawMode};
 use crate::commands::connect::spawn_args::name_and_value;
 use crate::common::format::{cause, clean, key};
@@ -21,16 +19,16 @@ use tokio::signal::unix::SignalKind;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-/// A command that is not closed within this time is abandoned later.
+/// Timeout for closing a remote command. If closing fails, the command is later ended as abandoned.
 const CLOSE_MAX: Duration = Duration::from_secs(3);
-/// A key of the default ttl expires within this.
+/// How long to wait for the key of a dead drone to expire. This covers the default ttl.
 const LOST_DRONE_WAIT: Duration = Duration::from_secs(75);
 const ENDING_BACKEND_WAIT: Duration = Duration::from_secs(2);
-/// Standard input is read ahead by so much, so that small writes to it still fill large requests.
+/// Size of the read-ahead buffer for standard input, which batches small writes into large requests.
 const READ_AHEAD_BYTES: usize = 2 * holdfast_api::bulk::PAYLOAD_BYTES_MAX;
 const PIECE_BYTES: usize = 64 * 1024;
-/// Ctrl-C also kills the program that writes to standard input. The end of the input waits so long for the
-/// signal, which may be noticed later.
+/// Delay before forwarding the end of input. Ctrl-C also kills the program that writes to stdin, and the
+/// signal may be noticed after the EOF.
 const SIGNAL_WAIT: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
@@ -50,13 +48,13 @@ pub(crate) struct ExecArgs {
     /// Tag with which the key is acquired
     #[arg(long, default_value = "", hide_default_value = true, requires = "template")]
     tag: String,
-    /// Pass standard input on; by default the command's is empty
+    /// Forward standard input to the command; by default its input is empty
     #[arg(long, short)]
     interactive: bool,
     /// Give the command a terminal
     #[arg(long, short)]
     tty: bool,
-    /// Working directory of the command; a relative one starts at the backend's
+    /// Working directory of the command; a relative path starts at the backend's working directory
     #[arg(long, value_name = "DIR")]
     cwd: Option<String>,
     /// Environment variable of the command; may be repeated
@@ -74,7 +72,7 @@ async fn wake(client: &Client, config: KeyConfig, template: &str) -> Result<(), 
     let named = key(&config.namespace, &config.name);
     let request = ConnectRequest::default().with_key(config).with_template(template);
     let id = client.connect_key(&request).await?.backend_id;
-    // The backend's ready timeout bounds this.
+    // This loop needs no timeout, because the backend's ready timeout bounds it.
     while let Some(backend) = client.get_backend(&id).await? {
         match backend.status {
             BackendStatus::Terminated => {
@@ -87,9 +85,9 @@ async fn wake(client: &Client, config: KeyConfig, template: &str) -> Result<(), 
     Ok(())
 }
 
-/// Returns the signal if one comes first. A command that was being started then is closed.
+/// Starts the command. If a signal arrives first, closes any half-started command and returns the signal.
 ///
-/// With a template, it waits out a drone that has died with the key, and a backend that ends just then.
+/// With a template, retries while the key is held by a dead drone or by a backend that is just exiting.
 async fn start(
     client: &Client,
     config: KeyConfig,
@@ -128,7 +126,7 @@ async fn start(
     }
 }
 
-/// Blocks until standard input ends.
+/// Copies standard input into `to`, blocking until the input ends.
 fn read_input(mut to: DuplexStream) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
@@ -140,7 +138,7 @@ fn read_input(mut to: DuplexStream) -> io::Result<()> {
     }
 }
 
-/// Returns only a failure: the command must not take a part of its input for the whole.
+/// Forwards standard input. Returns only on failure, so that truncated input is not passed as complete.
 async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
     if is_interactive {
         let was_terminal = io::stdin().is_terminal();
@@ -156,7 +154,7 @@ async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
             }
             reading.await.map_err(io::Error::other).flatten().map_err(unreadable)?;
             sleep(SIGNAL_WAIT).await;
-            // A terminal that has hung up reads as ended, and no longer responds as a terminal.
+            // Tell a hangup from EOF: a terminal that has hung up reads as EOF, but fails `is_terminal`.
             if was_terminal && !io::stdin().is_terminal() {
                 return Err(CliError::Failed("the terminal has hung up".to_owned()));
             }
@@ -169,7 +167,7 @@ async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
     std::future::pending().await
 }
 
-/// Passes the terminal's size on, and keeps the command alive while nothing reads this program's output.
+/// Forwards terminal resizes, and sends keep-alives so that the command survives a blocked stdout.
 async fn attend(execution: &Execution, mut resizes: Signals) -> ! {
     loop {
         let _ = match timeout(ABANDONED_AFTER / 4, resizes.next()).await {
@@ -195,7 +193,7 @@ async fn pass_output(execution: &Execution) -> Result<ExecExit, CliError> {
         if let Some(exit) = output.exit.take() {
             return print(output).await.map(|()| exit);
         }
-        // A failed read waits until the output before it is printed.
+        // Wrap the read's error, so that the earlier output is fully printed before it is reported.
         let next = async { Ok::<_, CliError>(execution.read().await) };
         let ((), next) = tokio::try_join!(print(output), next)?;
         output = next?;
@@ -233,7 +231,7 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
     };
     let raw_mode = (interactive && tty).then(RawMode::enter);
     let ended = tokio::select! {
-        // A signal comes before the end of the input that it has caused.
+        // Poll the signal first, so that it wins over the end of input that it causes.
         biased;
         signal = ends.next() => Ok(ExecExit { code: Some(128 + signal), problem: None, timed_out: false }),
         exit = pass_output(&execution) => exit,

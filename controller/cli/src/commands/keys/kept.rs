@@ -1,5 +1,3 @@
-//! How kept keys are shown.
-
 use crate::common::Cell;
 use crate::common::format::{clean, started_from};
 use holdfast_api::templates::KeptKeyInfo;
@@ -24,7 +22,7 @@ pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
     ]
 }
 
-/// Completes "the key is".
+/// Describes a kept key's state, as a phrase that follows "the key is".
 pub(crate) fn state(kept: &KeptKeyInfo) -> String {
     match (&kept.reason, &kept.backend) {
         _ if kept.suspended => "suspended".to_owned(),

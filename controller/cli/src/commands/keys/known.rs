@@ -43,7 +43,7 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     let existed = client.delete_key(&of.name, &of.namespace).await?;
     drop(spinner);
     let text = if existed {
-        // The key is deleted, so a failed listing must not fail the command.
+        // The deletion has succeeded, so a failed listing must not fail the command.
         let backups = client.backups().await.unwrap_or_default();
         format!("{named} is deleted{}", backups.iter().map(retention).collect::<String>())
     } else {
@@ -52,7 +52,7 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     out.result(&json!({ "name": of.name, "namespace": of.namespace, "existed": existed }), &text)
 }
 
-/// A line on how long a backup keeps the files of a deleted key.
+/// Returns a line that says how long `backup` keeps the files of a deleted key.
 fn retention(backup: &BackupStatus) -> String {
     let target = clean(&backup.target);
     match backup.keep_ms {

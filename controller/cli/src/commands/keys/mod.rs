@@ -1,5 +1,3 @@
-//! `holdfast keys`.
-
 pub(crate) mod args;
 mod env;
 pub(crate) mod exec;
@@ -29,9 +27,9 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How long a watch uses the clock's offsets. An outage during the watch adds one.
+/// How long a watch caches the clock offsets, which change if there is an outage during the watch.
 const CLOCK_VALID: Duration = Duration::from_secs(1);
-/// How long `keys show` waits for what only the drone knows, which a silent drone never sends.
+/// How long `keys show` waits for details from the drone, which may be unresponsive.
 const DRONE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
@@ -120,7 +118,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
     }
 }
 
-/// Scripts tell a free key by the exit code, and with `--json` by the empty output, so both stay.
+/// Shows a key. For a free key it exits with 1, and with `--json` prints nothing; scripts rely on both.
 pub(crate) async fn show(
     client: &Client,
     KeyArgs { name, namespace }: &KeyArgs,
@@ -131,7 +129,7 @@ pub(crate) async fn show(
         Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
         held => held,
     };
-    // The holder is shown even if the requests for further details fail.
+    // Ignore errors in the requests for details, so that the holder is shown regardless.
     let (status, lock) =
         tokio::join!(client.key_status(name, namespace), client.lock_holders(name, namespace));
     let status = status.ok();
@@ -169,7 +167,7 @@ pub(crate) async fn show(
     }
     match held {
         Ok(_) => Ok(ExitCode::SUCCESS),
-        // The state has said why it is free.
+        // Exit with 1 but print no error, since the status above already explains why the key is free.
         Err(_) if status.is_some() => Ok(ExitCode::FAILURE),
         Err(error) => Err(error.into()),
     }
@@ -233,7 +231,7 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
 }
 
 async fn watch(client: &Client, mut what: KeyWatch, out: &Out) -> Result<(), CliError> {
-    // With a position, nothing is missed even if the stream fails before its first event.
+    // Fix the start position first, so that no event is missed if the stream fails before its first one.
     if what.from.is_none() {
         let any_key = KeyFilter { namespace: what.namespace.clone(), prefix: None, page_rows: Some(1) };
         what.from = client.list_keys_page(&any_key, None).await?.index.map(KeyPosition::end_of);

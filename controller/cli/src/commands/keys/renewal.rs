@@ -1,5 +1,3 @@
-//! `holdfast keys prevent-renewal`.
-
 use crate::common::format::clean;
 use crate::common::{CliError, KeyArgs};
 use holdfast_api::ApiErrorKind;
@@ -16,7 +14,7 @@ pub(super) async fn prevent(client: &Client, key: &KeyArgs) -> Result<String, Cl
     Ok(consequence(held.as_ref()))
 }
 
-/// Only starts from a template are suspended, so the effect depends on who holds the key.
+/// Describes the effect of prevent-renewal for this holder. Only starts from a template are suspended.
 fn consequence(held: Option<&KeyInfo>) -> String {
     const SUSPENSION: &str = "Until allow-renewal, neither keep nor a key URL starts it.";
     match held {

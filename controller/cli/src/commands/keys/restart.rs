@@ -1,5 +1,3 @@
-//! `holdfast keys restart`.
-
 use crate::common::format::{cause, clean, key, started_from};
 use crate::common::{CliError, KeyArgs, Out, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
@@ -17,7 +15,7 @@ pub(crate) struct RestartArgs {
     timeout: StartTimeout,
 }
 
-/// The key's last backend, if a request has ended it. That is what an interrupted restart leaves.
+/// Returns the key's last backend if it was terminated by request, as after an interrupted restart.
 async fn stopped_backend(client: &Client, of: &KeyArgs) -> Option<BackendInfo> {
     let status = client.key_status(&of.name, &of.namespace).await.ok()?;
     let last = status.backends.into_iter().max_by_key(|backend| backend.fencing_token);
@@ -43,7 +41,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     };
     let refused = |why: &str| CliError::Failed(format!("{named} is left as it is: {why}"));
     let template = template.ok_or_else(|| refused("its holder was not started from a template"))?;
-    // Without its template it could not start again.
+    // Refuse if the template does not serve the namespace, since the key could not start again.
     if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&only.namespace) {
         return Err(refused("its template no longer serves its namespace"));
     }

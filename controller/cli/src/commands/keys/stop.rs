@@ -1,5 +1,3 @@
-//! `holdfast keys stop`.
-
 use crate::common::format::{clean, key};
 use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_client::Client;

@@ -1,5 +1,3 @@
-//! `holdfast keys url`.
-
 use crate::commands::hosts::in_ascii;
 use crate::common::format::clean;
 use crate::common::{CliError, KeyArgs, Out, json_object};
@@ -49,8 +47,8 @@ pub(crate) async fn run(client: &Client, args: UrlArgs, out: &Out) -> Result<(),
     out.result(&info, &clean(&info.key_url))
 }
 
-/// Only names below `localhost` keep the scheme and port. Others may be behind a load balancer, and need TLS
-/// for the cookie.
+/// Replaces the host of `url`. Only `*.localhost` keeps the scheme and port; other names get plain
+/// `https://`, because they may be behind a load balancer and need TLS for the cookie.
 fn at_host(url: &str, host: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (authority, path) = rest.split_once('/').unwrap_or_default();

@@ -20,16 +20,16 @@ pub(crate) struct WakeArgs {
     /// Template to start; its "allow" must include "alarm"
     #[arg(long, value_name = "NAME")]
     template: Option<String>,
-    /// Start it after this long; 0 means now
+    /// Start the key after this long; 0 means now
     #[arg(long = "in", value_name = "DURATION", value_parser = duration_ms("in", 0..=(IN_SECONDS_MAX as u64) * 1_000))]
     in_ms: Option<u64>,
-    /// Start it at this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
+    /// Start the key at this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     at: Option<String>,
     /// Tag with which the key is acquired
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
-    /// Delete the key's alarm; a backend that it has keeps running
+    /// Delete the key's alarm; a running backend keeps running
     #[arg(long, conflicts_with_all = ["template", "in_ms", "at", "tag"])]
     cancel: bool,
 }

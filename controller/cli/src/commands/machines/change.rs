@@ -1,5 +1,5 @@
-//! The commands that change the shared settings. Each writes a new version into this controller's directory,
-//! from where it spreads, and waits until every machine reports that it uses it.
+//! Commands that change the shared settings. Each writes a new version on this controller, from which the
+//! other machines fetch it, and waits until every machine reports that it has applied it.
 
 use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
@@ -22,9 +22,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 pub(super) const POLL: Duration = Duration::from_millis(500);
-/// How long the machines may take for one version. Those of the largest cluster report once a minute.
+/// Timeout for all machines to apply one version. In the largest clusters they report once a minute.
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
-/// How long a machine that has a problem, or does not report, is waited for.
+/// The shorter timeout that applies if every lagging machine has a problem or does not report.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const WILL_FOLLOW: &str =
     "The others have the change, and these take it by themselves once they can.";
@@ -34,7 +34,7 @@ pub(crate) const SAVE_ARCHIVE: &str =
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChangeCommand {
-    /// Give new URLs another domain; those under earlier domains keep working
+    /// Move new URLs to another domain; URLs under earlier domains keep working
     #[command(
         after_help = "Point *.DOMAIN at the proxies first. Run it on a controller's machine, and again if it is interrupted."
     )]
@@ -70,7 +70,7 @@ pub(crate) enum ChangeCommand {
         after_help = "Run it on a controller's machine. Keep the old credentials valid until it has succeeded."
     )]
     RotateCredentials {
-        /// Replace those of --files-backup, and not those of --files-store
+        /// Replace the credentials of --files-backup instead of those of --files-store
         #[arg(long)]
         backup: bool,
         #[command(flatten)]
@@ -96,7 +96,7 @@ pub(super) async fn run(client: &Client, command: ChangeCommand, out: &Out) -> R
 pub(crate) struct Change<'a> {
     client: &'a Client,
     pub(crate) layout: Layout,
-    /// As this machine has it.
+    /// This machine's copy of the CAs and the shared settings.
     pub(crate) authority: AuthorityDir,
     out: &'a Out,
 }
@@ -194,20 +194,22 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Most name the old CA, so `holdfast join` refuses them, but a thief's own client would not.
+            // Revoke all join tokens. `holdfast join` refuses tokens that name the old CA, but a thief's own
+            // client would not.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=
                     &format!("\nThe join token {} is revoked; create a new one if you need it.", token.name);
             }
             self.take(step, next).await?;
-            // A repetition would begin another rotation.
+            // Do not advise a rerun on failure here, because it would begin another rotation.
             self.spread(WILL_FOLLOW).await.map_err(|error| CliError::Failed(format!("{text}\n{error}")))?;
             return Ok(format!("{text}\n{SAVE_ARCHIVE}"));
         }
     }
 
-    /// Does not wait for the previous version: leaked credentials must be replaced even if a machine is down.
+    /// Publishes new S3 credentials. Does not wait for the previous settings version, because leaked
+    /// credentials must be replaced even if a machine is down.
     async fn rotate_credentials(mut self, backup: bool) -> Result<String, CliError> {
         let mut given = StoreAccess::of_environment().map_err(|problems| failure(&problems))?;
         let missing = CREDENTIALS.iter().filter(|name| !given.variables.contains_key(**name));
@@ -309,7 +311,7 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Waits until all machines use this one's version, and returns them. `advice` is appended to the error.
+    /// Waits until all machines use the local settings version, and returns them. Errors end with `advice`.
     pub(super) async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
         let version = self.authority.settings.version;
         self.wait_for(advice, |machine| {
@@ -318,7 +320,7 @@ impl<'a> Change<'a> {
         .await
     }
 
-    /// As [`Self::spread`], until `has_it` holds for every machine.
+    /// Like [`Self::spread`], but waits until `has_it` is true for every machine.
     pub(crate) async fn wait_for(
         &self,
         advice: &str,

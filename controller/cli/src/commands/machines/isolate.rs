@@ -1,5 +1,3 @@
-//! `holdfast machines isolate-backends`.
-
 use super::change::{Change, POLL, SAVE_ARCHIVE, WILL_FOLLOW};
 use crate::common::{CliError, Out, sharing};
 use crate::machine::args::DirArgs;
@@ -30,7 +28,7 @@ pub(crate) struct IsolateArgs {
     place: DirArgs,
 }
 
-/// Does not wait for the earlier version of the settings, so a machine that is down holds up no other.
+/// Publishes the isolation setting without waiting for the previous version, in case a machine is down.
 pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result<(), CliError> {
     let networks = match args.allow_inbound.as_slice() {
         [] => None,
@@ -69,7 +67,7 @@ pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result
     out.result(&json!({"updated": true}), &format!("{text}\n{SAVE_ARCHIVE}"))
 }
 
-/// Reports the drones that the setting has not reached, although every machine has its version.
+/// Waits until every machine's drone isolates its backends, and warns of other drones that do not.
 async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> Result<(), CliError> {
     let until = Instant::now() + REGISTER_TIMEOUT;
     let mut drones = sharing::drones(client).await;

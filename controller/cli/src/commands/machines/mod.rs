@@ -1,5 +1,3 @@
-//! `holdfast machines`.
-
 pub(super) mod change;
 mod isolate;
 mod new_domain;
@@ -22,7 +20,7 @@ use holdfast_client::{Client, RequestOptions};
 use holdfast_settings::checked;
 use serde_json::json;
 
-/// Longer than an election takes, in milliseconds.
+/// Timeout of the check for a majority. It is longer than an election takes.
 const ELECTION_MS_MAX: u64 = 4_000;
 const AFTER_THEFT: &str =
     "Now replace what it has known: see \"A stolen machine\" in docs/operating/machines.md.";
@@ -36,11 +34,11 @@ pub(crate) enum MachinesCommand {
         /// Name of the machine
         #[arg(value_parser = checked("name", check_machine_name))]
         name: String,
-        /// Do not wait until the other controllers have all saves of the built-in store; those that only its
-        /// controller has are lost
+        /// Do not wait until the other controllers have all saves of the built-in store; saves that only this
+        /// machine's controller has are lost
         #[arg(long)]
         accept_loss: bool,
-        /// Also revoke the key URLs that were requested with its command line
+        /// Also revoke the key URLs that were requested with the machine's command line
         #[arg(long)]
         stolen: bool,
         /// Do not ask for confirmation
@@ -49,7 +47,7 @@ pub(crate) enum MachinesCommand {
     },
     /// Revoke the key URLs of a machine that was removed earlier, and turns out to be stolen
     RevokeUrls {
-        /// The name that it had; a present machine of that name is not affected
+        /// The removed machine's name; a current machine of that name is not affected
         #[arg(value_parser = checked("name", check_machine_name))]
         name: String,
     },
@@ -62,7 +60,7 @@ pub(crate) enum MachinesCommand {
     /// Renew this machine's certificates if they are due, update its settings, and report the results of its
     /// checks
     Renew {
-        /// Keep doing so, as holdfast-renew.service does
+        /// Keep running and repeat the renewal, as holdfast-renew.service does
         #[arg(long)]
         watch: bool,
         #[command(flatten)]
@@ -127,14 +125,13 @@ fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
     ]
 }
 
-/// The flags of [`MachinesCommand::Remove`].
 struct Removal {
     accept_loss: bool,
     stolen: bool,
     yes: bool,
 }
 
-/// Fails at once if the controllers have no majority, and says what to do instead.
+/// Fails quickly, with advice, if the controllers have no majority.
 async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     let options = client.options().clone();
     let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
@@ -185,7 +182,7 @@ async fn remove(
         false => client.remove_machine_with(name, accept_loss).await,
     };
     match when_free(client, ask).await {
-        // An attempt whose response was lost has revoked the token of the next one.
+        // A first attempt whose response was lost may have revoked the token that the retry used.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
             return Err(CliError::Failed(format!(
                 "this command's token was revoked meanwhile. If it was one of {name}'s, {name} is removed; `holdfast machines list` \

@@ -1,5 +1,3 @@
-//! The flags of `holdfast restore`.
-
 use crate::common::ANY_MS;
 use crate::help::RESTORES;
 use crate::machine::args::DirArgs;
@@ -26,7 +24,7 @@ pub(crate) struct RestoreArgs {
     /// usable. The cluster may be running
     #[arg(long, conflicts_with_all = ["join", "lost"])]
     pub(super) rehearse: bool,
-    /// Archive from `holdfast machines save-settings`, for a new machine that has the address of that one
+    /// Archive from `holdfast machines save-settings`, for a new machine that has the saved machine's address
     #[arg(long, value_name = "FILE")]
     pub(super) settings: Option<PathBuf>,
     /// Backup of the controllers to restore; by default the newest of this controller's state, this machine's
@@ -44,21 +42,21 @@ pub(crate) struct RestoreArgs {
     /// How long to wait for the other machines
     #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
     pub(super) wait_timeout_ms: u64,
-    /// The old cluster's longest ttl at its end, for which no key is acquired; asked for unless this machine was one
-    /// of its controllers
+    /// The old cluster's longest ttl at its end; no key is acquired for this long. Asked for unless this
+    /// machine was one of its controllers
     #[arg(long, value_name = "DURATION")]
     pub(super) quarantine: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(super) above_token: Option<u64>,
-    /// Go on although keys may lose writes, or --join gives up changes that only this machine has
+    /// Continue even if keys may lose writes, or --join gives up changes that only this machine has
     #[arg(long)]
     pub(super) accept_loss: bool,
     /// Confirm that the controllers that cannot be reached stay off, keep the listed access tokens,
     /// take this machine's branch if the sources have diverged, and ask nothing; a loss still needs --accept-loss
     #[arg(long)]
     pub(super) yes: bool,
-    /// Bring this machine into the cluster that another one is restoring, which prints the value
+    /// Join the cluster that another machine is restoring; that machine prints the value to pass
     #[arg(long, value_name = "CLUSTER@IP", value_parser = new_cluster, conflicts_with_all = ["backup", "from", "lost", "quarantine", "above_token"])]
     pub(super) join: Option<NewCluster>,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! Refuses a restore while the disk with this machine's replica of the files is not mounted. The new
-//! controller could not tell, because the record of the mount point is set aside with the old one's data.
+//! Refuses a restore while the disk with this machine's file replica is not mounted. The new controller
+//! cannot check this, because the recorded mount point is set aside with the old controller's data.
 
 use crate::common::CliError;
 use crate::machine::checks::failure;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The part of the controller's `files-dir.json` that matters here.
+/// The fields of the controller's `files-dir.json` that the mount check needs.
 #[derive(Deserialize)]
 struct RecordedMount {
     directory: u64,
@@ -25,13 +25,13 @@ pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
 }
 
 fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
-    // The data directory may be lost or damaged, which must not stop a restore.
+    // Skip the check if the data directory is lost or damaged, which must not stop a restore.
     let json = std::fs::read(data_dir.join("files-dir.json")).ok()?;
     let RecordedMount { directory, mount_point } = serde_json::from_slice(&json).ok()?;
     let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
     let above = device(mount_point.parent()?);
     let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
-    // An earlier directory may lie below the mount point.
+    // Compare directory ids, since an older files directory may be hidden under the mount point.
     let has_moved = !files_dir.starts_with(&mount_point) || directory_id(files_dir) == Some(directory);
     let consent = files_dir.join("NEW");
     (!is_mounted && !has_moved && !consent.exists()).then(|| {

@@ -1,4 +1,4 @@
-//! Makes sure that no controller of the old cluster runs, since it could renew leases beyond the quarantine.
+//! Checks that no controller of the old cluster runs, since it could renew leases beyond the quarantine.
 
 use crate::common::CliError;
 use futures::future::join_all;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a connection shows of a controller's machine.
+/// The result of probing a controller's ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Probed {
     Unreachable,
@@ -20,7 +20,7 @@ pub(super) enum Probed {
     Running,
 }
 
-/// Only connects, so a controller counts even if it hangs or its certificate has expired.
+/// Probes by TCP connect alone, so that a hung controller, or one with an expired certificate, is found.
 pub(super) async fn probe(address: IpAddr) -> Probed {
     let connect = async |port| {
         let to = SocketAddr::new(address, port);
@@ -50,7 +50,7 @@ pub(super) async fn check(controllers: &BTreeSet<IpAddr>) -> Result<BTreeSet<IpA
     )))
 }
 
-/// The addresses in URLs or peer addresses, without this machine's `own`.
+/// Extracts the IP addresses from URLs or peer addresses, omitting this machine's `own`.
 pub(super) fn others<'a>(texts: impl Iterator<Item = &'a str>, own: IpAddr) -> BTreeSet<IpAddr> {
     let parse = |text: &str| text.trim_start_matches("https://").trim_end_matches('/').parse::<SocketAddr>();
     texts.flat_map(parse).map(|address| address.ip()).filter(|address| *address != own).collect()

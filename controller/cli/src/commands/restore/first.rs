@@ -1,4 +1,4 @@
-//! The order of the steps on the first machine.
+//! The sequence of restore steps on the first machine.
 
 use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
@@ -35,7 +35,7 @@ pub(super) async fn run(here: &ThisMachine, args: &RestoreArgs) -> Result<(), Cl
     finish(here, args, &journal, backup.as_ref()).await.map_err(unfinished)
 }
 
-/// What `holdfast-controller restore` prints.
+/// The JSON output of `holdfast-controller restore`.
 #[derive(Deserialize)]
 pub(super) struct RestoredCluster {
     cluster_id: String,
@@ -49,7 +49,7 @@ impl RestoredCluster {
     }
 }
 
-/// Makes the data directory of the new cluster, and does not start it.
+/// Creates the new cluster's data directory, without starting its controller.
 async fn begin(
     here: &ThisMachine,
     args: &RestoreArgs,
@@ -68,7 +68,7 @@ async fn begin(
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
     let mut risks = vec!["A restore makes a new cluster: every holder loses its key.".to_owned()];
-    // The state is not read yet, so the settings tell whether this is the key store alone.
+    // Use the settings to tell whether the cluster is only a key store, since the state is not read yet.
     if machine.roles.len() > 1 || Applied::read(layout)?.is_none_or(|it| it.domains != [PLACEHOLDER_DOMAIN]) {
         risks.push("All backends end, and all key URLs become invalid.".to_owned());
     }
@@ -82,7 +82,7 @@ async fn begin(
             Some(state) => state,
             None => state::newest(here, args, backup).await?,
         };
-        // Saved settings may be older than some of the members.
+        // Also fence the members named in the state, since the saved settings may predate some of them.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
         for risk in risk_of(&also_off).into_iter().chain(snapshot::risk_of_tokens(&state.summary, true)) {
@@ -121,7 +121,7 @@ async fn begin(
     restore.await.map_err(unfinished)
 }
 
-/// What the operator must know of the machines that cannot be reached, if there are any.
+/// Returns the warning about the unreachable machines in `off`, or `None` if there are none.
 fn risk_of(off: &BTreeSet<IpAddr>) -> Option<String> {
     (!off.is_empty()).then(|| {
         format!(
@@ -163,7 +163,7 @@ async fn finish(
     let awaited_members = client.get_cluster().await?.members.len();
     let pending = stores::prepare(here, args, &client, backup, &lost).await?;
     pending.get_consent(here, args, &journal.origin)?;
-    // The operator may have taken long to decide.
+    // Recheck the members and the fence, since the operator may have taken a long time to confirm.
     let members = client.get_cluster().await?.members;
     if members.len() != awaited_members {
         return Err(CliError::Failed(

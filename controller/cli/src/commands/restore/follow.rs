@@ -17,7 +17,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the controller may take to catch up.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 pub(super) async fn run(
@@ -51,7 +50,7 @@ pub(super) async fn run(
         here.start().await?;
         let added = (|| when_free(&client, || client.set_member(&change)))
             .retry(every(POLL, Duration::from_millis(client.options().deadline_ms)))
-            // A controller that has asked to be added by itself closes its peer port for a moment.
+            // Retry: a controller that has requested its own admission briefly closes its peer port.
             .when(|error| error.kind() == Some(ApiErrorKind::InvalidRequest))
             .await?;
         wait_for_vote(&client, &change, added.id, Instant::now() + VOTE_TIMEOUT).await.map(|()| added.id)

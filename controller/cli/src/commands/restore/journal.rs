@@ -1,4 +1,4 @@
-//! What the first machine remembers of a restore until that is finished.
+//! The journal in which the first machine records an unfinished restore, so that a rerun resumes it.
 
 use crate::common::CliError;
 use crate::machine::layout::{Layout, RESTORE_JOURNAL};
@@ -8,16 +8,16 @@ use std::net::IpAddr;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct RestoreJournal {
-    /// Of the new cluster.
+    /// The id of the new cluster.
     pub(super) cluster_id: String,
     pub(super) quarantine_ms: u64,
     /// The addresses of the old cluster's other controllers.
     pub(super) controllers: BTreeSet<IpAddr>,
-    /// Those that could not be reached, and that the operator has confirmed to stay off.
+    /// The unreachable controllers, which the operator has confirmed will stay off.
     pub(super) off: BTreeSet<IpAddr>,
-    /// Where the state came from, for people.
+    /// A description of where the restored state came from, for messages.
     pub(super) origin: String,
-    /// The new cluster has served, so other controllers that respond may be its members.
+    /// Whether the new cluster has started, in which case other responding controllers may be its members.
     pub(super) has_started: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Finds out what a machine gives up by `holdfast restore --join`. The first machine cannot, since it reads
-//! no other machine's state.
+//! Finds the changes that a machine would lose by `holdfast restore --join`. The first machine cannot do
+//! this, since it reads no other machine's state.
 
 use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
@@ -13,7 +13,8 @@ use holdfast_backup::{Summary, differing_settings};
 use holdfast_client::Client;
 use std::io::{BufReader, IsTerminal};
 
-/// The controller must be stopped. `client` is one of the new cluster.
+/// Asks for consent if joining loses changes. The old controller must be stopped; `client` is the new
+/// cluster's.
 pub(super) async fn get_consent(
     here: &ThisMachine,
     args: &RestoreArgs,
@@ -39,9 +40,9 @@ pub(super) async fn get_consent(
     confirm(&instead, "Join, and accept the loss?", "and --accept-loss", &here.out)
 }
 
-/// Says what this machine's old state has and the new cluster lacks, if anything.
+/// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // The export is not kept: a few more heartbeats would look like a branch to the next restore.
+    // Do not keep the export: its few extra heartbeats would look like a branch to the next restore.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let checked = exported.map_err(|error| error.to_string()).and_then(|file| match file {
         Some(file) => Ok(Some((check(file.path()).map_err(|error| error.to_string())?, file))),
@@ -90,7 +91,7 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
     }))
 }
 
-/// The new cluster knows that time only as cluster time, which `own` converts.
+/// Estimates the wall time of the restored state. `new` has only its cluster time, which `own` converts.
 fn restored_as_of(own: &Summary, new: &Summary) -> u64 {
     own.as_of.saturating_sub(own.cluster_time.saturating_sub(new.formed_at_ms.unwrap_or(new.cluster_time)))
 }

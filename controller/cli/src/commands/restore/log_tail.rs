@@ -1,16 +1,16 @@
-//! Ranks the old controller's state, whose last entries may never have been committed. No IO.
+//! Ranks the old controller's state, whose last log entries may be uncommitted, against the backups.
 //!
-//! A backup has only committed entries. One of a later term therefore has all that the old controller's log
-//! can have committed, even if that log is longer.
+//! A backup contains only committed entries. A backup of a later term therefore has every committed entry of
+//! the old controller's log, even if that log is longer.
 
 use holdfast_backup::Header;
 
-/// The last log entry in a state that a restore can begin from.
+/// The last log entry of a state from which a restore can begin.
 pub(super) struct LogEnd {
     pub(super) cluster_id: String,
     pub(super) term: u64,
     pub(super) index: u64,
-    /// It includes the entries of an old controller's log.
+    /// Whether the state was exported from an old controller's log, and so may have uncommitted entries.
     pub(super) is_exported: bool,
 }
 
@@ -19,24 +19,24 @@ impl LogEnd {
         Self { cluster_id: header.cluster_id.clone(), term: header.term, index: header.index, is_exported }
     }
 
-    /// Terms start again from the backup's after a restore, so only those of one cluster compare.
+    /// Returns true if this is an export and `other` has a later term. Terms compare only within a cluster.
     fn is_overruled_by(&self, other: &Self) -> bool {
         self.is_exported && other.cluster_id == self.cluster_id && other.term > self.term
     }
 
-    /// The newest of `all` has the largest rank.
+    /// Returns a sort key under which the newest state among `all` is the largest.
     pub(super) fn rank<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> (u64, u64) {
         let later = all.into_iter().filter(|other| self.is_overruled_by(other));
         (later.map(|other| other.index).fold(self.index, u64::min), self.term)
     }
 
-    /// Whether this log may have entries that a restore of its cluster at `fork_index` lacks. The restored
-    /// state's term is not recorded, but is below the new cluster's.
+    /// Returns true if this log may have entries that a restore of its cluster at `fork_index` lacks. The
+    /// restored state's term is not recorded, but is below the new cluster's.
     pub(super) fn may_exceed(&self, fork_index: u64, new_clusters_term: u64) -> bool {
         self.index > fork_index || self.term >= new_clusters_term
     }
 
-    /// Says what a restore from `chosen` leaves out of this log, if it is the longer one.
+    /// Returns a note on the entries that a restore from `chosen` omits, if this log is longer but overruled.
     pub(super) fn left_out_by(&self, chosen: &Self) -> Option<String> {
         (self.is_overruled_by(chosen) && self.index >= chosen.index).then(|| {
             format!(

@@ -10,7 +10,7 @@
 //! 1. The new cluster starts only while no old controller responds, since its quarantine begins then.
 //! 2. The take-over waits for every machine that the operator has not given up.
 //! 3. A loss is listed, and needs consent, before the take-over.
-//! 4. The journal names the new cluster before that starts, so a repeated command makes no second one.
+//! 4. The journal records the new cluster before it starts, so a rerun does not create a second one.
 //!
 //! [`holdfast_api::lineage`] has the rules for sources of several clusters.
 
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -
     }
 }
 
-/// An error after the first change says how to go on.
+/// Adds advice on how to resume to an error that occurs after the restore has made changes.
 fn unfinished(error: CliError) -> CliError {
     let problem = crate::machine::plain(error);
     CliError::Failed(format!("{problem}\nThe restore is not finished. Run the command again to continue it."))

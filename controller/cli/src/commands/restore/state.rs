@@ -1,5 +1,5 @@
-//! Finds the newest state of the controllers. Within a cluster that is the one with the largest log index, with
-//! the exception in `log_tail`. Among clusters, [`holdfast_api::lineage`] decides, or the operator if they have diverged.
+//! Finds the controllers' newest state. Within a cluster, the largest log index wins, except as described in
+//! `log_tail`. Among clusters, [`holdfast_api::lineage`] decides, or the operator if they have diverged.
 
 use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
@@ -20,14 +20,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::NamedTempFile;
 
-/// Begins the name of the old controller's state among the backups, where a repeated command finds it.
+/// File name prefix of the old controller's exported state, kept among the backups for a rerun.
 const EXPORTED_PREFIX: &str = "before-restore-";
 
-/// A verified backup that knows this machine.
+/// A verified backup that contains this machine's admin token.
 pub(super) struct ChosenState {
     pub(super) file: PathBuf,
     pub(super) summary: Summary,
-    /// For people.
+    /// A description of the state's source, for messages.
     pub(super) origin: String,
     _fetched: Vec<NamedTempFile>,
 }
@@ -50,7 +50,7 @@ pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliE
     Ok(ChosenState { file: file.to_owned(), summary, origin, _fetched: Vec::new() })
 }
 
-/// The controller must be stopped.
+/// Chooses the newest state among the local export and all backups. The controller must be stopped.
 pub(super) async fn newest(
     here: &ThisMachine,
     args: &RestoreArgs,
@@ -73,7 +73,7 @@ pub(super) async fn newest(
     }
     let is_fetched = |file: &Path| fetched.iter().any(|it| it.path() == file);
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
-    // A file without a readable header comes first, since it may have been the newest.
+    // Try files with unreadable headers first, so that a warning is printed: one may have been the newest.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
     let mut states: Vec<ChosenState> = Vec::new();
     for file in files {
@@ -118,14 +118,14 @@ pub(super) async fn newest(
     )))
 }
 
-/// Of the file that this machine has written last, which is the export if there is one.
+/// Returns the log position of the most recently written file, which is the export if there is one.
 fn last_position(files: &[PathBuf]) -> Option<StatePosition> {
     let headers = files.iter().filter_map(|file| Some(open(file).ok()?.header().clone()));
     let last = headers.max_by_key(|header| header.made_at_ms)?;
     Some(StatePosition { cluster_id: last.cluster_id, index: last.index })
 }
 
-/// Returns a position in `states`, which has one state of each cluster, or `None` if it is empty.
+/// Returns the index of the state to restore, or `None` if `states`, which has one per cluster, is empty.
 fn choose(
     here: &ThisMachine,
     args: &RestoreArgs,
@@ -162,8 +162,8 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// A restore for practice looks like its parent's successor, so only the operator can tell which it was.
-/// `store` has the parent's state, unless this machine has it.
+/// Asks the operator to confirm a state whose cluster was itself restored, since a practice restore looks
+/// just like a real one. `store` is the location of the parent's state, or `None` if that is local.
 fn confirm_branch(
     here: &ThisMachine,
     args: &RestoreArgs,
@@ -196,12 +196,12 @@ fn confirm_branch(
     confirm(&text, "Restore the newest state?", "to restore the newest state", &here.out)
 }
 
-/// A rehearsal has links to this machine's backups in its temporary directory.
+/// Resolves symlinks, because a rehearsal's temporary directory has links to this machine's backups.
 fn real_path(file: &Path) -> PathBuf {
     file.canonicalize().unwrap_or_else(|_| file.to_owned())
 }
 
-/// Writes the stopped controller's state to a temporary file in `dir`, if it has one, with its log applied.
+/// Exports the stopped controller's state, if any, with its log applied, to a temporary file in `dir`.
 pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<NamedTempFile>> {
     let data_dir = here.layout.data.join(CONTROLLER_DATA);
     if !data_dir.join("state").exists() {
@@ -211,7 +211,7 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
     let partial = NamedTempFile::with_prefix_in(".holdfast-", dir)?;
     let mut command = tokio::process::Command::new(program);
     command.arg("export").arg(&data_dir).stdout(partial.reopen()?).stderr(Stdio::piped());
-    // Opening the database writes files, which must stay the controller's.
+    // Run as the controller's user, because opening the database creates files that it must own.
     if let Some(user) = here.layout.user(CONTROLLER_USER)? {
         command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
     }
@@ -227,7 +227,7 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
     Ok(Some(partial))
 }
 
-/// Makes an export one of the backups in `dir`.
+/// Persists an exported state as one of the backups in `dir`.
 fn keep(partial: NamedTempFile, dir: &Path) -> io::Result<()> {
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
     partial.as_file().sync_all()?;

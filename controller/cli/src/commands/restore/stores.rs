@@ -1,4 +1,4 @@
-//! Gathers the keys' files, shows what would be lost, and takes their stores over.
+//! Gathers the keys' files, shows the possible losses, and takes over the stores.
 
 use super::args::RestoreArgs;
 use super::survivors::GivenUp;
@@ -23,7 +23,7 @@ use holdfast_files::{Backup, ClusterAccess, Members, Store};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
-/// The backup of the files. One that cannot be read is an error, since it may have the newest saves.
+/// Opens the backup of the files. Fails if it is unreadable, since it may have the newest saves.
 pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Result<Option<Store>, CliError> {
     let store = match (from, here.backup_variables.get("FILES_BACKUP").filter(|url| !url.is_empty())) {
         (Some("none"), _) | (None, None) => return Ok(None),
@@ -41,7 +41,7 @@ pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Resul
     )))
 }
 
-/// Reports the last good backup run to `target`. A state restored from there predates the end of that run.
+/// Reports `target`'s last good backup run to the cluster, whose restored state predates that run's end.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);
@@ -73,9 +73,9 @@ fn open(here: &ThisMachine, url: &str) -> Result<Option<Store>, CliError> {
 /// The stores that the new cluster does not own yet.
 pub(super) struct PendingStores {
     urls: BTreeSet<String>,
-    /// Of the built-in store.
+    /// The take-over plan of the built-in store.
     pub(super) plan: TakeOverPlan,
-    /// What would be lost, for people; empty if nothing.
+    /// Descriptions of the possible losses, for the operator.
     losses: Vec<String>,
 }
 
@@ -155,7 +155,7 @@ impl PendingStores {
         confirm(risk, "Accept the loss?", "and --accept-loss", &here.out)
     }
 
-    /// Needs [`Self::get_consent`]. Returns the URLs of all stores that the cluster then owns.
+    /// Takes over the stores; call [`Self::get_consent`] first. Returns the URLs of all owned stores.
     pub(super) async fn take_over(
         &self,
         here: &ThisMachine,

@@ -12,23 +12,23 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long a drone without a machine has to connect. Most are left from machines that were removed earlier.
+/// How long to wait for a drone that has no machine record. Most belong to machines removed earlier.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the restore goes on without.
+/// The machines and drones without which the restore continues.
 pub(super) struct GivenUp {
     pub(super) machines: Vec<String>,
     pub(super) drones: Vec<DroneInfo>,
 }
 
-/// Which of a machine's programs are in the new cluster; `None` for a role that it lacks.
+/// Whether a machine's controller votes and its drone is connected; `None` for a role that it lacks.
 #[derive(Clone, Copy)]
 struct MachineFacts {
     votes: Option<bool>,
     is_connected: Option<bool>,
-    /// The operator has confirmed that it stays off.
+    /// Whether the operator has confirmed that the machine stays off.
     is_off: bool,
-    /// The operator has named it in `--lost`.
+    /// Whether the operator named the machine in `--lost`.
     is_named: bool,
 }
 
@@ -44,7 +44,7 @@ impl MachineFacts {
     fn verdict(self) -> MachineVerdict {
         let is_alive = self.votes == Some(true) || self.is_connected == Some(true);
         match self {
-            // Only its drone is given up.
+            // The controller has rejoined, so `--lost` gives up only the machine's drone.
             Self { is_named: true, votes: Some(true), .. } => MachineVerdict::Back,
             Self { is_named: true, .. } => MachineVerdict::Lost,
             Self { is_off: true, .. } if !is_alive => MachineVerdict::Lost,
@@ -55,7 +55,7 @@ impl MachineFacts {
     }
 }
 
-/// A drone that came with the backup has had no heartbeat.
+/// Returns true if the drone is connected. A drone known only from the backup has no heartbeat.
 fn is_connected(drone: &DroneInfo) -> bool {
     drone.last_heartbeat_age_ms.is_some() && drone.state.as_deref() != Some("silent")
 }
@@ -107,7 +107,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Empty if no machine is awaited.
+/// Describes the machines that are still awaited. Returns an empty string if there are none.
 fn awaited_text(controllers: &[String], drones: &[String], join: &str) -> String {
     const IF_LOST: &str = "if a machine is lost, repeat this command with --lost NAME";
     match (controllers, drones) {

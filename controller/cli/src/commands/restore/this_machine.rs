@@ -1,4 +1,4 @@
-//! The steps on this machine that the first machine and the others share.
+//! Local restore steps that are shared by the first machine and the joining ones.
 
 use super::fence::{Probed, probe};
 use crate::common::format::shell_word;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a controller may take to listen. Without systemd an operator has to start it.
+/// Timeout for the controller to listen. It is long because without systemd an operator has to start it.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 pub(super) struct ThisMachine {
@@ -52,7 +52,7 @@ impl ThisMachine {
         Ok(here)
     }
 
-    /// Only reads the settings.
+    /// Like [`Self::open`], but only reads the settings and changes nothing.
     pub(super) fn unchanged(
         layout: Layout,
         machine: Machine,
@@ -76,13 +76,13 @@ impl ThisMachine {
         Ok(Self { layout, machine, backup_variables, admin_token, out, options })
     }
 
-    /// A client of the controller at this URL, which may be about to listen.
+    /// Returns an admin client for `url` that retries connections, since the controller may be starting.
     pub(super) fn admin(&self, url: String) -> Result<Client, CliError> {
         let options = RequestOptions { all_unreachable_ms: self.options.deadline_ms, ..self.options.clone() };
         machine::client(&[url], &self.layout.path(CA), &self.admin_token, &options)
     }
 
-    /// The controller also stays off after a reboot.
+    /// Stops and disables the controller, so that it also stays off after a reboot.
     pub(super) async fn stop_controller(&self) -> Result<(), CliError> {
         if has_systemd(&self.layout) {
             services::disable(Service::Controller).await?;
@@ -93,7 +93,7 @@ impl ThisMachine {
         self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
     }
 
-    /// Leaves an empty data directory. The replica of the keys' files stays where it is.
+    /// Moves the controller's data aside and creates an empty data directory. Leaves the file replica.
     pub(super) fn set_controller_aside(&self) -> Result<(), CliError> {
         if let Some(dir) = set_aside(&self.layout.data, &[CONTROLLER_DATA])? {
             self.out.note(&format!("the old controller's data is set aside in {}", dir.display()));
@@ -124,7 +124,7 @@ impl ThisMachine {
     }
 }
 
-/// Makes this the machine whose settings are in `file`. `present` is what an earlier run has unpacked.
+/// Takes over the identity of the machine saved in `file`. `present` is from an earlier run, if any.
 async fn take_place_of(layout: &Layout, file: &Path, present: Option<Machine>) -> Result<Machine, CliError> {
     let saved = archive::machine_in(layout, file).await?;
     let Machine { name, address, .. } = &saved;

@@ -1,12 +1,12 @@
-//! What `holdfast run` does about its command: decided from the lease, the guard's reports, signals and the time. No IO and no
-//! clock in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
+//! The state machine of `holdfast run`, driven by the lease, the guard's reports, signals and time. It does
+//! no IO and reads no clock. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
 use holdfast_api::lease::KILL_MS_MAX;
 use holdfast_client::{Deadlines, LeaseState, Lost};
 use holdfast_guard::{EndNow, Report, Update};
 use nix::libc::{SIGINT, SIGTERM};
 
-/// How long a guard may need to report an end that has happened or is due, in milliseconds.
+/// How long the guard may take to report an exit that has happened or is due, before it is killed.
 const GUARD_TIMEOUT_MS: i64 = 1_000;
 
 /// Exit code if the key was lost and the command has ended without an error.
@@ -17,50 +17,48 @@ pub(super) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128))
 }
 
-/// Whether a signal asks this program to stop waiting for anything but the command itself.
+/// Returns true if `signal` asks this program to stop waiting for anything but the command's exit.
 pub(super) fn is_stop(signal: i32) -> bool {
     matches!(signal, SIGINT | SIGTERM)
 }
 
-/// What has happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    /// The lease was renewed, or is lost.
     Lease(LeaseState),
     Guard(Report),
     /// The command's main process has ended. The kernel shows this even if the guard is stopped.
     MainEnded,
-    /// This program got a signal of that number.
+    /// This process received the signal with this number.
     Signal(i32),
 }
 
-/// What to do about it.
+/// An action that [`Decisions`] asks the caller to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RunAction {
-    /// Tell the guard.
+    /// Send this update to the guard.
     Tell(Update),
-    /// Send a signal to the command, unless it has received it too.
+    /// Forward a signal to the command, unless the command received it too.
     Forward(i32),
     /// Kill the guard, which ends the command too.
     KillGuard,
 }
 
-/// What is known of the command.
+/// The state of the command and its guard.
 #[derive(Debug)]
 pub(super) struct Decisions {
-    /// What the guard was told last.
+    /// The last update sent to the guard.
     told: Update,
     /// The latest hard deadline that the guard has acknowledged.
     guarded_until: i64,
-    /// When this process noticed that it has passed. After a pause of its own, an acknowledgement may still be unread.
+    /// When this process noticed that `guarded_until` had passed. If this process was paused, a newer
+    /// acknowledgement may still be unread.
     unguarded_since: Option<i64>,
-    /// The main process, while it runs.
+    /// The pid of the command's main process, while it runs.
     pub(super) main: Option<i32>,
-    /// The signals that this program has received.
     received: Vec<i32>,
     /// A signal that came before the command was started.
     early_signal: Option<i32>,
-    /// Since when the guard should have finished.
+    /// The time since which the guard's final report has been due.
     overdue_since: Option<i64>,
     guard_killed: bool,
     pub(super) lost: Option<Lost>,
@@ -68,15 +66,15 @@ pub(super) struct Decisions {
     pub(super) code: Option<u8>,
     /// The signal that has ended the command or its grace period.
     died_of: Option<i32>,
-    /// Why the command was not started.
+    /// The reason why the command was not started, if it was not.
     pub(super) not_started: Option<String>,
-    /// Why nothing could hold all processes of the command together.
+    /// The reason why no containment method was available, if none was.
     pub(super) uncontained: Option<String>,
-    /// Nothing of the command is left.
+    /// Whether all of the command's processes have exited.
     pub(super) gone: bool,
 }
 
-/// What a lease means for the guard.
+/// Converts a lease's deadlines into an update for the guard.
 fn update(deadlines: Deadlines) -> Update {
     let boot_ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     Update {
@@ -88,7 +86,7 @@ fn update(deadlines: Deadlines) -> Update {
 }
 
 impl Decisions {
-    /// For a command whose guard is armed with [`Self::first`].
+    /// Creates the state for `lease`. The guard must be armed with [`Self::first`].
     pub(super) fn new(lease: LeaseState) -> Self {
         let (LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines)) = lease;
         let mut decisions = Self {
@@ -113,24 +111,24 @@ impl Decisions {
         decisions
     }
 
-    /// What the guard is armed with.
+    /// Returns the update with which the guard is armed.
     pub(super) fn first(&self) -> Update {
         self.told
     }
 
-    /// The latest hard deadline that the guard was told.
+    /// Returns the latest hard deadline sent to the guard.
     pub(super) fn hard_boot_ms(&self) -> i64 {
         self.told.hard_boot_ms
     }
 
-    /// Time allowed for a kill: no more than the cluster allows, whose expiry lies behind the hard deadline.
+    /// Returns the time allowed for a kill, which must fit between the hard deadline and the key's expiry.
     pub(super) fn kill_ms(&self, now_ms: i64) -> u64 {
         u64::try_from(self.told.hard_boot_ms.saturating_sub(now_ms) / 20).unwrap_or(0).min(KILL_MS_MAX)
     }
 
     fn lose(&mut self, why: Lost) {
         self.lost = Some(why);
-        // At the deadlines the guard acts by itself.
+        // Only `NotHolder` needs an explicit kill, since the guard enforces deadlines by itself.
         if why == Lost::NotHolder {
             self.told.end = Some(EndNow::Hard);
         }
@@ -142,7 +140,8 @@ impl Decisions {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(RunAction::Tell(self.told))
             }
-            // A stop has moved the deadlines forward, but the guard's own only grow.
+            // A stop made the deadlines earlier. The guard's deadlines only grow, so tell it to end the
+            // command.
             Event::Lease(LeaseState::Lost(Lost::Deadline, deadlines))
                 if update(deadlines).soft_boot_ms < self.told.soft_boot_ms && self.told.end.is_none() =>
             {
@@ -193,14 +192,15 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // What the command has started may have a grace period.
+                // The guard is no longer overdue, because the command's other processes get a grace period.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }
             }
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
-            // If this process was stopped, it may hear of it from the guard first.
+            // A kill that this process did not request means the deadline passed, possibly while it was
+            // paused.
             Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
@@ -218,8 +218,7 @@ impl Decisions {
         None
     }
 
-    /// The exit code of this program, once the command has ended. A command that was ended because its key is lost has not
-    /// succeeded, whatever it says.
+    /// Returns this program's exit code once the command has ended. It is never 0 if the key was lost.
     pub(super) fn exit_code(&self) -> u8 {
         match self.code {
             Some(0) if self.lost.is_some() => EXIT_LOST,
@@ -228,17 +227,17 @@ impl Decisions {
         }
     }
 
-    /// Whether this program was asked to stop.
+    /// Returns true if this program has received SIGINT or SIGTERM.
     pub(super) fn is_stopped(&self) -> bool {
         self.received.iter().copied().any(is_stop)
     }
 
-    /// The signal that this program is to die of instead of exiting.
+    /// Returns the signal to re-raise on exit: one that both ended the command and reached this program.
     pub(super) fn fatal_signal(&self) -> Option<i32> {
         self.died_of.filter(|signal| self.received.contains(signal))
     }
 
-    /// When [`Self::due`] has something to say; none if it never has.
+    /// Returns the time at which to call [`Self::due`] next, or `None` if no timeout is pending.
     pub(super) fn next_wake(&self) -> Option<i64> {
         let late = |since: i64| since.saturating_add(GUARD_TIMEOUT_MS);
         let at_ms = self.unguarded_since.map_or(self.guarded_until, late);
@@ -246,7 +245,7 @@ impl Decisions {
         (!self.guard_killed && !self.gone).then_some(at_ms)
     }
 
-    /// What the time demands.
+    /// Checks the timeouts at `now_ms`, and returns `KillGuard` if the guard is overdue.
     pub(super) fn due(&mut self, now_ms: i64) -> Option<RunAction> {
         if now_ms >= self.guarded_until {
             self.unguarded_since.get_or_insert(now_ms);

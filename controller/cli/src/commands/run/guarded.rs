@@ -17,22 +17,22 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::watch;
 
-/// This program, also after its file was replaced.
+/// Path of the running executable, which stays valid even if its file is replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
-/// Lowest descriptor for a stream that is passed to the guard: above the standard ones.
+/// Lowest descriptor for a stream that is passed to the guard, just above stdin, stdout and stderr.
 const KEPT_MIN: RawFd = 3;
 
-/// A guard that was started by this program.
+/// An armed guard process, which runs the command.
 pub(super) struct Guarded {
     guard: Child,
     reports: Lines<BufReader<ChildStdout>>,
     updates: watch::Sender<Update>,
-    /// The command's main process; readable once it has ended.
+    /// A pidfd of the command's main process, which becomes readable when that exits.
     main: Option<AsyncFd<OwnedFd>>,
     main_pid: Option<i32>,
-    /// What holds the command's processes, if that is no PID namespace.
+    /// The cgroup that contains the command's processes, if the guard uses one.
     group: Option<ControlGroup>,
-    /// Children of this process from before the command, such as those of the program that it replaced.
+    /// Children that predate the command and must not be killed, such as those inherited across an exec.
     earlier: HashSet<i32>,
 }
 
@@ -41,14 +41,14 @@ fn own_children() -> io::Result<Vec<processes::Process>> {
     Ok(processes::below(own)?.into_iter().filter(|process| process.parent == own).collect())
 }
 
-/// Another descriptor for a stream, which the guard will inherit.
+/// Duplicates `stream` without close-on-exec, so that the guard inherits it.
 fn inheritable(stream: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let fd = fcntl(stream, FcntlArg::F_DUPFD(KEPT_MIN))?;
     // SAFETY: the descriptor is new, and no one else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Arms the guard, and keeps sending it the latest update. A guard that does not read blocks no one.
+/// Arms the guard, then sends it each latest update. Runs as a task, so a stuck guard blocks nothing.
 async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<Update>) -> io::Result<()> {
     input.write_all(&arm).await?;
     while updates.changed().await.is_ok() {
@@ -58,7 +58,7 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
     Ok(())
 }
 
-/// A guard that waits to be armed, and exits if this is dropped. It starts up while the key is being acquired.
+/// A guard that is started early, while the key is being acquired. It exits if this is dropped unarmed.
 pub(super) struct Unarmed {
     guard: Child,
     /// The guard's descriptors for this program's standard input and output.
@@ -66,13 +66,13 @@ pub(super) struct Unarmed {
 }
 
 impl Unarmed {
-    /// `name` is shown by `ps`.
+    /// Spawns the guard. `name` only identifies it in `ps`.
     pub(super) fn start(name: &str) -> io::Result<Self> {
         let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("holdfast").args([GUARD_ARGUMENT, name]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        // The guard must survive signals to this process group, which it is in until the command starts.
-        // SAFETY: only a system call between fork and exec.
+        // SAFETY: the closure makes one system call between fork and exec. It blocks all signals, because the
+        // guard shares this process group until the command starts and must survive signals sent to it.
         unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
         Ok(Self { guard: command.spawn()?, streams: passed.each_ref().map(AsRawFd::as_raw_fd) })
     }
@@ -84,28 +84,28 @@ impl Unarmed {
 }
 
 impl Guarded {
-    /// Has the guard run the command.
+    /// Arms the guard, which then starts the command.
     pub(super) fn start(Unarmed { mut guard, .. }: Unarmed, arm: &Arm) -> io::Result<Self> {
         let children = own_children()?.into_iter().map(|process| process.pid);
         let earlier = children.filter(|pid| Some(pid.cast_unsigned()) != guard.id()).collect();
-        // What a dead guard leaves becomes a child of this process, which ends it.
+        // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
         prctl::set_child_subreaper(true)?;
         let arm_line = line(arm)?;
-        // This thread renews the key. The guard is forked, so the command does not inherit it.
+        // Raise the priority of this renewing thread. The guard is already forked, so it does not inherit it.
         precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));
         };
         let (updates, latest) = watch::channel(arm.update);
         tokio::spawn(async move {
-            // The end of a guard shows in its reports.
+            // Ignore write errors: the guard's exit is detected through its report pipe.
             let _ = tell(input, arm_line, latest).await;
         });
         let reports = BufReader::new(output).lines();
         Ok(Self { guard, reports, updates, main: None, main_pid: None, group: None, earlier })
     }
 
-    /// Waits for the next report, or for the end of the main process; none once the guard has ended.
+    /// Waits for the next report or for the main process to exit. Returns `None` once the guard has exited.
     pub(super) async fn next(&mut self) -> Option<Event> {
         let line = tokio::select! {
             line = self.reports.next_line() => line.ok()??,
@@ -125,33 +125,32 @@ impl Guarded {
 
     fn watch_main(&mut self, pid: i32) {
         self.main_pid = Some(pid);
-        // Without a handle, a guard that is stopped keeps the key until the deadline, and nothing worse.
+        // A missing pidfd is harmless: at worst, a stopped guard keeps the key held until the deadline.
         let handle = processes::handle(pid).ok().flatten();
-        // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
+        // SAFETY: an `OwnedFd` stays the same open descriptor until it is dropped.
         let watched = handle.map(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) });
         self.main = watched.and_then(Result::ok);
     }
 
-    /// Tells the guard what is wanted from now on.
     pub(super) fn tell(&self, update: Update) {
         self.updates.send_replace(update);
     }
 
-    /// Sends a signal to the command and to what it has started in its process group, as a terminal does.
+    /// Sends `signal` to the command and its descendants in the same process group, as a terminal would.
     pub(super) fn forward(&self, main: i32, signal: Signal) {
         let group_of = |pid| getpgid(Some(Pid::from_raw(pid))).ok();
         let group = group_of(main);
         let below = self.guard.id().and_then(|guard| processes::below(guard.cast_signed()).ok());
         let others = below.into_iter().flatten().map(|process| process.pid);
         for pid in [main].into_iter().chain(others.filter(|pid| *pid != main && group_of(*pid) == group)) {
-            // It fails only if the process has ended, or runs as another user by now.
+            // Ignore errors: the process has either exited or switched to another user.
             let _ = kill(Pid::from_raw(pid), signal);
         }
     }
 
     /// Kills the guard, which ends the command too.
     pub(super) fn kill(&mut self) {
-        // It fails only if the guard has ended.
+        // Ignore the error, which only means that the guard has already exited.
         let _ = self.guard.start_kill();
     }
 
@@ -167,13 +166,14 @@ impl Guarded {
         main
     }
 
-    /// The guard's exit status, except a normal exit or SIGKILL, which this process and the timer send.
+    /// Returns the guard's exit status if it crashed. SIGKILL does not count: this process or a timer sent
+    /// it.
     pub(super) fn crash(&mut self) -> Option<ExitStatus> {
         let status = self.guard.try_wait().ok()??;
         (!status.success() && status.signal() != Some(Signal::SIGKILL as i32)).then_some(status)
     }
 
-    /// Kills what there is, and reaps what has ended. Answers whether anything was left.
+    /// Kills and reaps the command's remaining processes. Returns true if it found any.
     fn look(&self, main: &mut Option<ExitStatus>) -> io::Result<bool> {
         let is_group_gone = self.group.as_ref().map_or(Ok(true), ControlGroup::kill)?;
         let left: Vec<_> =
@@ -192,7 +192,7 @@ impl Guarded {
     }
 }
 
-/// Waits until the main process has ended; forever if its end cannot be seen.
+/// Waits until the main process exits, or forever if there is no usable pidfd.
 async fn ended(main: Option<&AsyncFd<OwnedFd>>) {
     match main {
         Some(main) if main.readable().await.is_ok() => {}

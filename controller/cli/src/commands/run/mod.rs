@@ -5,7 +5,7 @@
 //!                                    signals ─────▲  ▲──Report─────────┘
 //! ```
 //!
-//! The guard holds the deadlines even if this process is killed or stopped. It is that of a drone's backends.
+//! The guard, the same one that drones use, enforces the deadlines even if this process is killed or stopped.
 
 mod decisions;
 mod guarded;
@@ -41,9 +41,9 @@ use witness::Witness;
 
 /// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: i64 = 1_000;
-/// Longest wait for the death of a guard that was killed, and again for that of what it has left.
+/// Timeout for a killed guard to exit, and then again for the processes that it left behind.
 const KILLED_MAX: Duration = Duration::from_secs(5);
-/// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
+/// Minimum time that this process, as PID 1, waits for a dead guard's leftover processes.
 const INIT_KILLED_MS_MIN: i64 = 100;
 
 #[derive(Debug, Args)]
@@ -66,7 +66,7 @@ pub(crate) struct RunArgs {
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
     namespace: String,
-    /// Tag of the key, which is shown
+    /// Tag of the key, shown in listings
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
     /// Holder name shown in listings and watches, such as a leader's address; by default this host and process
@@ -160,7 +160,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     let mut signals = catch_forwarded()?;
     let guard = Unarmed::start(&args.name).map_err(guard_not_started)?;
     let witness = Witness::start();
-    // A signal drops the acquisition, which then frees the key if it was acquired meanwhile.
+    // A signal cancels the acquisition, which then releases the key if it was acquired meanwhile.
     let acquired = tokio::select! {
         biased;
         signal = signals.next() => Err(signal),
@@ -198,7 +198,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         )));
     }
     let mut fatal_signal = decisions.fatal_signal();
-    // A machine that cannot execute the command must not keep the others from running it.
+    // Skip `--min-hold` if the command could not be executed, so that another machine can run it.
     let has_run =
         held.is_ok() && decisions.not_started.is_none() && !matches!(decisions.exit_code(), 126 | 127);
     if has_run && fatal_signal.is_none() && !decisions.is_stopped() {
@@ -244,7 +244,7 @@ fn guard_not_started(error: io::Error) -> CliError {
     CliError::io("starting the guard of the command", error)
 }
 
-/// What a listing shows of a process of this machine that holds a key.
+/// Returns the default holder name, `host:pid`, for a process on this machine.
 pub(crate) fn holder(process: Pid) -> String {
     let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned());
     format!("{}:{process}", host.as_deref().unwrap_or("unknown"))
@@ -274,7 +274,6 @@ async fn keep(lease: &Lease, until_boot_ms: i64, signals: &mut Signals) -> Optio
     None
 }
 
-/// Waits for a signal that asks this program to stop.
 async fn next_stop(signals: &mut Signals) -> i32 {
     loop {
         let signal = signals.next().await;
@@ -284,13 +283,13 @@ async fn next_stop(signals: &mut Signals) -> i32 {
     }
 }
 
-/// What is left of the command.
+/// Whether any of the command's processes remain after it was ended.
 enum Left {
     Nothing,
     Unkillable,
 }
 
-/// Runs the command until nothing of it is left that can be ended.
+/// Runs the command under its guard until all its processes have exited or have proved unkillable.
 async fn hold(
     args: &RunArgs,
     guard: Unarmed,
@@ -309,7 +308,8 @@ async fn hold(
             Some(step) => Some(step),
             None => {
                 let event = tokio::select! {
-                    // A signal to the whole group is seen before the exit that it causes, so it does not end the grace period.
+                    // Poll signals first: a group signal seen after the exit that it caused would end the
+                    // grace period.
                     biased;
                     signal = signals.next() => Event::Signal(signal),
                     event = guarded.next() => match event {
@@ -348,11 +348,11 @@ async fn hold(
         }
     }
     if decisions.gone {
-        // The guard has nothing left to do, so the release need not wait for its exit.
+        // The guard has no work left, so kill it instead of delaying the release until it exits.
         guarded.kill();
         return Ok(Left::Nothing);
     }
-    // The exit of PID 1 kills what it may not signal, such as the processes of another user.
+    // As PID 1, wait only until the hard deadline: exiting then kills even other users' processes.
     let left_ms =
         if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
     let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
@@ -371,14 +371,14 @@ async fn hold(
     let code = match main.map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
         Some((_, Some(signal))) => code_of(signal),
-        // The death of its guard kills it.
+        // With no exit status, assume SIGKILL, since the guard's death kills the command.
         _ => code_of(Signal::SIGKILL as i32),
     };
     decisions.code.get_or_insert(code);
     Ok(Left::Nothing)
 }
 
-/// Sleeps until a moment of `CLOCK_BOOTTIME`, or less; forever without one.
+/// Sleeps until the `CLOCK_BOOTTIME` time `at_boot_ms`, but at most `SLEEP_MS_MAX`; forever if `None`.
 async fn sleep_until(at_boot_ms: Option<i64>) {
     let Some(at_boot_ms) = at_boot_ms else { return std::future::pending().await };
     let left_ms = (at_boot_ms - boot_ms()).clamp(0, SLEEP_MS_MAX);

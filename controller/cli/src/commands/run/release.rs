@@ -1,20 +1,18 @@
-//! Releases the key once nothing of the command is left.
+//! Releases the key after all of the command's processes have exited.
 
 use holdfast_api::lock::ReleaseLock;
 use holdfast_client::{Client, ClientError, RequestOptions};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Longest wait for an ordinary release.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for the end of an outage, in milliseconds.
+/// How long to keep retrying the release during an outage.
 const OUTAGE_MS_MAX: u64 = 600_000;
-/// Pause between two checks that some controller still responds.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 const NO_RESPONSE: &str = "no controller answers";
 
-/// The error says why the key was not released.
+/// Releases the key, trying for at most `RELEASE_MAX`. The error is the reason for a failure.
 pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), String> {
     let released = timeout(RELEASE_MAX, client.release_lock_with(held)).await.map_err(|_| NO_RESPONSE)?;
     released.map(drop).map_err(|error| error.to_string())
@@ -23,8 +21,8 @@ pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), S
 /// Releases a key when an outage is over. Cluster time stands still until then,
 /// so the key would otherwise block the next command for up to a ttl.
 ///
-/// It gives up when no controller has responded for `--timeout`, because this machine may be the one that is
-/// cut off, and then the key expires as usual.
+/// Gives up when no controller has responded for `--timeout`, because this machine may be the one that is cut
+/// off. The key then expires as usual.
 pub(super) async fn release_after_outage(client: &Client, held: &ReleaseLock) -> Result<(), String> {
     let retrying = client.with_options(RequestOptions {
         deadline_ms: OUTAGE_MS_MAX,
@@ -41,7 +39,7 @@ async fn until_cut_off(client: &Client) {
     let mut responded = Instant::now();
     loop {
         sleep(PROBE_EVERY).await;
-        // This route needs no leader.
+        // Probe with `status`, which succeeds even without a leader.
         if !matches!(client.status().await, Err(ClientError::Unreachable { .. })) {
             responded = Instant::now();
         } else if responded.elapsed() >= Duration::from_millis(client.options().deadline_ms) {

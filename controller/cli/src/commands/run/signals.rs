@@ -1,4 +1,4 @@
-//! Signals to `holdfast run` that are meant for its command.
+//! Catches the signals that `holdfast run` forwards to its command.
 
 use super::decisions::code_of;
 use crate::common::CliError;
@@ -9,7 +9,6 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicI32, Ordering};
 use tokio::signal::unix::SignalKind;
 
-/// What is passed on.
 const FORWARDED: [SignalKind; 6] = [
     SignalKind::interrupt(),
     SignalKind::terminate(),
@@ -29,21 +28,21 @@ pub(super) fn last_sender(signal: i32) -> i32 {
 
 /// Re-raises a caught signal. A shell stops its script after Ctrl-C only if the child died of the signal.
 pub(crate) fn die_of(signal: i32) -> ExitCode {
-    // SIGQUIT must not overwrite the command's core file.
+    // Disable core dumps, so that re-raising SIGQUIT does not overwrite the command's core file.
     let _ = nix::sys::prctl::set_dumpable(false);
-    // SAFETY: integers alone, and the default action runs no code of this program.
+    // SAFETY: both calls take only integers, and the default action runs no code of this program.
     unsafe {
         libc::signal(signal, libc::SIG_DFL);
         libc::raise(signal);
     }
-    // The first process of a PID namespace cannot signal itself.
+    // Reached as PID 1 of a namespace, which cannot kill itself with a signal.
     ExitCode::from(code_of(signal))
 }
 
-/// Catches what is [`FORWARDED`] from now on, except the signals that this program ignores.
+/// Installs handlers for the [`FORWARDED`] signals, except any that this process ignores.
 pub(crate) fn catch_forwarded() -> Result<Signals, CliError> {
     let caught = || FORWARDED.into_iter().zip(&SENDERS).filter(|(kind, _)| !is_ignored(kind.as_raw_value()));
-    // Tokio listens first, or a signal between the two registrations would be lost.
+    // Register with Tokio first, or a signal between the two registrations would be lost.
     let signals = Signals::catch(caught().map(|(kind, _)| kind))?;
     for (kind, sender) in caught() {
         // SAFETY: the action only stores an integer, which is async-signal-safe.

@@ -1,4 +1,4 @@
-//! Waiting for a held key, which `run` and `lock acquire` do alike.
+//! Waiting for a held key, shared by `run` and `lock acquire`.
 
 use crate::common::format::{clean, key};
 use crate::common::{ANY_MS, Out};
@@ -11,14 +11,14 @@ use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long a wait lasts before it is checked that any controller can be reached.
+/// How long to wait for the key before checking that a controller is reachable.
 const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// How often a wait on a terminal checks whether the holder has changed.
 const HOLDER_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyWaitArgs {
-    /// Wait while another holds the key: however long, or at most DURATION
+    /// Wait while another holds the key: without a limit, or for at most DURATION
     #[arg(long = "wait", value_name = "DURATION", num_args = 0..=1, default_missing_value = "true", value_parser = wait_ms)]
     wait_ms: Option<u64>,
     /// The same as --wait DURATION, and takes precedence over it
@@ -27,7 +27,7 @@ pub(crate) struct KeyWaitArgs {
 }
 
 impl KeyWaitArgs {
-    /// How long to wait; `u64::MAX` is forever.
+    /// Returns how long to wait for the key; `u64::MAX` means forever.
     pub(crate) fn ms(&self) -> u64 {
         self.wait_timeout_ms.or(self.wait_ms).unwrap_or(0)
     }
@@ -52,7 +52,8 @@ async fn name_holders(client: &Client, namespace: &str, name: &str, out: &Out) -
     let mut named_token = None;
     loop {
         if let Ok(info) = client.get_key(name, namespace).await
-            // A newer holder may be this program, whose response is still on its way.
+            // Skip a holder that has only just acquired the key: it may be this program, awaiting its
+            // response.
             && let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms)
             && Duration::from_millis(now_ms.saturating_sub(info.acquired_at)) >= CHECK_WAIT_AFTER
             && named_token.replace(info.token) != Some(info.token)
@@ -64,7 +65,7 @@ async fn name_holders(client: &Client, namespace: &str, name: &str, out: &Out) -
     }
 }
 
-/// A variable or the settings file may also turn the wait on or off, with the words of any other switch.
+/// Parses `--wait`: a duration or, as an environment variable or setting may give, a boolean.
 fn wait_ms(text: &str) -> Result<u64, FieldError> {
     match text.to_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "on" | "1" => Ok(u64::MAX),

@@ -1,11 +1,11 @@
-//! Links states of the controllers, and shows those that have diverged.
+//! Links controller states by ancestry, and shows the states that have diverged.
 
 use crate::common::format::time;
 use crate::common::{Cell, table};
 use holdfast_api::lineage::{KnownState, StoreClaim, link_by_claims};
 use holdfast_backup::Summary;
 
-/// The states in the same order, linked as far as the `claims` of a backup allow.
+/// Returns the states in the same order, with their ancestry inferred from a backup's `claims`.
 pub(crate) fn linked<'a>(
     states: impl Iterator<Item = &'a Summary>,
     claims: &[StoreClaim],
@@ -14,7 +14,7 @@ pub(crate) fn linked<'a>(
     link_by_claims(&known, &as_of_ms, claims)
 }
 
-/// Numbers the states from 1. Each comes with where it is from, for people.
+/// Formats a table of diverged states, numbered from 1. Each comes with a description of its source.
 pub(crate) fn text<'a>(states: impl Iterator<Item = (&'a Summary, String)>) -> String {
     let rows = states.enumerate().map(|(number, (summary, origin))| {
         let fork =

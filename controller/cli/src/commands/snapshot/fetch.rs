@@ -14,7 +14,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out) -> Result<(), CliError> {
-    // The rename would replace a device or a link instead of writing to it.
+    // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if is_standard_stream(target) || target.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         return Err(CliError::Usage(format!("{} is not a regular file", target.display())));
     }
@@ -37,7 +37,7 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let summary = check(partial.path())?;
     let earlier = fetched.filter_map(|file| check(file.path()).ok());
     let summaries = Vec::from_iter(std::iter::once(summary.clone()).chain(earlier));
-    // Without the claims, the worst result is a needless warning.
+    // Ignore a failure to read the claims, which at worst causes a needless warning.
     warn_of_branches(&summaries, &store.claims().await.unwrap_or_default(), out);
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist(target).map_err(|error| failed(error.error))?;
@@ -55,8 +55,8 @@ fn warn_of_branches(summaries: &[Summary], claims: &[StoreClaim], out: &Out) {
     }
 }
 
-/// Writes each cluster's newest undamaged backup made by `at_ms` to a temporary file in `dir`, with the mode
-/// 0600. The one that was stored last comes first.
+/// Downloads each cluster's newest undamaged backup made by `at_ms` to a temporary file (mode 0600) in `dir`.
+/// Returns the files with the most recently stored first.
 pub(crate) async fn newest_of_each(
     store: &Store,
     at_ms: u64,
@@ -67,7 +67,7 @@ pub(crate) async fn newest_of_each(
     let mut files = Vec::new();
     let mut clusters = BTreeSet::new();
     let numbers = progress::until("reading the store", store.controller_backups()).await?;
-    // Times are printed in whole seconds.
+    // Compare whole seconds, because `--at` is usually copied from a printed time.
     for number in numbers.into_iter().filter(|made_at_ms| made_at_ms / 1000 <= at_ms / 1000) {
         let cluster = progress::until("reading the store", cluster_of(store, number)).await?;
         if clusters.contains(&cluster) {
@@ -97,7 +97,7 @@ pub(crate) async fn newest_of_each(
     Ok(files)
 }
 
-/// Returns `None` if the backup's header cannot be read.
+/// Returns the cluster id in a stored backup's header, or `None` if the header is unreadable.
 async fn cluster_of(store: &Store, number: u64) -> Result<Option<String>, FilesError> {
     match store.controller_backup_start(number).await {
         Ok(start) => Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone())),

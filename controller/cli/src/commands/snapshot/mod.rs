@@ -1,7 +1,7 @@
-//! `holdfast snapshot`: backups.
+//! `holdfast snapshot`: saves, inspects and restores backups of the controllers' state.
 //!
-//! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
-//! `holdfast-controller`, so that it needs no RocksDB itself.
+//! Saving and checking need only the file format. Restoring writes databases, so it runs
+//! `holdfast-controller`, which keeps RocksDB out of this program.
 
 pub(crate) mod branches;
 pub(crate) mod fetch;
@@ -31,13 +31,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::NamedTempFile;
 
-/// Size of one read from a backup, in bytes.
 const READ_BYTES: usize = 1 << 20;
-/// In place of a file's name, this means standard input or output.
 const STANDARD_STREAM: &str = "-";
-/// Values of `--keep`.
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Printed unless the controller has named the step itself, since a backup may be older than the cluster's first use of a store.
+/// Advice printed after a restore, unless the controller has printed it. The controller can miss the need if
+/// the backup predates the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -110,8 +108,8 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// The old cluster's longest ttl at its end, for which no key is acquired after startup. A controller's machine that
-    /// has joined knows it; elsewhere the command asks
+    /// The old cluster's longest ttl at its end; no key is acquired for this long after startup. A
+    /// controller's machine that has joined knows the value; elsewhere the command asks
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -154,8 +152,8 @@ pub(crate) async fn run(
     }
 }
 
-/// The longest ttl that this machine has known, if `data_dir` is in its place for data. The backup may be
-/// from before it was raised.
+/// Returns the longest ttl that this machine has recorded, if `data_dir` belongs to its layout. The backup's
+/// own value may be stale.
 fn known_max_ttl(data_dir: &Path) -> Option<String> {
     let parent = std::path::absolute(data_dir).ok()?.parent()?.to_owned();
     let places = [None, parent.parent().map(Path::to_owned)].into_iter();
@@ -187,17 +185,17 @@ fn check_stdout(keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     Err(CliError::Usage(problem.to_owned()))
 }
 
-/// Verifies the backup while streaming it. Only the exit code tells whether the output is complete.
+/// Streams a backup to stdout while verifying it. Only the exit code tells whether it is complete.
 async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
     let mut stream = client.snapshot().await?;
     let (copy, mut to_checker) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
     let checker = tokio::task::spawn_blocking(move || inspect(BufReader::with_capacity(READ_BYTES, copy)));
     let bar = progress::bytes("saving", None);
     while let Some(bytes) = stream.next().await? {
-        // Not `CliError::Io`, for which a closed pipe is a success.
+        // Avoid `CliError::Io`, which would treat a closed pipe as success.
         out.bytes(&bytes).map_err(|error| CliError::Failed(format!("the backup is incomplete: {error}")))?;
         bar.inc(bytes.len() as u64);
-        // The checker stops reading when it finds damage, which it reports below.
+        // A write fails if the checker has found damage and stopped reading. That is reported below.
         if to_checker.write_all(&bytes).is_err() {
             break;
         }
@@ -217,7 +215,7 @@ fn saved(target: impl Display, summary: &Summary) -> String {
     format!("{target}: {} bytes, {} keys, index {}", summary.bytes, summary.keys_held, summary.index)
 }
 
-/// Writes, verifies and renames a temporary file. Old backups are deleted only once the new one is durable.
+/// Saves a verified backup atomically. Deletes old backups only once the new one is durable.
 async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     let is_rotated = keep.is_some() || target.is_dir();
     let dir = match target.parent() {
@@ -225,7 +223,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
-    // The rename would replace a device or a pipe instead of writing to it, and `/dev/stdout` is a link.
+    // Refuse devices, pipes and links such as `/dev/stdout`, which the rename would replace.
     let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
     if !is_rotated && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
         return Err(CliError::Usage(format!(
@@ -235,7 +233,6 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
     }
     let interrupted = interrupt::catch()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
-    // Removed when it is dropped without being renamed.
     let mut partial =
         tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
     let summary = tokio::select! {
@@ -285,7 +282,7 @@ async fn download(
     check(partial.path()).map_err(|error| damaged(stream.url(), error))
 }
 
-/// Reads all of a backup.
+/// Reads and verifies a whole backup file, and returns its summary.
 pub(crate) fn check(file: &Path) -> Result<Summary, CliError> {
     let source =
         File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;
@@ -299,8 +296,8 @@ fn check_source(name: impl Display, source: impl Read, bytes: Option<u64>) -> Re
         .map_err(|error| CliError::Failed(format!("{name}: {error}")))
 }
 
-/// Copies standard input into a file without a name and checks it, because a restore reads its backup twice. The file is on the
-/// file system of `data_dir`, which in a container may be the only writable one.
+/// Spools standard input to an anonymous file and checks it, because a restore reads its backup twice. The
+/// file is on the file system of `data_dir`, which in a container may be the only writable one.
 fn spool_stdin(data_dir: &Path) -> Result<(File, Summary), CliError> {
     let mut source = stdin()?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
@@ -342,7 +339,7 @@ fn token_names(summary: &Summary, with_admins: bool) -> String {
     clean(&Vec::from_iter(tokens.map(|(name, role)| format!("{name} ({})", role.as_str()))).join(", "))
 }
 
-/// Lists the access tokens that a restore keeps, if there are any. The backup cannot know of later revocations.
+/// Returns a warning that lists the restored access tokens, since the backup lacks later revocations.
 pub(crate) fn risk_of_tokens(summary: &Summary, keeps_admins: bool) -> Option<String> {
     let names = token_names(summary, keeps_admins);
     (!names.is_empty()).then(|| {
@@ -354,9 +351,9 @@ pub(crate) fn risk_of_tokens(summary: &Summary, keeps_admins: bool) -> Option<St
     })
 }
 
-/// The value of `--quarantine`: the `given` one, the one that this machine has noted, or the operator's answer.
+/// Returns the value of `--quarantine`: `given`, else this machine's record, else the operator's answer.
 ///
-/// A backup cannot know whether the longest ttl was raised later, so its own value is only a lower bound.
+/// The backup's own value is only a lower bound, because the longest ttl may have been raised later.
 pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Result<String, CliError> {
     if let Some(known) = given.map(str::to_owned).or_else(|| known_max_ttl(data_dir)) {
         return Ok(known);
@@ -369,7 +366,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // A directory has format 0, whose lease could not change.
+    // A data directory is of format 0, whose lease could not be raised, so it needs no `--quarantine`.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
@@ -385,15 +382,15 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     out.text(TAKE_OVER_STEP)
 }
 
-/// Runs `holdfast-controller restore` with these further `flags`, and returns what it has printed.
+/// Runs `holdfast-controller restore` with the additional `flags`, and returns its standard output.
 pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
-    // Checked here first, so that a damaged backup gets this program's error.
+    // Verify the backup before starting the controller, so that damage gets this program's error message.
     let (file, input, summary) = if is_standard_stream(&args.file) {
         let (copy, summary) = spool_stdin(&args.data_dir)?;
-        // Each open of this path reads the copy from its start.
+        // Each time the controller opens this path, it reads the spooled copy from the start.
         (Path::new("/proc/self/fd/0"), Stdio::from(copy), Some(summary))
     } else {
         let summary = (!args.file.is_dir()).then(|| check(&args.file)).transpose()?;

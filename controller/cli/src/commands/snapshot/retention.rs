@@ -1,10 +1,10 @@
-//! `snapshot save DIR`: a directory of backups that are named by their cluster and time.
+//! Naming and retention of the backups in the directory of `snapshot save DIR`.
 
 use crate::common::format::time;
 use std::path::Path;
 use std::{fs, io};
 
-/// The end of a name, with 0 for each digit. Files with other names are never deleted.
+/// Pattern of a backup name's suffix, with 0 for each digit. Files with other names are never deleted.
 const TIME_FORM: &str = "00000000T000000Z.backup";
 /// Without `--keep`, this many of the newest backups stay: two days of hourly ones.
 const NEWEST: usize = 48;
@@ -12,20 +12,19 @@ const NEWEST: usize = 48;
 /// count, so that a pause or a clock that jumps expires nothing.
 const DAYS: usize = 8;
 
-/// The name of a backup made at this Unix time. The names of one cluster sort chronologically.
+/// Returns the file name for a backup made at `made_at_ms`. One cluster's names sort chronologically.
 pub(crate) fn name(cluster_id: &str, made_at_ms: u64) -> String {
-    // The id comes from the network, and must not lead to another directory.
+    // Sanitize the id, which comes from the network, against path traversal.
     let cluster: String = cluster_id.chars().filter(char::is_ascii_alphanumeric).collect();
     format!("holdfast-{cluster}-{}.backup", time(made_at_ms).replace(['-', ':'], ""))
 }
 
-/// The part before the time, if this is the name of a backup.
+/// Returns the part of a backup's name before the time, or `None` if `name` is not a backup's.
 fn cluster_of(name: &str) -> Option<&str> {
     let (cluster, end) = name.rsplit_once('-')?;
     (end.replace(|c: char| c.is_ascii_digit(), "0") == TIME_FORM).then_some(cluster)
 }
 
-/// The part of a backup's name before the time of day.
 fn day_of(name: &str) -> Option<&str> {
     name.rsplit_once('T').map(|(day, _)| day)
 }
@@ -44,7 +43,7 @@ pub(crate) fn prune(dir: &Path, saved: &str, keep: Option<usize>) -> io::Result<
     Ok(outdated)
 }
 
-/// The backup that was just `saved` always stays, even if a wrong clock makes it look old.
+/// Selects the backups to delete. Never selects `saved`, even if a wrong clock makes it look old.
 fn outdated(mut names: Vec<String>, saved: &str, keep: Option<usize>) -> Vec<String> {
     let Some(cluster) = cluster_of(saved) else { return Vec::new() };
     names.retain(|name| cluster_of(name) == Some(cluster));

@@ -1,4 +1,4 @@
-//! `--code` of `holdfast templates put` and `deploy`: uploads a directory, and names it in the template.
+//! The `--code` flag of `templates put` and `deploy`: uploads a directory and records it in the template.
 
 use crate::commands::files::store::{Access, with_bar};
 use crate::common::format::{clean, count, first_few};
@@ -15,11 +15,10 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// The field of a template that has the id of its code.
 pub(super) const CODE_FIELD: &str = "code";
-/// Files up to this size are searched for the command's access token, which covers token and settings files.
+/// Files up to this size, such as token and settings files, are searched for the caller's access token.
 const SEARCHED_FILE_BYTES_MAX: u64 = 8 << 10;
-/// A shorter token could occur in a file by chance.
+/// Shorter tokens are not searched for, since they could occur in a file by chance.
 const SEARCHED_TOKEN_BYTES_MIN: usize = 16;
 
 #[derive(Debug, clap::Args)]
@@ -51,7 +50,7 @@ impl CodeArgs {
         let access = access()?;
         let source = scan(dir, &tokens(&access))?;
         notices(&source, dir).iter().for_each(|notice| out.note(&clean(notice)));
-        // A file from `templates show` names earlier code, which may be gone.
+        // Drop the file's `code`: if it came from `templates show`, it names old code that may be gone.
         config.remove(CODE_FIELD);
         let mut begun = client.begin_code_upload(name, &*config).await?;
         begun.reuses &= !self.upload_all;
@@ -62,7 +61,7 @@ impl CodeArgs {
     }
 }
 
-/// A file that was saved from `templates show` keeps naming the code of that time.
+/// Warns if `config` names other code than the current, as an old file from `templates show` does.
 async fn warn_of_other_code(config: &Map<String, Value>, client: &Client, name: &str, out: &Out) {
     if let Some(Value::String(named)) = config.get(CODE_FIELD)
         && let Ok(template) = client.template(name).await
@@ -82,12 +81,12 @@ fn tokens(access: &ClusterAccess) -> BTreeSet<String> {
     secrets.filter(|secret| secret.len() >= SEARCHED_TOKEN_BYTES_MIN).map(str::to_owned).collect()
 }
 
-/// Refuses code that holds one of `tokens`, as a checkout in CI easily does.
+/// Lists the code in `dir`. Fails if a file contains one of `tokens`, as a CI checkout easily does.
 fn scan(dir: &Path, tokens: &BTreeSet<String>) -> Result<CodeSource, CliError> {
     let _spinner = progress::spinner("listing the code");
     let source = CodeSource::scan(dir)?;
     for path in source.file_paths().map(|path| dir.join(path)) {
-        // The upload reports a file that cannot be read.
+        // Ignore unreadable files here, since the upload reports them.
         let text = File::open(&path).and_then(|file| read_text(file, SEARCHED_FILE_BYTES_MAX));
         if text.is_ok_and(|text| tokens.iter().any(|token| text.contains(token.as_str()))) {
             return Err(CliError::Failed(clean(&format!(
@@ -141,7 +140,7 @@ async fn upload(
         reuses: begun.reuses,
         format: SaveFormat::V2,
         now_ms: begun.id.sequence,
-        // The cluster pins the saves that versions and backends need.
+        // Keep no history, since the cluster pins the saves that versions and backends need.
         keep_ms: 0,
     };
     let key = store.key(CODE_NAMESPACE, name);

@@ -1,5 +1,3 @@
-//! `holdfast templates history` and `diff`.
-
 use crate::common::format::{clean, word};
 use crate::common::{Cell, CliError, Clock, Out, table};
 use crate::rollout::Restarter;
@@ -58,7 +56,7 @@ pub(crate) async fn diff(
     out.result(&json!({ "from": old.version, "to": to, "changes": changes }), &text)
 }
 
-/// A line for the old and one for the new value of each field that differs.
+/// Returns a `-` line with the old value and a `+` line with the new one for each field that differs.
 fn changes(path: &str, old: Option<&Value>, new: Option<&Value>) -> Vec<String> {
     if let (Some(Value::Object(old)), Some(Value::Object(new))) = (old, new) {
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();

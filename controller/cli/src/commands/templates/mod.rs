@@ -1,5 +1,3 @@
-//! `holdfast templates`.
-
 mod code;
 mod deploy;
 mod file;
@@ -54,13 +52,14 @@ pub(crate) enum TemplatesCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Try a new version on one key, then restart every running backend with it; goes back if it fails
+    /// Try a new version on one key, then restart every running backend with it; rolls back if it fails
     #[command(after_help = "Example, for a directory ./app with a server.js that listens on $PORT:
   holdfast templates new -- node /run/holdfast-code/server.js > app.toml
   holdfast templates deploy app app.toml --code ./app
   holdfast keys url doc-7 --template app")]
     Deploy(DeployArgs),
-    /// List the last versions of a template, and the keys that are pinned to another than the current one
+    /// List the last versions of a template, and the keys that are pinned to a version other than the current
+    /// one
     #[command(after_help = "Example:\n  holdfast templates history app")]
     History {
         /// Name of the template
@@ -79,7 +78,7 @@ pub(crate) enum TemplatesCommand {
     /// Store an earlier version again, and restart the backends that run anything else
     #[command(after_help = "Example:\n  holdfast templates rollback app")]
     Rollback(RollbackArgs),
-    /// Try the current version again on the keys that are pinned to an earlier or a later one
+    /// Try the current version again on the keys that are pinned to an earlier or a later version
     #[command(after_help = "Example:\n  holdfast templates retry app --key doc-7")]
     Retry(RetryArgs),
     /// List the templates
@@ -102,7 +101,7 @@ pub(crate) enum TemplatesCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
+    /// Restart the kept keys that run older versions, one by one; rolls back if the newest version fails
     #[command(after_help = "Example:\n  holdfast templates roll app")]
     Roll(RollArgs),
 }

@@ -23,7 +23,7 @@ fn text(command: &[String]) -> String {
     TEMPLATE.replacen("COMMAND", &format!("[{}]", words.join(", ")), 1)
 }
 
-/// A JSON string is also a TOML string on one line, except that TOML forbids a literal DEL.
+/// Quotes `word` as a TOML string. JSON quoting works, except that TOML forbids a literal DEL.
 fn quoted(word: &str) -> String {
     Value::from(word).to_string().replace('\u{7f}', "\\u007f")
 }

@@ -1,4 +1,4 @@
-//! Has the drones download a version's code before any key is stopped for it.
+//! Asks the drones to download a version's code before any key is stopped for that version.
 
 use crate::common::format::{clean, count, duration, first_few};
 use crate::common::{CliError, Out, progress};
@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// A drone is no longer waited for after this long without progress, or after this many failures.
+/// Stop waiting for a drone after this long without progress, or after `FAILURES_MAX` failures.
 const STALL_TIMEOUT_MS: u64 = 60_000;
 const FAILURES_MAX: u32 = 3;
 
-/// Fails if drones have tried and none has the code. Otherwise it only warns of those that lack it, since one
+/// Prefetches the code. Fails only if drones tried and none succeeded. Other failures are warnings, since one
 /// broken drone must not block a deploy.
 pub(super) async fn run(
     client: &Client,
@@ -59,8 +59,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Returns the fields that select the code and the drones. A stored version may also have unknown fields, for which
-/// the controller would refuse the request, and so a rollback.
+/// Returns only the fields that select the code and the drones. A stored version may have unknown fields,
+/// which the controller would refuse, and that would block a rollback.
 fn placement(config: &Value) -> Value {
     let kind = if config["executable"].get("command").is_some() { "command" } else { "image" };
     let mut request = json!({"executable": {kind: config["executable"][kind]}});
@@ -74,13 +74,13 @@ fn placement(config: &Value) -> Value {
 
 #[derive(Default)]
 struct Download {
-    /// The most that any attempt has reached.
+    /// The highest byte count that any attempt has reached.
     bytes: Option<u64>,
     advanced_ms: u64,
     failures: u32,
 }
 
-/// By the drone's name.
+/// Download progress by drone name.
 #[derive(Default)]
 struct Downloads(BTreeMap<String, Download>);
 
@@ -94,7 +94,8 @@ impl Downloads {
                 download.bytes = Some(bytes);
                 download.advanced_ms = now_ms;
             }
-            // A long sync of the disk looks like a stall, which must not fail the whole deploy.
+            // Give up on a stalled drone only if another has the code, since a long disk sync looks like a
+            // stall.
             let is_left_behind = !fetch.ready.is_empty() && now_ms >= download.advanced_ms + STALL_TIMEOUT_MS;
             waits |= download.failures < FAILURES_MAX && !is_left_behind;
         }

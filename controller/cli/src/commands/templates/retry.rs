@@ -1,5 +1,3 @@
-//! `holdfast templates retry`.
-
 use crate::common::format::{count, named};
 use crate::common::{CliError, Out};
 use crate::rollout::{Restarter, StartTimeout};

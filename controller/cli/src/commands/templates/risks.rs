@@ -1,4 +1,4 @@
-//! Asks before a change of a template takes sites offline or deletes alarms.
+//! Asks for confirmation before a template change takes sites offline or deletes alarms.
 
 use crate::common::format::{clean, count, first_few, key};
 use crate::common::{CliError, Out, confirm, if_readable};
@@ -9,7 +9,7 @@ use holdfast_client::{Client, KeyFilter};
 use serde_json::{Map, Value};
 use std::future::ready;
 
-/// Asks if the `namespaces` of `next`, a template's next version, leave out that of one of its host names.
+/// Asks for confirmation if the `namespaces` of version `next` would take a host name offline.
 pub(super) async fn confirm_version(
     client: &Client,
     template: &str,
@@ -32,7 +32,7 @@ pub(super) async fn confirm_version(
     confirm(&risk, "Store it?", "to store it", out)
 }
 
-/// Asks if the template has host names or alarms.
+/// Asks for confirmation if the template to be deleted has host names or alarms.
 pub(super) async fn confirm_deletion(client: &Client, template: &str, out: &Out) -> Result<(), CliError> {
     let mut risks = Vec::new();
     let hosts = hosts_of(client, template).await?;

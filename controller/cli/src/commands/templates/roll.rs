@@ -1,7 +1,7 @@
-//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. Unlike `deploy`, it
-//! stores no version, and leaves the keys alone that are not kept.
+//! `holdfast templates roll`: restarts a template's kept keys with the [`Restarter`]. Unlike `deploy`, it
+//! stores no version and ignores keys that are not kept.
 //!
-//! The cluster's state alone says what is left to restart, so the command can be interrupted and rerun.
+//! The remaining work is derived from the cluster's state, so the command can be interrupted and rerun.
 
 use super::prefetch;
 use crate::commands::keys::kept::state;
@@ -21,7 +21,6 @@ use holdfast_settings::duration_ms;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Most outdated backends that the text names.
 const NAMED_MAX: usize = 10;
 
 #[derive(Debug, clap::Args)]
@@ -38,15 +37,15 @@ pub(crate) struct RollArgs {
     timeout_ms: u64,
 }
 
-/// The keys that did not start with the newest version, and why.
+/// The keys that failed to start with the newest version, each with the cause.
 type FailingKeys = BTreeMap<KeyConfig, String>;
 
-/// The template's kept keys at one moment.
+/// A snapshot of the template's kept keys.
 struct KeptKeys {
     /// The template's newest version.
     version: u64,
     now: ClusterTime,
-    /// The keys that should run that version.
+    /// The keys that should run the newest version.
     keys: Vec<TemplateKey>,
     /// Keys that are suspended and would not start again, or whose holder is not from the template.
     skipped: Vec<KeptKeyInfo>,
@@ -63,7 +62,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
     restarter.times_each_start = true;
     let mut restarted = 0;
     let mut failing = FailingKeys::new();
-    // How many of the failing keys were not failing before.
+    // The number of failing keys that worked before, and so are blamed on the new version.
     let mut blamed = 0;
     loop {
         let kept = KeptKeys::read(&restarter, &history, &failing).await?;
@@ -121,7 +120,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
     }
 }
 
-/// Adds the keys to `failing` that a restart would not give the newest version. Returns whether there were any.
+/// Adds to `failing` the pinned keys that a restart would not upgrade. Returns true if it added any.
 fn skip_pinned(history: &TemplateHistory, kept: &KeptKeys, failing: &mut FailingKeys) -> bool {
     let before = failing.len();
     for pin in &history.pinned_keys {
@@ -134,7 +133,7 @@ fn skip_pinned(history: &TemplateHistory, kept: &KeptKeys, failing: &mut Failing
     failing.len() > before
 }
 
-/// Reaching `--timeout` never rolls back.
+/// Builds the error for reaching `--timeout`, which never causes a rollback.
 fn too_slow(why: &str) -> CliError {
     CliError::Failed(format!(
         "{why}\nNo further key is restarted. See `holdfast keys kept`, or wait longer with --timeout."
@@ -142,7 +141,7 @@ fn too_slow(why: &str) -> CliError {
 }
 
 impl KeptKeys {
-    /// Reads the backends before the version, so that none is newer than that. Leaves out the `failing` keys.
+    /// Reads the kept keys that are not `failing`. Reads the version last, so that no backend is newer.
     async fn read(
         restarter: &Restarter<'_>,
         history: &TemplateHistory,
@@ -154,7 +153,7 @@ impl KeptKeys {
         let backends = restarter.backends(None).await?;
         let template = client.template(name).await?;
         let now = cluster_now(client).await?;
-        // A key kept only by its alarm may be a job that never settles, and more can become due any time.
+        // Skip keys kept only by an alarm: such a job may never settle, and more can become due at any time.
         listed.retain(|kept| !kept.by_alarm && !failing.contains_key(&kept.key));
         let config = TemplateConfig::of_shown(&template.spawn_config);
         listed.retain(|kept| config.serves(&kept.key.namespace));
@@ -187,15 +186,14 @@ impl KeptKeys {
         key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)
     }
 
-    /// The key that must work with the newest version before a healthy one is restarted. One that is down or
-    /// failing anyway is the cheapest to try. While no key is `working`, one that has the version already
-    /// must settle.
+    /// Picks the key that must work with the newest version before a healthy one is restarted. Prefers a key
+    /// that is already down or failing. If no key is `working` yet, picks one that already has the version.
     fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
         let unhealthy =
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
         let mut key =
             unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
-        // A backend of the newest version is not terminated, and its failure counts.
+        // Keep a backend that already runs the newest version. Lower the token so that its failure counts.
         if !self.is_outdated(&key) && key.running.take().is_some() {
             key.token = key.token.saturating_sub(1);
         }

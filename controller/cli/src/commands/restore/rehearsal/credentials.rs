@@ -9,7 +9,7 @@ use crate::machine::renew;
 use crate::machine::settings_files::variables;
 use std::path::Path;
 
-/// `state` is a backup that knows the machine's admin token.
+/// Records credential problems in `verdict`. `state` is a backup that has the machine's admin token.
 pub(super) fn check(
     here: &ThisMachine,
     state: &Path,

@@ -1,10 +1,10 @@
-//! Decides what a restore would make of one key's files. No IO.
+//! Classifies the outcome of a restore for one key's files, without IO.
 
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{Save, SaveKind};
 use serde::Serialize;
 
-/// What the state and a store have of one key, or of a template's code.
+/// The saves of one key, or of a template's code, as found in the state and in a store.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct KeyFindings {
     pub(super) namespace: String,
@@ -15,7 +15,7 @@ pub(super) struct KeyFindings {
     pub(super) save: Option<Save>,
     /// Why a later save in the store cannot be read.
     pub(super) damage: Option<String>,
-    /// The state's checkpoints, or versions of code, that the store cannot give back.
+    /// The recorded checkpoints, or code versions, whose saves are damaged or missing in the store.
     pub(super) lost_checkpoints: Vec<Save>,
 }
 
@@ -25,7 +25,7 @@ pub(super) enum KeyFate {
     ComesBack,
     GoesBack,
     Missing,
-    /// Its files are deleted, or were never saved.
+    /// The key's files were deleted, or were never saved.
     Empty,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct RehearsedKey {
     #[serde(flatten)]
     pub(super) found: KeyFindings,
     pub(super) fate: KeyFate,
-    /// It loses more than the age of the backup explains.
+    /// Whether the key loses more than the age of the backup explains.
     pub(super) faulty: bool,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn with_files(save: Option<Save>) -> Option<Save> {
     save.filter(|save| save.kind != SaveKind::Delete)
 }
 
-/// `last_run_ms` is when the last backup began; `None` for a store that must have every save.
+/// Classifies a key. `last_run_ms` is the last backup's start, or `None` if all saves must be present.
 pub(super) fn judge(found: KeyFindings, last_run_ms: Option<u64>) -> RehearsedKey {
     let is_damaged = found.damage.is_some();
     let is_behind = is_damaged || found.save.map(|save| save.id) < found.known.map(|save| save.id);

@@ -1,7 +1,7 @@
 //! `holdfast restore --rehearse`: finds out what a restore would bring back if no machine were left.
 //!
-//! It chooses the state and makes a data directory as a restore does, but in a temporary directory. It starts
-//! no controller, drone or proxy and makes no client of the cluster, so nothing listens, claims a store,
+//! A rehearsal chooses the state and builds a data directory like a restore, but in a temporary directory. It
+//! starts no controller, drone or proxy and never contacts the cluster, so nothing listens, claims a store,
 //! orders a certificate or starts a key. Stores are only listed and read.
 
 mod credentials;
@@ -81,8 +81,7 @@ pub(super) async fn run(
     }
 }
 
-/// A layout whose data is in `scratch`. It has the settings in the `saved` archive, or else this machine's
-/// settings and backups.
+/// Builds a layout under `scratch`, from the `saved` archive or else this machine's settings and backups.
 async fn stand_in(installed: &Layout, saved: Option<&Path>, scratch: &Path) -> Result<Layout, CliError> {
     let mut layout = Layout {
         settings: installed.settings.clone(),

@@ -1,5 +1,4 @@
-//! Reads the saves that a restored cluster would start from: those of the built-in store in the backup, and
-//! the others in their own stores.
+//! Reads the saves that a restored cluster would start from, in the backup and in external stores.
 
 use super::fate::{KeyFindings, RehearsedKey, judge, with_files};
 use super::verdict::RehearsalVerdict;
@@ -20,7 +19,7 @@ use std::path::Path;
 
 const KEYS_AT_ONCE: usize = 8;
 
-/// What the state knows of one key's files.
+/// The saves that the controllers' state records for one key.
 #[derive(Default)]
 struct RecordedSaves {
     head: Option<Save>,
@@ -35,7 +34,7 @@ fn names(files: &KeyStore) -> (String, String) {
     (namespace.to_owned(), name.to_owned())
 }
 
-/// The keys in the backup `state`, by the URLs of their stores.
+/// Reads the keys recorded in the backup file `state`, grouped by store URL.
 fn recorded(state: &Path) -> Result<BTreeMap<String, RecordedKeys>, CliError> {
     let file =
         File::open(state).map_err(|error| CliError::io(format!("reading {}", state.display()), error))?;
@@ -64,7 +63,7 @@ pub(super) async fn check(
     let drone = here.layout.read(DRONE_ENV)?.map(|text| variables(&text));
     let offered = drone.as_ref().and_then(|settings| settings.get("HOLDFAST_FILES_STORE"));
     let offered = offered.and_then(|url| Store::open_with(url, drone.clone().unwrap_or_default()).ok());
-    // The state may be older than the first save in the drones' store.
+    // Always check the drones' store, since the state may predate the first save there.
     if let Some(store) = &offered {
         stores.entry(store.url().to_owned()).or_default();
     }
@@ -119,7 +118,7 @@ async fn check_backup(
     let (suspects, good): (Vec<_>, Vec<_>) = read.into_iter().partition(|key| key.faulty);
     verdict.keys.extend(good);
 
-    // A backup run may have replaced their saves meanwhile.
+    // Recheck the faulty keys, since a concurrent backup run may have replaced their saves.
     let suspects = BTreeSet::from_iter(suspects.into_iter().map(|key| (key.found.namespace, key.found.name)));
     keys.retain(|key, _| suspects.contains(key));
     if !keys.is_empty() {
@@ -140,7 +139,7 @@ async fn read_store(store: &Store, mut keys: RecordedKeys) -> Result<Vec<Rehears
     read_keys(store, None, &keys, None).await
 }
 
-/// `backup` is the index of `store`, if that is a backup.
+/// Reads and classifies `keys`. If `store` is a backup, `backup` is its index.
 async fn read_keys(
     store: &Store,
     backup: Option<&Backup>,
@@ -194,7 +193,7 @@ async fn read_key(
         },
     };
     for save in candidates {
-        // A deletion counts even if it is damaged.
+        // Stop at a deletion without verifying it, since even a damaged one takes effect.
         if save.kind != SaveKind::Delete
             && let Some(why) = files.damage_in([save.id].into()).await?.remove(&save.id)
         {
@@ -204,7 +203,7 @@ async fn read_key(
         found.save = Some(save);
         break;
     }
-    // A restore brings back a deleted template, whose versions then need their code again.
+    // Skip a deleted key's checkpoints, except code: a restore can bring back a deleted template.
     if found.save.is_none_or(|save| save.kind != SaveKind::Delete) || is_code_key(&key.0, &key.1) {
         let unread = recorded.checkpoints.iter().filter(|save| Some(**save) != found.save);
         let damage = files.damage_in(unread.map(|save| save.id).collect()).await?;

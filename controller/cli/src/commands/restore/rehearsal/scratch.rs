@@ -8,12 +8,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// The read returns when this process has ended. The pause lets its children end too.
+/// Removes the directory once this process exits and `read` sees EOF. The pause lets its children exit.
 const CLEANER_SCRIPT: &str = r#"trap '' HUP INT QUIT TERM; read -r line; sleep 1; rm -rf -- "$1""#;
 
 pub(super) struct ScratchDir {
     dir: TempDir,
-    /// Removes the directory if this process ends without dropping it.
+    /// A shell process that removes the directory if this process is killed.
     cleaner: Child,
 }
 
@@ -43,7 +43,7 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // After a failure the cleaner tries again.
+        // If the removal fails, leave the cleaner running so that it tries again.
         if std::fs::remove_dir_all(self.path()).is_ok() && self.cleaner.kill().is_ok() {
             let _ = self.cleaner.wait();
         }

@@ -1,5 +1,3 @@
-//! The result of a rehearsal, as JSON and as text. No IO.
-
 use super::fate::{KeyFate, RehearsedKey, with_files};
 use crate::common::format::{clean, count, duration, key, time, word};
 use crate::common::{Cell, fields, table};
@@ -7,7 +5,7 @@ use holdfast_api::code::is_code_key;
 use holdfast_api::files::Save;
 use serde::Serialize;
 
-/// Most keys in the table. The JSON has all.
+/// Limit on the keys in the text table. The JSON lists all of them.
 const LISTED_MAX: usize = 50;
 const NEVER_CHECKED: [&str; 3] = [
     "what is newer than these backups, which a restore takes from the machines that are left",
@@ -17,12 +15,12 @@ const NEVER_CHECKED: [&str; 3] = [
 
 #[derive(Default, Serialize)]
 pub(super) struct RehearsalVerdict {
-    /// There are no `problems`.
+    /// Whether `problems` is empty.
     pub(super) usable: bool,
     /// The machine whose place a restore would take.
     pub(super) machine: String,
     pub(super) address: String,
-    /// Of the state that would be restored.
+    /// The cluster id of the state that would be restored.
     pub(super) cluster_id: String,
     pub(super) index: u64,
     pub(super) state_made_at_ms: u64,
@@ -38,7 +36,7 @@ pub(super) struct RehearsalVerdict {
 }
 
 impl RehearsalVerdict {
-    /// Call it once, after all checks.
+    /// Sorts the keys and computes `usable`. Call it once, after all checks.
     pub(super) fn conclude(&mut self) {
         self.keys.sort_by_cached_key(|it| (!it.faulty, it.found.namespace.clone(), it.found.name.clone()));
         if let faulty @ 1.. = self.keys.iter().filter(|it| it.faulty).count() as u64 {
@@ -120,7 +118,6 @@ fn row(rehearsed: &RehearsedKey) -> Vec<Cell> {
     ]
 }
 
-/// Empty if there are no items.
 fn list(heading: &str, items: &[String]) -> String {
     let lines = Vec::from_iter(items.iter().map(|item| format!("- {}", clean(item))));
     if lines.is_empty() { String::new() } else { format!("{heading}\n{}", lines.join("\n")) }

@@ -1,5 +1,5 @@
-//! The files of the key that tries a version. The cluster restores them if the version never becomes ready.
-//! Otherwise a failed deploy names the save from before the trial.
+//! Tracks the files of the key that tries a version. The cluster restores them if the version never becomes
+//! ready. For other failures, the deploy tells the operator which save predates the trial.
 
 use crate::common::format::{named, shell_word};
 use crate::common::saves::described;
@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 /// How long a trial waits for the old backend to end and be saved.
 const SAVE_WAIT: Duration = Duration::from_secs(120);
-/// A little longer than the cluster keeps a key waiting for the restore after a trial.
+/// Timeout for the file restore after a trial. It slightly exceeds the cluster's own timeout for that.
 const RESTORE_WAIT: Duration = Duration::from_secs(130);
 
 pub(super) struct TrialFiles {
     key: KeyConfig,
     version: u64,
-    /// Each save that was seen as the key's last. A crash loop can push them out of the history.
+    /// Every head save seen so far, cached because a crash loop can push saves out of the history.
     saves: BTreeMap<SaveId, Save>,
-    /// The advice that was returned last.
+    /// The most recently returned advice, kept to avoid repeating it.
     advised: Option<String>,
 }
 
@@ -34,7 +34,7 @@ impl TrialFiles {
         self.version
     }
 
-    /// Records the last save. `None` if the key has no files; no trial fails because they cannot be read.
+    /// Records the key's last save. Returns `None` if there are no files, or on errors, which fail no trial.
     async fn poll(&mut self, client: &Client) -> Option<FilesInfo> {
         let info = client.files(&self.key.name, &self.key.namespace).await.ok()?;
         self.saves.extend(info.head.map(|head| (head.id, head)));
@@ -57,8 +57,7 @@ impl TrialFiles {
         Ok(())
     }
 
-    /// Waits for the final save of the terminated backend `old`, and records it, so that a failed deploy can
-    /// name it.
+    /// Waits for the final save of the terminated backend `old`, and records it for the advice.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
         while began.elapsed() < SAVE_WAIT
@@ -75,8 +74,8 @@ impl TrialFiles {
         }
     }
 
-    /// What has become of the files, and how to get those from before the trial back. `None` if the key has
-    /// no files, if it has not run the version, or if there is nothing new to say.
+    /// Describes the state of the files, and how to restore those from before the trial. Returns `None` if
+    /// the key has no files, has not run the version, or the advice is unchanged.
     pub(super) async fn advice(&mut self, restarter: &Restarter<'_>) -> Option<String> {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
@@ -85,7 +84,7 @@ impl TrialFiles {
         self.advised.replace(advice.clone()).is_none_or(|earlier| earlier != advice).then_some(advice)
     }
 
-    /// `backends` are those of the key.
+    /// Builds the advice from the recorded saves and the key's `backends`.
     fn text(&self, backends: &[BackendInfo]) -> Option<String> {
         let KeyConfig { name, namespace, .. } = &self.key;
         let tried = backends.iter().filter(|it| it.template_version == Some(self.version));

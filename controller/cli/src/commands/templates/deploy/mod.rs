@@ -1,7 +1,7 @@
 //! `holdfast templates deploy` and `rollback`.
 //!
-//! The cluster judges a trial, and what is left to restart follows from the versions that backends run. So both commands can be
-//! interrupted, and `deploy` continues where either has stopped.
+//! The cluster judges the trial, and the remaining restarts are derived from the versions that backends run.
+//! Both commands can therefore be interrupted, and `deploy` resumes where either one stopped.
 
 mod files;
 mod trial;
@@ -59,7 +59,8 @@ pub(crate) struct DeployArgs {
 pub(crate) struct RollbackArgs {
     /// Name of the template
     name: String,
-    /// The version to go back to; by default the newest released one with other content that no rollback has left
+    /// The version to go back to; by default the newest released version that has different content and was
+    /// not itself rolled back
     #[arg(long, value_name = "VERSION")]
     to: Option<u64>,
     /// Go back to that version even if it has failed or was never released
@@ -93,7 +94,7 @@ pub(crate) async fn run(
         let result = json!({ "name": name, "version": version, "state": state });
         out.result(&result, &format!("version {version} of {name} is {text}"))
     };
-    // The default timeout covers only the default drain, grace period and ready timeout.
+    // Raise the timeout to cover the template's own drain, grace period and ready timeout.
     let spawn = TemplateConfig::of_shown(&config).spawn;
     let restart_seconds: u32 =
         [spawn.drain_seconds, spawn.grace_seconds, spawn.ready_timeout_seconds].into_iter().flatten().sum();
@@ -123,7 +124,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // A first deploy that has failed must not pass when it is repeated.
+        // Retry the only version, so that a failed first deploy does not pass as "unchanged" when repeated.
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -157,13 +158,13 @@ pub(crate) async fn run(
         }
     };
     let Err(error) = deployed else { return Ok(()) };
-    // Nothing has become of the files of the trial's key if its version is current.
+    // Give no advice on the trial key's files if the tried version became current.
     let current = client.template(&name).await.map(|it| it.version).ok();
     files.take_if(|files| Some(files.version()) == current);
     Err(with_advice(&restarter, error, files).await)
 }
 
-/// A checked template without code lacks the field, which in a request would mean to keep the current code.
+/// Sets an absent `code` field to null, since in a request an absent field keeps the current code.
 fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
     if history.spawn_config(history.current).get(CODE_FIELD).is_some()
         && let Some(fields) = checked.as_object_mut()
@@ -173,7 +174,7 @@ fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
     checked
 }
 
-/// A controller of 0.7 drops `probe_as_visitor = false` from a checked template, and a newer one would then store `true`.
+/// Restores `probe_as_visitor = false`, which a 0.7 controller drops and a newer one would default to true.
 fn with_written_probe(mut checked: Value, written: &Map<String, Value>) -> Value {
     if let (Some(fields), Some(probe @ Value::Bool(false))) = (checked.as_object_mut(), written.get(PROBE)) {
         fields.insert(PROBE.to_owned(), probe.clone());
@@ -181,7 +182,7 @@ fn with_written_probe(mut checked: Value, written: &Map<String, Value>) -> Value
     checked
 }
 
-/// The versions that the cluster would choose for rollbacks that name none, in that order.
+/// Returns the versions that successive rollbacks without `--to` would choose, in order.
 fn previous_versions(history: &TemplateHistory) -> Vec<&TemplateVersionInfo> {
     let mut left = vec![history.spawn_config(history.current)];
     let mut previous = Vec::new();
@@ -195,7 +196,7 @@ fn previous_versions(history: &TemplateHistory) -> Vec<&TemplateVersionInfo> {
     previous
 }
 
-/// The risk of going back to the first of these versions, if it has never worked.
+/// Returns a warning if the first of the `previous` versions has never worked.
 fn unproven_risk(previous: &[&TemplateVersionInfo]) -> Option<String> {
     let target = previous.first().filter(|it| it.unproven)?.version;
     let advice = match previous.iter().find(|it| !it.unproven) {
@@ -207,7 +208,7 @@ fn unproven_risk(previous: &[&TemplateVersionInfo]) -> Option<String> {
     ))
 }
 
-/// Adds to a failure what has become of a key's files.
+/// Appends to `error` the state of the trial key's files, and how to restore them.
 async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
     if let (CliError::Failed(text), Some(mut files)) = (&error, files)
         && let Some(advice) = files.advice(restarter).await
@@ -253,7 +254,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         }
         prefetch::run(client, &args.name, history.spawn_config(target), args.timeout.timeout_ms, out).await?;
     }
-    // With a cause, a second rollback does not return to the version that this one leaves.
+    // Giving a cause marks this version as failed, so that a second rollback does not return to it.
     let mut request =
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
     request.to = args.to;
@@ -267,7 +268,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
     })
 }
 
-/// How the current version came to be so.
+/// The way in which this command changed the current version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Unchanged,
@@ -281,13 +282,13 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let history = client.template_versions(name).await?;
     let version = history.current;
     let config = history.spawn_config(version);
-    // `proven` is the least number of keys that count as working with it.
+    // `proven` is a lower bound on the number of keys that count as working with this version.
     let (state, previous, proven) = match change {
         Change::Unchanged => ("unchanged", None, 0),
         Change::Released { previous } => ("released", Some(previous), 1),
         Change::RolledBack => ("restored", None, 1),
     };
-    // After a trial the same content counts as outdated too, which is what `--force` is for.
+    // After a trial, even another version with identical content is outdated. `--force` relies on this.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
             runs != version
@@ -307,7 +308,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let watching = if config.has_own_data() { Watching::BeforeNext } else { Watching::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
-    // Keys that already failed are not blamed on a version, but a rollback should fix some of them.
+    // Keys that were already failing are not blamed on a version, but a rollback must fix at least one.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || !rollout.pinned.is_empty() || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;

@@ -14,17 +14,17 @@ use holdfast_api::{KeyConfig, TerminationKind};
 use serde_json::Value;
 use std::time::Instant;
 
-/// Most keys that try one version.
+/// Limit on the keys on which one version is tried.
 const KEYS_MAX: usize = 3;
 
 pub(super) enum Tried {
     Released,
-    /// This version waits for the next start.
+    /// The version stays on trial until a key next starts.
     Later(u64),
 }
 
-/// `pending` is a trial of the same content from an earlier run. `last_files` is set to the files of the last
-/// key that tried the version.
+/// Tries `config` on one candidate key after another. `pending` is an earlier run's trial of the same
+/// content. Sets `last_files` to the files of the last key that tried the version.
 pub(super) async fn run(
     restarter: &Restarter<'_>,
     history: &TemplateHistory,
@@ -42,7 +42,7 @@ pub(super) async fn run(
         let trying = known.iter().find(|key| key.version() == Some(trial.version));
         trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()
     });
-    // An earlier trial is continued only if it has a key, which then goes first.
+    // Resume an earlier trial only if it already has a key, and try that key first.
     let is_attached = chosen.is_some();
     if spares_running {
         known.retain(|it| chosen.iter().chain(&try_key).any(|key| key_id(key) == key_id(&it.key)));
@@ -88,7 +88,7 @@ pub(super) async fn run(
                 "version {version} of {name} was withdrawn or replaced by someone else"
             )));
         };
-        // A later failure may only follow from what the first one has done to the files.
+        // Report the first failure, since later ones may result from damage that it did to the files.
         let first = failures(restarter, &key, version).await?.into_iter().min_by_key(|it| it.fencing_token);
         let first = first.filter(|_| TemplateConfig::of_shown(&request.spawn_config).has_own_data());
         let why = first.as_ref().map_or_else(|| clean(&verdict.cause.unwrap_or_default()), cause);
@@ -108,7 +108,7 @@ pub(super) async fn run(
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
         files.wait_for_restore(restarter).await?;
-        // The check can take two ready timeouts, and the operator may not wait for it.
+        // Print the advice now: the check below can take two ready timeouts, and the operator may not wait.
         if let Some(advice) = files.advice(restarter).await {
             out.note(&advice);
         }
@@ -123,7 +123,7 @@ pub(super) async fn run(
                 format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            // The cluster holds no failure against a version if the key was failing before.
+            // Stop here: the key now fails anyway, so the cluster would not count a further failure.
             Restarted::Fails(ended) => format!(
                 "{named} now fails with version {old} too: {}\n\
                  The new version may have changed its data, so no other key got it.",
@@ -171,7 +171,7 @@ pub(super) async fn try_first_version(
     }
 }
 
-/// The key's last backends that have failed with this version.
+/// Returns the key's recent backends that have failed with `version`.
 async fn failures(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -182,8 +182,8 @@ async fn failures(
     Ok(backends)
 }
 
-/// The reason to stop trying other keys after this one did not get the version: it was healthy, and now fails
-/// or cannot be saved.
+/// Returns a reason to stop the trial if `key`, which did not get the version, was healthy and now fails or
+/// cannot be saved.
 async fn harm(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -205,8 +205,9 @@ async fn harm(
     })
 }
 
-/// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing and are not pinned, `try_key`,
-/// other ready ones, those that are kept or still starting. `try_key` leads its group, and kept keys follow, because a backend that exits with 0 fails only for them.
+/// Returns the keys to try, in order: the already `chosen` key; ready keys that are neither failing nor
+/// pinned; `try_key`; other ready keys; kept or starting keys. Within a group `try_key` comes first, then
+/// kept keys, because only for a kept key is an exit with 0 a failure.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -231,8 +232,8 @@ fn candidates(
     keys
 }
 
-/// Restarts the key, and starts it after each failure, until the trial is over. `None` if the key did not get the version, which
-/// is then withdrawn.
+/// Restarts the key, again after each failure, until the trial ends. If the key does not get the version,
+/// withdraws the trial and returns `None`.
 async fn verdict(
     restarter: &Restarter<'_>,
     known: &TemplateKey,
@@ -272,7 +273,8 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // A failing key gives no verdict, and once it has served with the version it gets no other.
+        // Give up on a key that was already failing: it yields no verdict, and stays pinned once it has
+        // served.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?

@@ -1,5 +1,3 @@
-//! The path of a field in a template.
-
 use holdfast_api::http::{DockerExecutable, ProcessExecutable, ProcessLimits};
 use holdfast_api::schemas::ContainerLimits;
 use holdfast_api::templates::TemplateConfig;
@@ -9,7 +7,7 @@ use std::fmt;
 use std::sync::LazyLock;
 use utoipa::PartialSchema;
 
-/// For each field of the top level, of `executable` and of its limits, the path of its table.
+/// Maps each field of the top level, of `executable` and of its limits to the path of its table.
 static USUAL_TABLES: LazyLock<BTreeMap<String, &str>> = LazyLock::new(|| {
     let schemas = [
         (json!(ProcessExecutable::schema()), "executable"),
@@ -23,12 +21,11 @@ static USUAL_TABLES: LazyLock<BTreeMap<String, &str>> = LazyLock::new(|| {
     fields.flat_map(|(fields, table)| fields.keys().map(move |name| (name.clone(), table))).collect()
 });
 
-/// Whether the top level of a template has a field of this name.
 pub(super) fn is_top_level(name: &str) -> bool {
     USUAL_TABLES.get(name) == Some(&"")
 }
 
-/// What is wrong with a field.
+/// An error or warning about one field of a template.
 #[derive(Debug)]
 pub(super) struct Problem {
     pub(super) field: FieldPath,
@@ -42,12 +39,12 @@ pub(super) enum PathStep {
     Index(usize),
 }
 
-/// It is shown as `executable.command[1]`, and is empty for the template itself.
+/// The path of a field, displayed as `executable.command[1]`. It is empty for the template itself.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FieldPath(pub(super) Vec<PathStep>);
 
 impl FieldPath {
-    /// Reads a path as it is shown. `config` tells whether a dot is part of the last name.
+    /// Parses a displayed path. Uses `config` to tell whether a dot is part of the last name.
     pub(super) fn resolve(mut shown: &str, config: &Value) -> Self {
         let mut path = Self::default();
         while !shown.is_empty() {
@@ -65,7 +62,7 @@ impl FieldPath {
         Self(self.0.iter().cloned().chain([step]).collect())
     }
 
-    /// `null` if `config` lacks the field.
+    /// Returns the field's value in `config`, or `null` if it is missing.
     pub(super) fn value<'a>(&self, config: &'a Value) -> &'a Value {
         self.0.iter().fold(config, |value, step| match step {
             PathStep::Name(name) => &value[name],
@@ -73,7 +70,7 @@ impl FieldPath {
         })
     }
 
-    /// The fields of a table, or the items of a list.
+    /// Returns the paths of a table's fields, or of a list's items.
     pub(super) fn children(&self, config: &Value) -> Vec<Self> {
         match self.value(config) {
             Value::Object(fields) => {
@@ -88,7 +85,7 @@ impl FieldPath {
         Self(self.0.split_last().map_or(&[][..], |(_, above)| above).to_vec())
     }
 
-    /// Empty for the template itself and for an item of a list.
+    /// Returns the field's name, or `""` for the template itself and for a list item.
     pub(super) fn name(&self) -> &str {
         match self.0.last() {
             Some(PathStep::Name(name)) => name,
@@ -96,7 +93,7 @@ impl FieldPath {
         }
     }
 
-    /// The table in which a setting of this name belongs, if the field is in another one. Empty for the top level.
+    /// If the field is misplaced, returns the table in which its name belongs (`""` for the top level).
     pub(super) fn usual_table(&self) -> Option<&'static str> {
         USUAL_TABLES.get(self.name()).copied().filter(|usual| *usual != self.parent().to_string())
     }

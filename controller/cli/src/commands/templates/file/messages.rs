@@ -1,6 +1,7 @@
 //! Finds the field that a refusal or a warning of the controller is about.
 //!
-//! The API has no separate field for it, but each such message begins with a path, in one of these forms:
+//! The API does not report the field separately, but each message begins with its path, in one of these
+//! forms:
 //!
 //! ```text
 //! spawn_config.ttl_ms must be at least 6000, got 1000
@@ -17,7 +18,7 @@ use holdfast_api::whole_numbers::as_integers;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Serde's words, and those that a template's author knows.
+/// Replacements of serde's wording by terms that a template's author knows.
 const PLAIN_WORDS: [(&str, &str); 9] = [
     ("expected u64", "expected a whole number"),
     ("expected u32", "expected a whole number"),
@@ -30,7 +31,7 @@ const PLAIN_WORDS: [(&str, &str); 9] = [
     ("unknown variant", "unknown value"),
 ];
 
-/// `None` if the message is not about the fields of `config`.
+/// Parses a controller's message into problems. Returns `None` if it is not about fields of `config`.
 pub(super) fn problems(message: &str, config: &Value) -> Option<Vec<Problem>> {
     let message = without_position(message);
     match message.strip_prefix('"') {
@@ -41,7 +42,7 @@ pub(super) fn problems(message: &str, config: &Value) -> Option<Vec<Problem>> {
     }
 }
 
-/// `sentence` lacks its opening quote.
+/// Parses one sentence about an unknown field. `sentence` lacks its opening quote.
 fn of_unknown_field(sentence: &str, config: &Value) -> Option<Problem> {
     let (path, _) = sentence.split_once("\" is ")?;
     Some(Problem { field: FieldPath::resolve(path, config), text: format!("\"{sentence}") })
@@ -54,7 +55,7 @@ fn of_value(message: &str, config: &Value) -> Option<Problem> {
     if message.starts_with("the code ") && config.get("code").is_some() {
         return Some(Problem { field: FieldPath::resolve("code", config), text: message.to_owned() });
     }
-    // The request is always JSON. This is how serde_json reports a wrong type where a choice of words is expected.
+    // The request is valid JSON, so this is serde_json's error for a wrong type in place of an enum.
     if message.starts_with("body is not JSON") {
         let (field, cause) =
             wrong_type("", config).unwrap_or_else(|| (FieldPath::default(), message.to_owned()));
@@ -80,7 +81,7 @@ fn of_value(message: &str, config: &Value) -> Option<Problem> {
     })
 }
 
-/// `cause` is an error of serde.
+/// Builds a problem from the serde error `cause`, reworded for the template's author.
 fn of_type(field: FieldPath, cause: &str, config: &Value) -> Problem {
     let path = field.to_string();
     if path == "ready" || cause.contains("expected newtype variant") {
@@ -97,8 +98,7 @@ fn of_type(field: FieldPath, cause: &str, config: &Value) -> Problem {
     Problem { text: if cause.starts_with(&path) { cause } else { format!("{path}: {cause}") }, field }
 }
 
-/// Reads a table again, to find the path of a wrong type that the controller reports without one. The top
-/// level is `""`.
+/// Deserializes `table` locally to find the path of a type error. `""` is the top level.
 fn wrong_type(table: &str, config: &Value) -> Option<(FieldPath, String)> {
     let config: Value = serde_json::from_slice(&as_integers(config.to_string().as_bytes())).ok()?;
     let value = Some(FieldPath::resolve(table, &config).value(&config)).filter(|value| value.is_object())?;
@@ -117,17 +117,17 @@ fn first_error<T: DeserializeOwned>(value: &Value) -> Option<(String, String)> {
     Some((error.path().to_string(), without_string(error.inner())))
 }
 
-/// The field of a table, or the item of a list, that `text` mentions first.
+/// Returns the child of `field` that `text` mentions first.
 fn named_child(field: &FieldPath, text: &str, config: &Value) -> Option<FieldPath> {
     let mentions = field.children(config).into_iter().filter_map(|child| {
         let name = match child.0.last()? {
             PathStep::Name(name) => name,
             PathStep::Index(_) => child.value(config).as_str()?,
         };
-        // Without quotes, only a name with an underscore can be told from the words of the sentence.
+        // Match an unquoted name only if it has an underscore, so that it cannot be an ordinary word.
         let unquoted = || text.find(&format!(" {name}")).filter(|_| name.contains('_'));
         let position = text.find(&format!("{name:?}")).or_else(unquoted)?;
-        // Of two names that begin alike, the longer one is meant.
+        // If two names match at the same position, prefer the longer one.
         Some(((position, usize::MAX - name.len()), child))
     });
     mentions.min_by_key(|(rank, _)| *rank).map(|(_, child)| child)

@@ -1,6 +1,6 @@
-//! The file of a template: reads it, and points to its lines in errors and warnings.
+//! Reads a template file, and adds its line numbers to errors and warnings.
 //!
-//! Only the controller judges the fields, since it may know more of them than this version does.
+//! Only the controller validates the fields, since it may know more of them than this program does.
 
 mod field;
 mod messages;
@@ -20,15 +20,15 @@ use std::fs::File;
 use std::path::Path;
 use syntax::Source;
 
-/// Longest message about a file. It may quote a name or a quantity, which can have any length.
+/// Length limit of a message about a file, since it may quote a name or value of any length.
 const MESSAGE_BYTES_MAX: usize = 512;
 
 /// A template as the user wrote it.
 pub(super) struct TemplateFile {
-    /// What messages call the file.
+    /// The file's name in messages.
     name: String,
     source: Source,
-    /// An object, with sizes and durations as the API takes them.
+    /// The template as a JSON object, with sizes and durations converted to the API's units.
     config: Value,
 }
 
@@ -55,12 +55,11 @@ impl TemplateFile {
         let mut source = Source::new(text);
         let config = source.parse().map_err(|error| CliError::Usage(at(name, error.line, &error.text)))?;
         let mut file = Self { name: name.to_owned(), source, config };
-        // The exit code is that of a value which the controller refuses.
+        // Use `Failed`, so that the exit code is the same as when the controller refuses a value.
         units::convert(&mut file.config).map_err(|problem| CliError::Failed(file.describe(&problem)))?;
         Ok(file)
     }
 
-    /// The body of a request.
     pub(super) fn fields(&self) -> Map<String, Value> {
         self.config.as_object().cloned().unwrap_or_default()
     }
@@ -77,7 +76,7 @@ impl TemplateFile {
         error
     }
 
-    /// Prints the controller's warnings, and those about settings that TOML has made into variables or labels.
+    /// Prints the controller's warnings, and warns of settings that TOML parsed as variables or labels.
     pub(super) fn warn(&self, warnings: &[String], out: &Out) {
         let located = warnings.iter().map(|warning| self.locate(warning).unwrap_or_else(|| clean(warning)));
         located.chain(self.swallowed_settings()).for_each(|warning| out.note(&format!("warning: {warning}")));
@@ -88,16 +87,16 @@ impl TemplateFile {
         Some(Vec::from_iter(problems.iter().map(|problem| self.describe(problem))).join("\n"))
     }
 
-    /// The controller accepts any name in these tables, so it cannot warn.
+    /// Finds settings misplaced in `executable.env` or `labels`, where the controller accepts any name.
     fn swallowed_settings(&self) -> Vec<String> {
         let tables = [("executable.env", "is read as a variable"), ("labels", "is read as a label")];
         let problems = tables.into_iter().flat_map(|(table, text)| {
             let fields = FieldPath::resolve(table, &self.config).children(&self.config);
-            // A single word, such as `pool`, is a likely label.
+            // In `labels`, skip single words such as `pool`, which are probably real labels.
             let settings = fields.into_iter().filter(move |field| {
                 field.usual_table().is_some()
                     && (table != "labels" || field.name().contains('_'))
-                    // Last, because it scans the text.
+                    // Check this last, because it scans the text.
                     && self.source.is_below_header(field)
             });
             settings.map(move |field| Problem { text: format!("{field} {text}"), field })

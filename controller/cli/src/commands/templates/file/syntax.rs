@@ -8,21 +8,20 @@ use std::collections::BTreeMap;
 use toml::Spanned;
 use toml::de::DeValue;
 
-/// Why a text is not a template. It never quotes the line, which may hold a secret.
+/// An error in parsing a template. It never quotes the line, which may contain a secret.
 pub(super) struct SyntaxError {
     pub(super) line: Option<usize>,
     pub(super) text: String,
 }
 
-/// The text of a template.
 pub(super) struct Source {
     text: String,
     is_json: bool,
-    /// Empty for JSON, and until the text is parsed.
+    /// The byte offsets of the TOML fields. Empty for JSON, and until the text is parsed.
     toml_offsets: Offsets,
 }
 
-/// Where each field of a table, or each item of a list, begins in the text.
+/// The byte offset in the text of each field of a table, or each item of a list.
 #[derive(Default)]
 struct Offsets(BTreeMap<PathStep, (usize, Offsets)>);
 
@@ -40,15 +39,15 @@ impl Offsets {
 
 impl Source {
     pub(super) fn new(text: &str) -> Self {
-        // Otherwise a script in a string of several lines would keep the line ends of Windows.
+        // Normalize line endings, or a script in a multi-line string would keep Windows' CRLF.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        // No TOML begins with a brace or a slash. The slash is that of a comment, which gets its own advice.
+        // TOML never begins with `{` or `/`. A slash begins a comment in JSON, which gets its own advice.
         let is_json = lines.next().is_some_and(|line| line.starts_with(['{', '/']));
         Self { text, is_json, toml_offsets: Offsets::default() }
     }
 
-    /// Returns an object.
+    /// Parses the text as JSON or TOML. On success, the value is always an object.
     pub(super) fn parse(&mut self) -> Result<Value, SyntaxError> {
         let whole = |text: &str| Err(SyntaxError { line: None, text: text.to_owned() });
         if self.text.trim().is_empty() {
@@ -89,7 +88,7 @@ impl Source {
         SyntaxError { line: Some(line), text: format!("invalid {format}: {cause}{hint}") }
     }
 
-    /// `path` is that of `value`. [`parse_toml`] has limited the depth.
+    /// Converts the TOML `value` at `path` to JSON, with offsets. [`parse_toml`] bounds the recursion.
     fn to_json(
         &self,
         value: &Spanned<DeValue<'_>>,
@@ -133,14 +132,14 @@ impl Source {
         Ok((converted, offsets))
     }
 
-    /// The line of a field, or else that of the innermost table above it that the text has.
+    /// Returns the line of `field` or, if it is absent, of its innermost enclosing table.
     pub(super) fn line(&self, field: &FieldPath) -> Option<usize> {
         let offset =
             if self.is_json { json_offset(&self.text, field) } else { self.toml_offsets.find(field) };
         offset.map(|offset| self.line_at(offset))
     }
 
-    /// Whether a field is in its table only because its line comes after that table's `[header]`.
+    /// Returns true if `field` is in its table only because its line follows that table's `[header]`.
     pub(super) fn is_below_header(&self, field: &FieldPath) -> bool {
         let begins_line = |line| self.line_text(line).starts_with(field.name());
         !self.is_json && field.0.len() > 1 && self.line(field).is_some_and(begins_line)
@@ -155,14 +154,14 @@ impl Source {
     }
 }
 
-/// An error of serde_json without the ` at line 1 column 84` at its end.
+/// Strips the trailing ` at line 1 column 84` from a serde_json error message.
 pub(super) fn without_position(message: &str) -> &str {
     let is_position = |rest: &str| rest.split(" column ").all(|number| number.parse::<usize>().is_ok());
     message.rsplit_once(" at line ").filter(|(_, rest)| is_position(rest)).map_or(message, |(cause, _)| cause)
 }
 
-/// serde_json gives no positions, so this reads each table on the path once more. Only the few fields that a
-/// controller's message names are looked up.
+/// Finds a field's byte offset by reparsing each table on its path, since serde_json gives no positions. This
+/// is cheap enough for the few fields that a controller's message names.
 fn json_offset(text: &str, field: &FieldPath) -> Option<usize> {
     let mut json = text;
     let offsets = field.0.iter().map_while(|step| {
@@ -171,7 +170,7 @@ fn json_offset(text: &str, field: &FieldPath) -> Option<usize> {
             PathStep::Index(index) => serde_json::from_str::<Vec<_>>(json).ok()?.into_iter().nth(*index),
         }?;
         json = inner.get();
-        // A raw value is a slice of the text. Its name may be on an earlier line.
+        // The raw value is a slice of the text. Step back to its name, which may be on an earlier line.
         let before = text.get(..json.as_ptr().addr().checked_sub(text.as_ptr().addr())?)?;
         Some(before.trim_end().strip_suffix(':').map_or(before, str::trim_end).len())
     });

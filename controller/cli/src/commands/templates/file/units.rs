@@ -12,7 +12,7 @@ enum ApiUnit {
     Microseconds,
 }
 
-/// Every field that has a unit. Names alone would not do, since a variable or a label can have any name.
+/// Every field that has a unit, by full path, since a variable or a label can have any name.
 const FIELDS: [(&str, ApiUnit); 13] = [
     ("ttl_ms", ApiUnit::Milliseconds),
     ("max_idle_seconds", ApiUnit::Seconds),
@@ -29,7 +29,7 @@ const FIELDS: [(&str, ApiUnit); 13] = [
     ("executable.resource_limits.cpu_period", ApiUnit::Microseconds),
 ];
 
-/// Replaces the strings in those fields by numbers, and leaves everything else as it is.
+/// Replaces the strings in the [`FIELDS`] by numbers, and leaves everything else unchanged.
 pub(super) fn convert(config: &mut Value) -> Result<(), Problem> {
     for (path, unit) in FIELDS {
         let field = FieldPath::resolve(path, &Value::Null);
