@@ -10,7 +10,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub(crate) struct Signals(Vec<(i32, Signal)>);
 
 impl Signals {
-    /// Catches these signals from now on.
     pub(crate) fn catch(kinds: impl IntoIterator<Item = SignalKind>) -> Result<Self, CliError> {
         let caught = kinds.into_iter().map(|kind| Ok((kind.as_raw_value(), signal(kind)?)));
         caught
@@ -33,22 +32,22 @@ impl Signals {
     }
 }
 
-/// Whether this program was started with this signal ignored, as `nohup` does.
+/// Returns true if this program was started with the signal ignored, as under `nohup`.
 pub(crate) fn is_ignored(number: i32) -> bool {
     // SAFETY: all zeros is a valid value of this struct of integers.
     let mut now: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: nothing is changed, and `now` is valid to write to.
+    // SAFETY: a null action changes nothing, and `now` is valid for writes.
     let rc = unsafe { libc::sigaction(number, null(), &raw mut now) };
     rc == 0 && now.sa_sigaction == libc::SIG_IGN
 }
 
-/// Catches SIGINT and SIGTERM from now on, and the SIGHUP of a lost terminal unless that is ignored.
+/// Installs handlers for SIGINT, SIGTERM and, unless it is ignored, SIGHUP.
 pub(crate) fn signals() -> Result<Signals, CliError> {
     let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
     Signals::catch([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
 }
 
-/// Catches the [`signals`] from now on. The future completes when one has arrived.
+/// Installs the handlers of [`signals`] at once, and returns a future that completes on the first signal.
 pub(crate) fn catch() -> Result<impl Future<Output = ()>, CliError> {
     let mut signals = signals()?;
     Ok(async move {

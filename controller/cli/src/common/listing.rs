@@ -1,4 +1,4 @@
-//! Shared by all listings: the limit on rows, and how they are printed.
+//! The row limit and the printing that all listings share.
 
 use crate::common::error::CliError;
 use crate::common::output::{Cell, Out, table};
@@ -10,7 +10,6 @@ use holdfast_client::{BackendQuery, Client, ClientError};
 use serde::Serialize;
 use std::cmp::Reverse;
 
-/// Rows that a listing shows unless `--limit` says otherwise.
 const ROWS_DEFAULT: usize = 1_000;
 
 #[derive(Debug, Args)]
@@ -20,7 +19,7 @@ pub(crate) struct Limit {
     pub(crate) rows: usize,
 }
 
-/// Rows of a page if `limit` rows are shown: one more tells whether there are more.
+/// Returns the page size for showing `limit` rows. One extra row reveals whether more exist.
 pub(crate) fn page_rows(limit: usize) -> Option<usize> {
     Some(limit.saturating_add(1).min(LIST_LIMIT_MAX))
 }

@@ -1,4 +1,4 @@
-//! What goes to stdout: text for people, or JSON for programs.
+//! Writes command results to stdout, as text or as JSON.
 
 use crate::common::error::CliError;
 use holdfast_logging::{clean, clean_json};
@@ -7,15 +7,13 @@ use std::io::Write;
 use std::iter::repeat_n;
 use unicode_width::UnicodeWidthStr;
 
-/// Prints a command's results.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Out {
-    /// Whether to print JSON.
     pub(crate) json: bool,
 }
 
 impl Out {
-    /// Prints a result: as JSON if that was asked for, else as this text.
+    /// Prints `value` as JSON if `--json` was given, and `text` otherwise.
     pub(crate) fn result(&self, value: &impl Serialize, text: &str) -> Result<(), CliError> {
         if self.json { self.json(value) } else { self.text(text) }
     }
@@ -25,28 +23,25 @@ impl Out {
         stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| CliError::io("writing", error))
     }
 
-    /// Prints text and a newline.
     pub(crate) fn text(&self, text: &str) -> Result<(), CliError> {
         self.bytes(format!("{text}\n").as_bytes())
     }
 
-    /// Prints a JSON document.
     pub(crate) fn json(&self, value: &impl Serialize) -> Result<(), CliError> {
         let text = serde_json::to_string_pretty(value)
             .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
         self.text(&clean_json(&text))
     }
 
-    /// Prints a JSON document on one line.
     pub(crate) fn json_line(&self, value: &impl Serialize) -> Result<(), CliError> {
         let text = serde_json::to_string(value)
             .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
         self.text(&clean_json(&text))
     }
 
-    /// Prints a remark on stderr, beside the result.
+    /// Prints a note to stderr.
     pub(crate) fn note(&self, text: &str) {
-        // If stderr is closed, no one reads remarks.
+        // Ignore errors: if stderr is closed, nobody reads the notes.
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 }
@@ -54,11 +49,11 @@ impl Out {
 /// A cell of a table: the title of its column, and its text.
 #[derive(Debug)]
 pub(crate) enum Cell {
-    /// For words.
+    /// Left-aligned, for text.
     Left(&'static str, String),
-    /// For numbers and durations.
+    /// Right-aligned, for numbers and durations.
     Right(&'static str, String),
-    /// For words; its column is left out if it is empty in all rows.
+    /// Left-aligned text whose column is omitted if it is empty in all rows.
     Maybe(&'static str, String),
 }
 
@@ -74,7 +69,7 @@ impl Cell {
     }
 }
 
-/// The terminal columns that a clean text takes.
+/// Returns the width of sanitized `text` in terminal columns.
 fn width(text: &str) -> usize {
     if text.is_ascii() { text.len() } else { text.width() }
 }
@@ -83,7 +78,7 @@ fn width(text: &str) -> usize {
 pub(crate) fn table(rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
     let rows = Vec::from_iter(rows);
     let Some(first) = rows.first() else { return String::new() };
-    // A column without a width is left out.
+    // A width of `None` omits the column.
     let mut widths = Vec::from_iter(
         first.iter().map(|cell| (!matches!(cell, Cell::Maybe(..))).then(|| cell.title().len())),
     );
@@ -111,7 +106,7 @@ pub(crate) fn table(rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
     table
 }
 
-/// Renders a line for each name and value; those with an empty value are left out.
+/// Renders one line for each name and value, omitting empty values.
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     let shown = || fields.iter().filter(|(_, value)| !value.is_empty());
     let width = shown().map(|(name, _)| name.len()).max().unwrap_or(0);

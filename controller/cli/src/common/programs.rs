@@ -1,9 +1,7 @@
-//! Finds the other programs of Holdfast.
-
 use crate::common::error::CliError;
 use std::path::PathBuf;
 
-/// The path of another program of Holdfast, which is installed beside this one.
+/// Returns the path of another Holdfast program, which must be installed beside this one.
 pub(crate) fn beside_this(program: &str) -> Result<PathBuf, CliError> {
     let this = std::env::current_exe().map_err(|error| CliError::io("finding this program", error))?;
     let path = this.with_file_name(program);

@@ -3,10 +3,9 @@
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::Duration;
 
-/// How often a bar is drawn while nothing changes.
 const TICK: Duration = Duration::from_millis(100);
 
-/// For bytes, of which the total may be unknown.
+/// Starts a progress bar that counts bytes. `total` may be unknown.
 pub(crate) fn bytes(doing: &str, total: Option<u64>) -> ProgressBar {
     match total {
         Some(total) => start(doing, total, "{msg} {bar:30} {bytes} of {total_bytes}, {eta} left"),
@@ -14,17 +13,15 @@ pub(crate) fn bytes(doing: &str, total: Option<u64>) -> ProgressBar {
     }
 }
 
-/// For log entries. The caller sets their total, which grows.
+/// Starts a progress bar that counts log entries. The caller updates the total as it grows.
 pub(crate) fn entries(doing: &str) -> ProgressBar {
     start(doing, 1, "{msg} {bar:30} entry {human_pos} of {human_len}, {elapsed}")
 }
 
-/// For keys, one after another.
 pub(crate) fn keys(doing: &str, total: u64) -> ProgressBar {
     start(doing, total, "{msg} {bar:30} {human_pos} of {human_len} keys, {eta} left")
 }
 
-/// For work that does not report how far it is.
 pub(crate) fn spinner(doing: &str) -> ProgressBar {
     start(doing, 0, "{msg} {spinner} {elapsed}")
 }

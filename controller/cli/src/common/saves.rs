@@ -1,15 +1,13 @@
-//! Saves, as text for people.
-
 use super::format::{count, time};
 use holdfast_api::files::Save;
 use indicatif::HumanBytes;
 
-/// A key that resumes before it was ever saved gets an empty save with the time 0.
+/// Formats a save's time. The time is 0 for the empty save of a key that resumed before its first save.
 pub(crate) fn as_of(save: &Save) -> String {
     if save.as_of_ms == 0 { "before its first start".to_owned() } else { time(save.as_of_ms) }
 }
 
-/// `ID (as of TIME, 3 files, 1.00 KiB)`.
+/// Formats a save as `ID (as of TIME, 3 files, 1.00 KiB)`.
 pub(crate) fn described(save: &Save) -> String {
     let files = count(save.files, "file");
     format!("{} (as of {}, {files}, {})", save.id, as_of(save), HumanBytes(save.bytes))

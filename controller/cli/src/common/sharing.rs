@@ -7,17 +7,16 @@ use holdfast_client::{Client, DroneFilter};
 
 pub(crate) const WHAT_IS_SHARED: &str = "they reach each other and the private network, their ports need no \
      token, and processes share /tmp, terminals and localhost";
-/// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
+/// A drone counts as alive if its last heartbeat is younger than this. Heartbeats come every 1.5 s.
 pub(crate) const SILENT_MS: u64 = 5_000;
-/// How many drones a warning or the status names.
 const NAMED_MAX: usize = 10;
 
-/// Whether the drone is running. One that is full or draining has backends, although it is not ready.
+/// Returns true if the drone is running. A full or draining drone is running, although it is not ready.
 pub(crate) fn is_running(drone: &DroneInfo) -> bool {
     drone.ready || drone.last_heartbeat_age_ms.is_some_and(|age_ms| age_ms < SILENT_MS)
 }
 
-/// The running drones without isolation. A token that may not list drones finds none.
+/// Returns the running drones without isolation, or none if the token may not list drones.
 pub(crate) async fn drones(client: &Client) -> Vec<DroneInfo> {
     let all = client.list_drones(DroneFilter::default());
     let sharing = all.try_filter(|drone| std::future::ready(is_running(drone) && !drone.isolates_backends));
@@ -33,7 +32,7 @@ pub(crate) fn names(drones: &[DroneInfo]) -> String {
     }
 }
 
-/// Says what the backends of these drones share, if there are any.
+/// Returns the warning that `drones` do not isolate their backends, or `None` if the list is empty.
 pub(crate) fn warning(drones: &[DroneInfo]) -> Option<String> {
     (!drones.is_empty()).then(|| format!(
         "backends on {} are not isolated: {WHAT_IS_SHARED}. Run `holdfast machines isolate-backends`, or pass \

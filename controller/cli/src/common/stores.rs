@@ -1,14 +1,12 @@
-//! Stores for files that need no cluster.
-
 use super::error::CliError;
 use holdfast_files::{COPY_MARKER, Store};
 
-/// Refuses the built-in store.
+/// Opens an S3 or `file://` store. Refuses the built-in store, which needs a cluster.
 pub(crate) fn open_external(url: &str) -> Result<Store, CliError> {
     Store::open(url).map_err(|error| CliError::Usage(error.to_string()))
 }
 
-/// Only its controller may write to a replica of the built-in store.
+/// Refuses a `target` that is a replica of the built-in store, which only its controller may write to.
 pub(crate) fn refuse_copy(target: &Store) -> Result<(), CliError> {
     if target.directory().is_some_and(|dir| dir.join(COPY_MARKER).exists()) {
         let url = target.url();

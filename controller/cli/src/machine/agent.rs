@@ -1,5 +1,5 @@
-//! `holdfast machines renew`: the process that looks after a machine. It renews certificates, follows the
-//! members, reports to every controller, and applies newer shared settings.
+//! `holdfast machines renew`: the agent that maintains a machine. It renews certificates, tracks the
+//! cluster's members, reports to every controller, and applies newer shared settings.
 
 use super::layout::{Layout, MAX_TTL};
 use super::record::{Machine, known_controllers};
@@ -15,19 +15,17 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Time between two checks of the certificates, which cost no request unless one is due.
+/// Interval between certificate checks, which send no request unless a renewal is due.
 const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
-/// Least time between two requests for the members. In a large cluster they are as rare as reports.
+/// Minimum interval between requests for the members. In a large cluster they slow down with the reports.
 const MEMBERS_PAUSE: Duration = Duration::from_secs(2);
-/// Time between two reports while a change is under way, and until a controller has named another.
+/// Report interval while settings are changing, and until a controller has set another interval.
 const REPORT_SOON: Duration = Duration::from_secs(1);
-/// How long one controller may take for a report, in milliseconds.
 const REPORT_MS_MAX: u64 = 3_000;
-/// How late a program may be with the check of its certificates' files.
+/// Allowance for a program being late to check its certificate files for changes.
 const RELOAD_SLACK: Duration = Duration::from_secs(2);
-/// How long reports stay frequent once a version is applied, since the next step of a rotation may follow.
+/// How long reports stay frequent after a version is applied, since a rotation's next step may follow.
 const NEXT_STEP: Duration = Duration::from_secs(3);
-/// Time between two attempts to reload a drone.
 const RELOAD_AGAIN: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(
@@ -55,7 +53,7 @@ pub(crate) async fn run(
         let mut done = [certificates().await?, controllers().await?].concat();
         match reporter.report().await {
             Ok(lines) => done.extend(lines),
-            // The renewals are done, so a failed report must not hide their result.
+            // Only warn: the renewals have succeeded, and a failed report must not hide that.
             Err(error) => out.note(&format!("warning: {}", plain(error))),
         }
         let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };
@@ -72,7 +70,8 @@ pub(crate) async fn run(
         }
         done
     };
-    // Side by side, because a request waits long for controllers whose certificates have expired.
+    // Run the loops concurrently, since a request can block for long on controllers with expired
+    // certificates.
     tokio::select! {
         left = repeat(layout, &check_in, certificates, out) => left,
         left = repeat(layout, &ask_in, controllers, out) => left,
@@ -80,7 +79,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Logs each step's result, except for a repeated failure. Returns when the machine has left.
+/// Runs `step` until the machine leaves the cluster. Logs its results, except for repeated failures.
 async fn repeat(
     layout: &Layout,
     pause: &Cell<Duration>,
@@ -109,10 +108,10 @@ async fn repeat(
 
 #[derive(Default)]
 struct AgentState {
-    /// Kept for its connections, with the URLs that it was made for.
+    /// The client, cached to reuse its connections, with the URLs for which it was built.
     client: RefCell<Option<(Vec<String>, Client)>>,
     renewal_failure: RefCell<Option<String>>,
-    /// Why the members could not be written into the settings.
+    /// The error from the last attempt to write the members into the settings.
     members_failure: RefCell<Option<String>>,
 }
 
@@ -137,11 +136,11 @@ struct Reporter<'a> {
     machine: &'a Machine,
     options: RequestOptions,
     common: &'a AgentState,
-    /// Why the last attempt to apply newer settings, or to reload the drone, has failed.
+    /// The error from the last attempt to apply newer settings or to reload the drone.
     update_failure: Option<String>,
-    /// Problems are reported when two checks in a row find some, so that a restart is none.
+    /// Whether the last check found problems. It takes two in a row to report any, so restarts are ignored.
     had_problems: bool,
-    /// Since when all files have been those of this version.
+    /// The applied settings version, and the time since which all files have matched it.
     complete_since: Option<(SettingsVersion, Instant)>,
     reloaded_at: Option<Instant>,
     next_in: Duration,
@@ -167,7 +166,7 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Reports to each controller, and acts on the responses. It fails if none responds.
+    /// Reports to each controller, and acts on the responses. Fails if none responds.
     async fn report(&mut self) -> Result<Vec<String>, CliError> {
         let applied = Applied::read(self.layout)?;
         let report = self.check(applied.clone().unwrap_or_default()).await;
@@ -193,7 +192,7 @@ impl<'a> Reporter<'a> {
         updated
     }
 
-    /// How long the programs have been using the present settings; `None` until they must have read them.
+    /// Returns how long the programs have used the current settings; `None` until they must have reloaded.
     fn applied_for(&self) -> Option<Duration> {
         let (_, since) = self.complete_since?;
         since.elapsed().checked_sub(holdfast_tls::reload_interval() + RELOAD_SLACK)
@@ -246,7 +245,7 @@ impl<'a> Reporter<'a> {
         let notes_ttl =
             self.machine.has(MachineRole::Controller) && noted_max_ttl_ms(layout) < Some(receipt.max_ttl_ms);
         let new = if is_behind { Some(client.shared_settings_at(url).await?) } else { None };
-        // While `init`, `join` or `leave` is running, this waits for the next report.
+        // If `init`, `join` or `leave` holds the lock, skip the update until the next report.
         if (notes_ttl || new.is_some())
             && let Ok(_lock) = layout.lock()
             && Machine::read(layout)?.is_some()
@@ -273,7 +272,7 @@ impl<'a> Reporter<'a> {
     }
 }
 
-/// The longest ttl that this controller's machine has known its cluster to have.
+/// Returns the highest ttl ceiling that this controller's machine has recorded for its cluster.
 pub(crate) fn noted_max_ttl_ms(layout: &Layout) -> Option<u64> {
     layout.read(MAX_TTL).ok()??.trim().strip_suffix("ms")?.parse().ok()
 }

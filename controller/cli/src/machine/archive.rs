@@ -1,5 +1,5 @@
-//! The saved settings of a controller's machine, with which a new machine takes its place. They are a tar
-//! archive of paths below the root directory, or below `--dir`.
+//! Saves and unpacks the settings of a controller's machine, so that a new machine can take its place. The
+//! archive is a tar file with paths relative to `/`, or to `--dir`.
 
 use super::args::DirArgs;
 use super::layout::{
@@ -14,7 +14,7 @@ use serde_json::json;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Has the drop-ins of the units.
+/// The directory with the drop-ins of the systemd units.
 const UNITS_DIR: &str = "etc/systemd/system";
 
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(crate) struct SaveArgs {
     place: DirArgs,
 }
 
-/// The directory to which the archive's paths are relative, and the path of the settings below it.
+/// Returns the directory to which the archive's paths are relative, and the settings' path below it.
 fn paths(layout: &Layout) -> (String, String) {
     let root = layout.trial_dir.as_deref().unwrap_or(Path::new("/"));
     let settings = layout.settings.strip_prefix(root).unwrap_or(&layout.settings);
@@ -45,7 +45,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
         ));
     }
     let file = args.file.display();
-    // The rename would replace a device or a link instead of writing to it.
+    // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if args.file == Path::new("-") || args.file.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         return Err(CliError::Usage(format!("{file} is not a regular file")));
     }
@@ -76,7 +76,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
     out.result(&json!({"file": file.to_string()}), &text)
 }
 
-/// Reads whose settings an archive has, and writes nothing.
+/// Reads the machine record from `archive`, without unpacking anything.
 pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machine, CliError> {
     let (root, settings) = paths(layout);
     let record = tar(&root, archive, &["-xO", &format!("{settings}/{RECORD}")]).await;
@@ -87,7 +87,7 @@ pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machin
     if record.is_err() && tar(&root, archive, &["-t", &format!("{elsewhere}/{RECORD}")]).await.is_ok() {
         return Err(CliError::Failed(format!("{} was saved {hint}", archive.display())));
     }
-    // The parser's own message may quote a secret.
+    // Discard the parser's message, which may quote a secret.
     let parse = |text: String| serde_json::from_str(&text).map_err(|_| format!("its {RECORD} is not valid"));
     record.and_then(parse).map_err(|why| {
         let archive = archive.display();
@@ -107,7 +107,7 @@ pub(crate) async fn unpack_elsewhere(
     let unpacked = tar(&dir.to_string_lossy(), archive, &["-x", "--no-same-owner", &settings]).await;
     unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
     copy.settings = dir.join(settings);
-    // These name the CAs of their stores by absolute paths.
+    // Rewrite the absolute paths of the stores' CA files in these settings.
     for (file, ca) in [(BACKUP_ENV, BACKUP_CA), (DRONE_ENV, STORE_CA)] {
         let [from, to] = [installed.path(ca), copy.path(ca)].map(|path| path.display().to_string());
         if let Some(text) = copy.read(file)? {
@@ -117,12 +117,12 @@ pub(crate) async fn unpack_elsewhere(
     Ok(())
 }
 
-/// Writes the machine's record last, so that an interrupted run is repeated. Files that are in the way are
-/// renamed, and no unit is enabled.
+/// Unpacks the settings, renaming any files in the way, and enables no unit. Writes the machine's record
+/// last, so that an interrupted run is repeated.
 pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -> Result<(), CliError> {
     let (root, settings) = paths(layout);
     let record = format!("--exclude={settings}/{RECORD}");
-    // The longest ttl may have been raised since the settings were saved.
+    // Skip the recorded ttl ceiling, which may have been raised since the settings were saved.
     let max_ttl = format!("--exclude={settings}/{MAX_TTL}");
     let unpacked =
         tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record, &max_ttl]).await;

@@ -1,5 +1,3 @@
-//! The flags that several commands have to describe this machine.
-
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use holdfast_api::FieldError;
@@ -18,7 +16,7 @@ pub(crate) struct DirArgs {
     pub(crate) dir: Option<PathBuf>,
 }
 
-/// What `init` and `join` ask about this machine.
+/// The flags of `init` and `join` that describe this machine.
 #[derive(Debug, Args)]
 pub(crate) struct MachineArgs {
     /// IP address at which the other machines reach this one; by default the one that it uses to reach them
@@ -74,10 +72,10 @@ fn check_label(field: &'static str, text: &str) -> Result<(), FieldError> {
     check_labels(field, &[(name.to_owned(), value.to_owned())].into())
 }
 
-/// Takes the domain also as it stands in a DNS record.
+/// Parses a domain, also in the forms of a DNS record, such as `*.example.net.`.
 pub(crate) fn domain(text: &str) -> Result<String, FieldError> {
     let domain = text.trim().trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase();
-    // No client accepts a wildcard certificate for a single label.
+    // Require a dot, because no client accepts a wildcard certificate for a single label.
     let is_sound = domain.contains('.')
         && !domain.contains(':')
         && holdfast_api::key_url::check_key_domain("domain", &domain).is_ok()

@@ -1,4 +1,4 @@
-//! What `init` and `join` find out about this machine before they change it.
+//! The preflight checks that `init` and `join` run before they change this machine.
 
 use super::args::MachineArgs;
 use super::layout::{
@@ -21,15 +21,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-/// Less free space than this is a problem, in bytes.
 pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
-/// The drone's unit hides these, or makes them read-only.
+/// Directories that the drone's systemd unit hides or makes read-only.
 const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
-/// The unit of the backups also has its own of these.
+/// Directories of which the backup's systemd unit gets private copies.
 const PRIVATE_TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 
-/// Fails with all the problems, if there is one.
+/// Fails with a list of `problems`, unless there are none.
 pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
     if problems.is_empty() { Ok(()) } else { Err(failure(problems)) }
 }
@@ -39,7 +38,7 @@ pub(crate) fn failure(problems: &[String]) -> CliError {
     CliError::Failed(format!("nothing was changed, because:{list}"))
 }
 
-/// The record of an interrupted run, if there is one. Any other installation is refused.
+/// Returns the record of an interrupted run, if any. Fails if the machine has any other installation.
 pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
     if let Some(machine) = Machine::read(layout)? {
         let Some(unfinished) = machine.unfinished.clone() else {
@@ -71,7 +70,7 @@ pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
     )))
 }
 
-/// The first label of the host name, in the letters that a name may have.
+/// Derives a machine name from the first label of the host name.
 pub(crate) fn default_name() -> Result<String, CliError> {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let name = host.split('.').next().unwrap_or_default().replace('_', "-");
@@ -81,7 +80,7 @@ pub(crate) fn default_name() -> Result<String, CliError> {
     Ok(name)
 }
 
-/// The source address of the default route, or else this machine's only address.
+/// Returns the source address of the default route, or else this machine's only address.
 pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     // Connecting a UDP socket only chooses a route. These addresses are reserved for documentation.
     let routed = |own: IpAddr, far: IpAddr| {
@@ -108,7 +107,7 @@ pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     }
 }
 
-/// What would keep the machine's programs from starting. On a rerun they may already hold their ports.
+/// Lists the problems that would keep the programs from starting. On a rerun, ports in use are allowed.
 pub(crate) async fn local_problems(
     layout: &Layout,
     args: &MachineArgs,
@@ -155,7 +154,7 @@ pub(crate) async fn local_problems(
     problems
 }
 
-/// What `holdfast-drone check` prints.
+/// One entry in the output of `holdfast-drone check`.
 #[derive(Debug, serde::Deserialize)]
 pub(crate) struct Guarantee {
     pub(crate) what: String,
@@ -163,7 +162,7 @@ pub(crate) struct Guarantee {
     pub(crate) says: String,
 }
 
-/// Asks the drone's program what it can guarantee if this user starts it here.
+/// Runs `holdfast-drone check`, which reports what a drone can guarantee as this user on this machine.
 pub(crate) async fn drone_guarantees() -> Result<Vec<Guarantee>, String> {
     let program = beside_this("holdfast-drone").map_err(|error| error.to_string())?;
     let output = tokio::process::Command::new(program).arg("check").output().await;
@@ -185,7 +184,7 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
         (MachineRole::Proxy, machine.at(PROXY_METRICS_PORT)),
         (MachineRole::Proxy, args.proxy_listen),
     ];
-    // All are held until the end, so that two of them cannot be the same.
+    // Keep all ports bound until the end, to detect two settings that name the same port.
     let bound: Vec<_> = wanted
         .into_iter()
         .filter(|(role, _)| machine.has(*role))
@@ -203,7 +202,7 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     bound.iter().filter_map(problem).collect()
 }
 
-/// Warns of other servers on the ports at which the CA validates names. They may pass its requests on, so nothing is refused.
+/// Warns if other servers hold the ACME challenge ports. This is no error, since they may forward.
 pub(crate) fn warn_of_challenge_ports(args: &MachineArgs, machine: &Machine, out: &Out) {
     if !machine.has(MachineRole::Proxy) {
         return;
@@ -224,7 +223,7 @@ pub(crate) fn warn_of_challenge_ports(args: &MachineArgs, machine: &Machine, out
     }
 }
 
-/// Like the proxy, this takes `[::]` for `0.0.0.0` if the kernel has no IPv6.
+/// Binds `address` as the proxy does, falling back from `[::]` to `0.0.0.0` if the kernel has no IPv6.
 fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     match TcpListener::bind(address) {
         Err(error)
@@ -254,7 +253,7 @@ fn disk_problem(data: &Path) -> Option<String> {
     }
 }
 
-/// Checks each directory by itself, because it may be a mount point.
+/// Checks the file system of each data directory separately, because each may be a mount point.
 fn file_system_problem(data: &Path, machine: &Machine) -> Option<String> {
     let directories = [
         (MachineRole::Controller, CONTROLLER_DATA, DirectoryUse::Controller),
@@ -284,7 +283,6 @@ pub(crate) fn loopback_problem(address: IpAddr, source: IpAddr) -> Option<String
     })
 }
 
-/// The directory of a `file://` store.
 pub(crate) fn store_directory(url: &str) -> Option<PathBuf> {
     if !url.starts_with("file://") {
         return None;
@@ -292,7 +290,7 @@ pub(crate) fn store_directory(url: &str) -> Option<PathBuf> {
     holdfast_files::Store::open_with(url, []).ok()?.directory().map(Path::to_owned)
 }
 
-/// Why a drone on this machine could not use a `file://` store.
+/// Returns the reason, if any, why a drone on this machine could not use a `file://` store.
 pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
     let dir = store_directory(url)?;
     if let Some(hidden) = SANDBOXED.iter().find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {
@@ -304,14 +302,14 @@ pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
         .then(|| format!("the store {url} is not a directory here; mount the storage that all drones share"))
 }
 
-/// Why the hourly backup on this machine could not write to a `file://` store.
+/// Returns the reason, if any, why this machine's hourly backup could not write to a `file://` store.
 pub(crate) fn backup_problem(layout: &Layout, url: &str) -> Option<String> {
     let dir = store_directory(url)?;
     let mut sandboxed = SANDBOXED.iter().chain(&PRIVATE_TMP);
     if let Some(hidden) = sandboxed.find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {
         return Some(format!("the backup {url} is below {hidden}, where its unit does not let it write"));
     }
-    // A unit's file has to name it.
+    // Refuse characters that would need escaping in the systemd drop-in that names the directory.
     if dir.to_string_lossy().contains(|c: char| matches!(c, '"' | '\\' | '%') || c.is_control()) {
         return Some(format!(
             "the path of the backup {url} has a double quote, a backslash, a percent sign or a control character"

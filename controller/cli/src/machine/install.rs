@@ -20,7 +20,6 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Time between two requests of a step that waits.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) fn write_settings(
@@ -58,7 +57,7 @@ pub(crate) fn write_settings(
     Ok(())
 }
 
-/// Starts the machine's other programs, and waits for its drone. `own` has the machine's token.
+/// Starts the programs other than the controller, and waits for the drone. `own` has the machine's token.
 pub(crate) async fn start(
     layout: &Layout,
     machine: &Machine,
@@ -96,14 +95,14 @@ pub(crate) async fn start(
     Ok(())
 }
 
-/// Without it, the cluster would have no backup for up to an hour. The cluster works even if it fails.
+/// Makes a backup now, instead of up to an hour later. A failure is only a warning.
 pub(crate) async fn first_backup(layout: &Layout, out: &Out) {
     if let Err(why) = progress::until("making the first backup", services::back_up(layout)).await {
         out.note(&format!("warning: the first backup has failed: {why}"));
     }
 }
 
-/// An error after the first change says how to go on.
+/// Adds advice on how to resume to an error that occurs after the command has made changes.
 pub(crate) fn unfinished(error: CliError) -> CliError {
     let problem = super::plain(error);
     CliError::Failed(format!(
@@ -189,7 +188,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // A machine that joins may have no token with which to ask for the certificates.
+    // Word this conditionally, since a joining machine may have no token to look up the certificates.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,
@@ -216,7 +215,7 @@ fn backups_text(plan: &Plan<'_>, has_files: bool) -> String {
     format!("hourly in {}{lacking}; keep a copy of that elsewhere", backups.display())
 }
 
-/// What a cluster of so many controllers survives.
+/// Describes how many failures a cluster with this many controllers tolerates.
 pub(crate) fn tolerance(controllers: usize) -> String {
     let all = count(controllers as u64, "controller");
     match controllers.saturating_sub(1) / 2 {

@@ -1,5 +1,3 @@
-//! The checks before backends are isolated.
-
 use super::checks::{drone_guarantees, verdict};
 use super::layout::{DRONE_ENV, Layout};
 use super::settings_files::{ISOLATE_VARIABLE, variables, with_variables};
@@ -17,7 +15,7 @@ const CHOOSE_USER: &str = "this machine's backends run as root, and may fail as 
     version's default. In /etc/holdfast/drone.env, set HOLDFAST_BACKEND_USER=holdfast-backend and give that user \
     the files under --mount-base, or keep backends as they are with HOLDFAST_BACKEND_USER=root";
 
-/// Reads one value of `--allow-inbound`.
+/// Parses one value of `--allow-inbound` into CIDR notation.
 pub(crate) fn network(text: &str) -> Result<String, FieldError> {
     let read = || {
         let mut parts = text.trim().splitn(2, '/');
@@ -32,7 +30,7 @@ pub(crate) fn network(text: &str) -> Result<String, FieldError> {
     })
 }
 
-/// Why a drone with `--isolate-backends` would refuse to start on this machine.
+/// Returns the reason, if any, why a drone with `--isolate-backends` would not start on this machine.
 pub(crate) async fn problem() -> Option<String> {
     let found = drone_guarantees().await.map(|all| all.into_iter().find(|it| it.what == "isolation"));
     let why = match found {

@@ -1,4 +1,4 @@
-//! Where a machine's files are, who may read them, and how they are written.
+//! The paths and permissions of a machine's files, and atomic writes to them.
 
 use super::args::DirArgs;
 use crate::common::{CliError, every};
@@ -15,31 +15,31 @@ use std::time::Duration;
 
 const SETTINGS_DIR: &str = "/etc/holdfast";
 const DATA_DIR: &str = "/var/lib/holdfast";
-/// Begins the name of a file that is being written.
+/// Name prefix of a temporary file that is being written.
 const UNFINISHED_PREFIX: &str = ".holdfast-new-";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const CONTROLLER_USER: &str = "holdfast";
-/// The proxy faces the internet, so it must not be able to read what the controller can.
+/// The proxy's own user. The proxy faces the internet, so it must not read the controller's files.
 pub(crate) const PROXY_USER: &str = "holdfast-proxy";
 pub(crate) const BACKEND_USER: &str = "holdfast-backend";
 
-// Below the directory of settings.
+// Paths relative to the settings directory.
 pub(crate) const RECORD: &str = "machine.json";
 pub(crate) const CONTROLLERS: &str = "controllers";
-/// The URLs that Holdfast has put into the lists of controllers. Any others there are the operator's.
+/// File with the URLs that Holdfast added to the controller lists. Any other URLs are the operator's.
 pub(crate) const MEMBERS: &str = "members";
 pub(crate) const CA: &str = "ca.pem";
 pub(crate) const PROXY_CA: &str = "proxy-ca.pem";
 pub(crate) const STORE_CA: &str = "store-ca.pem";
 pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
-/// Which version of the shared settings the other files have.
+/// File that records the applied version of the shared settings.
 pub(crate) const APPLIED: &str = "applied.json";
-/// Present while the running drone has settings that were replaced.
+/// Marker file that exists while the running drone uses outdated settings.
 pub(crate) const STALE_DRONE: &str = "stale-drone";
-/// The longest ttl that the cluster has had, for a restore.
+/// File that records the cluster's highest ttl ceiling, for a restore's quarantine.
 pub(crate) const MAX_TTL: &str = "max-ttl";
-/// Present while this machine is the first of an unfinished restore.
+/// Journal file that exists while this machine leads an unfinished restore.
 pub(crate) const RESTORE_JOURNAL: &str = "restore.json";
 pub(crate) const CLI: &str = "cli.toml";
 pub(crate) const CONTROLLER_ENV: &str = "controller-1.env";
@@ -50,7 +50,7 @@ pub(crate) const CONTROLLER_DIR: &str = "controller";
 pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
-/// All that `init` and `join` write there. The record is last, since `leave` needs it to delete the rest.
+/// Every settings entry that `init` and `join` write. The record is last: `leave` needs it until the end.
 pub(crate) const SETTINGS: [&str; 18] = [
     CONTROLLER_ENV,
     DRONE_ENV,
@@ -72,16 +72,16 @@ pub(crate) const SETTINGS: [&str; 18] = [
     RECORD,
 ];
 
-// Below the directory of data, as in the units.
+// Paths relative to the data directory, which must match the systemd units.
 pub(crate) const CONTROLLER_DATA: &str = "controller-1";
 /// The controller's replica of the built-in store. It is outside the data directory, so a restore keeps it.
 pub(crate) const CONTROLLER_FILES: &str = "files-1";
 pub(crate) const DRONE_DATA: &str = "drone";
 pub(crate) const BACKUPS: &str = "backups";
-/// Those that belong to one cluster, and must not be found by the next one.
+/// Data directories that belong to one cluster, and must not be reused by the next.
 pub(crate) const CLUSTER_DATA: [&str; 3] = [CONTROLLER_DATA, CONTROLLER_FILES, DRONE_DATA];
 
-/// The file with a certificate and its key. They share it so that they are replaced together.
+/// Returns the path of a certificate. Its key is in the same file, so that both are replaced together.
 pub(crate) fn certificate(purpose: Purpose) -> &'static str {
     match purpose {
         Purpose::Api => "controller/api.pem",
@@ -94,7 +94,8 @@ pub(crate) fn certificate(purpose: Purpose) -> &'static str {
 pub(crate) struct Layout {
     pub(crate) settings: PathBuf,
     pub(crate) data: PathBuf,
-    /// `--dir`. Without it the installation is system-wide, and the programs have their own users.
+    /// The value of `--dir`. If `None`, the installation is system-wide, and the programs have their own
+    /// users.
     pub(crate) trial_dir: Option<PathBuf>,
 }
 
@@ -117,7 +118,7 @@ impl Layout {
         self.settings.join(name)
     }
 
-    /// Locks the settings against other commands until the file is closed. The package makes the directory.
+    /// Locks the settings directory against other commands, until the returned file is closed.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let failed = |error| CliError::io(format!("opening {}", self.settings.display()), error);
         DirBuilder::new().recursive(true).mode(0o755).create(&self.settings).map_err(failed)?;
@@ -131,7 +132,7 @@ impl Layout {
         }
     }
 
-    /// As [`Self::lock`], but outwaits an update by `holdfast machines renew`.
+    /// Like [`Self::lock`], but retries long enough for an update by `holdfast machines renew` to finish.
     pub(crate) async fn lock_soon(&self) -> Result<File, CliError> {
         let is_held = |error: &CliError| matches!(error, CliError::Failed(_));
         (|| async { self.lock() }).retry(every(LOCK_PAUSE, LOCK_TIMEOUT)).when(is_held).await
@@ -146,7 +147,7 @@ impl Layout {
         unfinished.try_for_each(|entry| delete(&entry.path()))
     }
 
-    /// The user of this name; none in a trial.
+    /// Looks up the user `name`. Returns `None` with `--dir`, where everything runs as the current user.
     pub(crate) fn user(&self, name: &str) -> io::Result<Option<User>> {
         if self.trial_dir.is_some() {
             return Ok(None);
@@ -157,7 +158,7 @@ impl Layout {
         User::from_name(name)?.ok_or_else(|| io::Error::other(missing)).map(Some)
     }
 
-    /// Root owns every file. Its name decides which program's group may read it, and gives the mode.
+    /// Returns the group and mode for the file `name`. Root owns every file; one program's group may read it.
     fn readers(&self, name: &str) -> io::Result<(Option<u32>, u32)> {
         let user = match name.split_once('/') {
             Some((CONTROLLER_DIR, _)) => self.user(CONTROLLER_USER)?,
@@ -203,7 +204,7 @@ impl Layout {
         write().map_err(|error: io::Error| CliError::io(format!("writing {}", path.display()), error))
     }
 
-    /// Leaves a file with this text alone, so that no program reads it again.
+    /// Writes the file only if its text differs, so that programs do not reload it needlessly.
     pub(crate) fn update(&self, name: &str, text: &str) -> Result<(), CliError> {
         if self.read(name)?.as_deref() == Some(text) { Ok(()) } else { self.write(name, text) }
     }
@@ -221,7 +222,6 @@ impl Layout {
     }
 }
 
-/// Deletes a file or a directory, if it exists.
 pub(crate) fn delete(path: &Path) -> Result<(), CliError> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -231,18 +231,18 @@ pub(crate) fn delete(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// Begins the names of the directories into which `holdfast leave` and `restore` move what they keep.
+/// Name prefix of the directories into which `holdfast leave` and `restore` set data aside.
 pub(crate) const LEFT_PREFIX: &str = "left-";
 
-/// What a program has put into a directory, which may be a mount point.
+/// Lists `dir`, omitting `lost+found` and the directories that were set aside.
 pub(crate) fn own_entries(dir: &Path) -> io::Result<Vec<OsString>> {
     let mut names = dir.read_dir()?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     names.retain(|name| name != "lost+found" && !name.to_string_lossy().starts_with(LEFT_PREFIX));
     Ok(names)
 }
 
-/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot
-/// be moved, so its content goes into such a directory inside it, to which a link leads.
+/// Moves the existing entries among `names` into a new sibling directory, and returns its path. A mount point
+/// cannot be moved, so its content goes into a directory inside it, with a symlink to that.
 pub(crate) fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
     let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
     let aside = parent.join(&folder);

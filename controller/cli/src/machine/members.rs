@@ -1,17 +1,16 @@
 //! Keeps the members' URLs in a machine's settings. Running programs follow the members by themselves; the
 //! settings are for their next start.
 //!
-//! A URL enters [`MEMBERS`] before any list, and leaves it after all of them. So wherever an update is
-//! interrupted, the next one can tell a former member from a URL that the operator has added.
+//! A URL is added to [`MEMBERS`] before any list, and removed from it after all of them. Even after an
+//! interruption, the next update can therefore tell a former member from a URL that the operator added.
 
 use super::layout::{CONTROLLERS, Layout, MEMBERS, RECORD};
 use super::settings_files::{MemberUpdate, WITH_CONTROLLERS};
 use crate::common::CliError;
 
-/// Updates every list of controllers, and returns whether any has changed. While `init`, `join` or `leave` is
-/// running, it does nothing.
+/// Updates all controller lists, unless another command holds the lock. Returns true if any changed.
 pub(super) fn store(layout: &Layout, members: &[String]) -> Result<bool, CliError> {
-    // The lock is taken only for a change, since it makes a concurrent `init` or `join` fail.
+    // Take the lock only if there is a change, since holding it makes a concurrent `init` or `join` fail.
     if members.is_empty() || pending_writes(layout, members)?.is_empty() {
         return Ok(false);
     }
@@ -24,13 +23,13 @@ pub(super) fn store(layout: &Layout, members: &[String]) -> Result<bool, CliErro
     Ok(writes.iter().any(|(name, _)| *name != MEMBERS))
 }
 
-/// The names and new texts of the files that are not current, in the order in which to write them.
+/// Returns the name and new text of each outdated file, in the order in which to write them.
 fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static str, String)>, CliError> {
     let urls_in = |text: String| Vec::from_iter(text.split_whitespace().map(str::to_owned));
     let lines = |urls: &[String]| urls.join("\n") + "\n";
     let listed = layout.read(CONTROLLERS)?.map(urls_in).unwrap_or_default();
     let recorded = layout.read(MEMBERS)?.map(urls_in);
-    // Up to version 0.5 there was no such file, and the list had only members.
+    // Machines set up by version 0.5 or earlier have no `MEMBERS` file, and their list has only members.
     let written = MemberUpdate { written: &[], members }.of_list(recorded.as_ref().unwrap_or(&listed));
     let update = MemberUpdate { written: &written, members };
 
@@ -45,7 +44,7 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
             writes.push((name, updated));
         }
     }
-    // The machine reports to those in this list, so a report shows `leave` that the others are written.
+    // Write this list after the settings: reports go to its URLs, so a report proves the rest to `leave`.
     let updated = update.of_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));

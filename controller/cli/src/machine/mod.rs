@@ -2,11 +2,11 @@
 //!
 //! Invariants:
 //!
-//! 1. `init` and `join` write no file until all their checks have passed. Only the trial of an S3 store by
+//! 1. `init` and `join` write no file until all their checks have passed. Only the test of an S3 store by
 //!    `join` comes later, since a machine gets the credentials when it is admitted.
-//! 2. The first thing that they write is the machine's seed, from which all its tokens follow. Every later step can be repeated, and
-//!    the last one deletes the seed. So an interrupted command is finished by running it again.
-//! 3. Every file is replaced atomically, and has its owner and mode before it has its name.
+//! 2. Both commands first write the machine's seed, from which all its tokens derive. Every later step is
+//!    idempotent, and the last deletes the seed, so rerunning an interrupted command finishes it.
+//! 3. Every file is replaced atomically, and gets its owner and mode before it is renamed into place.
 
 pub(crate) mod agent;
 pub(crate) mod archive;
@@ -29,7 +29,7 @@ use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use std::path::Path;
 
-/// A client of the controllers at `urls`, whose CA is in the file `ca`.
+/// Returns a client for the controllers at `urls`, whose CA is in the file `ca`.
 pub(crate) fn client(
     urls: &[String],
     ca: &Path,
@@ -42,7 +42,7 @@ pub(crate) fn client(
     Ok(Client::with_tls(&urls.collect::<Result<Vec<_>, CliError>>()?, &tls)?.with_options(options.clone()))
 }
 
-/// An error without the hints for commands that take `--controller` and `--token-file`, which these do not.
+/// Strips an error's hints about `--controller` and `--token-file`, which machine commands do not use.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(holdfast_client::ClientError::Refused(refusal, _)) => {

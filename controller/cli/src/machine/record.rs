@@ -1,4 +1,4 @@
-//! `machine.json`: who this machine is in its cluster.
+//! `machine.json`: this machine's identity in its cluster.
 
 use super::layout::{CA, CONTROLLERS, Layout, RECORD};
 use crate::common::CliError;
@@ -15,7 +15,6 @@ pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) address: IpAddr,
     pub(crate) roles: BTreeSet<MachineRole>,
-    /// The machine's own token.
     token: String,
     /// Present until `init` or `join` has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -25,7 +24,7 @@ pub(crate) struct Machine {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Unfinished {
     pub(crate) seed: String,
-    /// Certificate of the API's CA of the cluster that it is joining; absent for `init`.
+    /// The API CA certificate of the cluster being joined; `None` for `init`.
     pub(crate) joins_ca: Option<String>,
 }
 
@@ -42,7 +41,7 @@ impl Machine {
     }
 
     pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
-        // The parser's own message may quote a secret.
+        // Discard the parser's message, which may quote a secret.
         let damaged = |error: serde_json::Error| {
             CliError::Failed(format!(
                 "{} is not valid at line {}",
@@ -53,7 +52,7 @@ impl Machine {
         layout.read(RECORD)?.map(|text| serde_json::from_str(&text).map_err(damaged)).transpose()
     }
 
-    /// As [`Self::read`], for a command that needs one.
+    /// Like [`Self::read`], but fails if the machine has no record.
     pub(crate) fn read_existing(layout: &Layout) -> Result<Self, CliError> {
         Self::read(layout)?.ok_or_else(|| {
             let record = layout.path(RECORD);
@@ -72,7 +71,7 @@ impl Machine {
         Self { unfinished: None, ..self.clone() }.write(layout)
     }
 
-    /// Whether both records are of one admission to one cluster.
+    /// Returns true if both records come from the same admission to the same cluster.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.token == other.token
     }
@@ -85,7 +84,7 @@ impl Machine {
         SocketAddr::new(self.address, port)
     }
 
-    /// The URL of its controller.
+    /// Returns the API URL of this machine's controller.
     pub(crate) fn url(&self) -> String {
         format!("https://{}", self.at(API_PORT))
     }
@@ -94,7 +93,7 @@ impl Machine {
         self.at(PEER_PORT).to_string()
     }
 
-    /// A client with the machine's own token.
+    /// Returns a client that uses the machine's own token.
     pub(crate) fn client(&self, layout: &Layout, options: &RequestOptions) -> Result<Client, CliError> {
         self.client_of(&known_controllers(layout)?, layout, options)
     }
@@ -109,7 +108,7 @@ impl Machine {
     }
 }
 
-/// The URLs of the members when this machine last asked, and any that the operator has added.
+/// Returns the members' URLs as last recorded, plus any that the operator has added.
 pub(crate) fn known_controllers(layout: &Layout) -> Result<Vec<String>, CliError> {
     let text = layout.read(CONTROLLERS)?.unwrap_or_default();
     let urls: Vec<_> = text.split_whitespace().map(str::to_owned).collect();

@@ -1,6 +1,6 @@
 //! Keeps a machine's certificates valid.
 //!
-//! A controller's machine signs for itself, so a cluster recovers even after all its certificates expired.
+//! A controller's machine signs its own certificates, so a cluster recovers even if all have expired.
 
 use super::layout::{AUTHORITY, CA, Layout, PROXY_CA, certificate};
 use super::record::Machine;
@@ -15,18 +15,18 @@ use holdfast_tls::authority::PublicKey;
 use holdfast_tls::{certificates_in, check_chain};
 use std::time::{Duration, SystemTime};
 
-/// The first line of a certificate's file. A proxy's without it is the operator's, and is left alone.
+/// The first line of a cluster-issued certificate file. A proxy's file without it is never replaced.
 const OWN_MARK: &str = "# Issued by the cluster. `holdfast machines renew` replaces this file.";
-/// A certificate's file counts as written in the future only beyond this, because file systems round.
+/// Tolerance for a file's mtime being in the future, since file systems round timestamps.
 const CLOCK_SLACK: Duration = Duration::from_secs(60);
 
-/// Whether a third of a certificate's life is over, or the clock was ahead when it was issued.
+/// Returns true if a third of a certificate's life is over, or the clock was ahead when it was issued.
 fn is_due(written: SystemTime, expiry: SystemTime, now: SystemTime) -> bool {
     let lifetime = expiry.duration_since(written).unwrap_or_default();
     written > now + CLOCK_SLACK || now >= written + lifetime / 3
 }
 
-/// The certificates that a machine has.
+/// Returns the kinds of certificate that `machine` needs for its roles.
 pub(super) fn purposes(machine: &Machine) -> impl Iterator<Item = Purpose> {
     let role = |purpose| if purpose == Purpose::Proxy { MachineRole::Proxy } else { MachineRole::Controller };
     Purpose::ALL.into_iter().filter(move |purpose| machine.has(role(*purpose)))
@@ -39,7 +39,7 @@ pub(super) fn is_operators(layout: &Layout, purpose: Purpose) -> Result<bool, Cl
     Ok(purpose == Purpose::Proxy && !layout.read(name)?.unwrap_or_default().contains(OWN_MARK) && is_usable())
 }
 
-/// Why a chain in PEM is not from the CA that signs now, or not for the names that it needs now.
+/// Returns an error message if the PEM `chain` is not from the current CA, or lacks a needed name.
 fn fault(
     layout: &Layout,
     machine: &Machine,
@@ -73,7 +73,7 @@ fn needs_renewal(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result
         && (is_due(written, expiry, SystemTime::now()) || !is_current(layout, machine, purpose)?))
 }
 
-/// Replaces the certificates that are missing or due, even if one of them fails. Returns what it has done.
+/// Renews every missing or due certificate, continuing past failures. Returns a message for each.
 pub(crate) async fn certificates(
     layout: &Layout,
     machine: &Machine,
@@ -86,7 +86,7 @@ pub(crate) async fn certificates(
     done.into_iter().collect()
 }
 
-/// Says why a controller's machine could not issue its own certificates. It writes nothing.
+/// Lists the reasons why a controller's machine could not issue its own certificates. Writes nothing.
 pub(crate) fn obstacles(layout: &Layout, machine: &Machine) -> Result<Vec<String>, CliError> {
     let (public, _) =
         PublicKey::generate().map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
@@ -101,7 +101,7 @@ pub(crate) fn obstacles(layout: &Layout, machine: &Machine) -> Result<Vec<String
     Ok(obstacles)
 }
 
-/// Whether the proxy has an expired certificate that no renewal replaces.
+/// Returns true if the proxy has an expired certificate from the operator, which is never renewed.
 pub(crate) fn has_expired_operators_certificate(layout: &Layout) -> Result<bool, CliError> {
     let expiry = holdfast_tls::expiry(&layout.path(certificate(Purpose::Proxy)));
     Ok(is_operators(layout, Purpose::Proxy)? && expiry.is_some_and(|expiry| expiry < SystemTime::now()))
@@ -132,7 +132,7 @@ async fn renew(
             "the old {name} certificate stays, since clients would refuse the new one: {why}"
         )));
     }
-    // A public certificate may have arrived meanwhile.
+    // Check again, since the operator may have installed a certificate meanwhile.
     if !needs_renewal(layout, machine, purpose)? {
         return Ok(None);
     }

@@ -1,4 +1,4 @@
-//! A machine's own checks of what the controllers cannot see: whether its proxy would serve a visitor.
+//! Local health checks that the controllers cannot make, mainly whether the proxy would serve a visitor.
 
 use super::layout::{Layout, PROXY_CA, PROXY_ENV, certificate};
 use super::record::Machine;
@@ -16,13 +16,12 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long a program on this machine may take to respond.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A proxy checks its certificate's file every five seconds.
+/// Time allowed for a proxy to reload its certificate file, which it checks every five seconds.
 const RELOAD_MAX: Duration = Duration::from_secs(10);
 
-/// The parts of a report that follow from the checks. `domains` are the cluster's, the current one first.
+/// Runs the checks and returns a partial report. `domains` are the cluster's, the current one first.
 pub(super) async fn run(
     layout: &Layout,
     machine: &Machine,
@@ -39,7 +38,7 @@ pub(super) async fn run(
     Ok(report)
 }
 
-/// The address in a variable of a settings file, as this machine reaches it.
+/// Reads a listen address from a settings file, replacing an unspecified IP with the machine's.
 pub(crate) fn address_in(
     layout: &Layout,
     machine: &Machine,
@@ -71,7 +70,7 @@ async fn check_proxy(
         Ok(Ok(stream)) => stream,
         _ => return Ok(Err(format!("its proxy is not running at {listen}"))),
     };
-    // The operator may have put a front before the proxy that terminates TLS, or named another file.
+    // Read the certificate's path from the settings: the operator may use another file, or end TLS elsewhere.
     if let Some(file) = variables(&layout.read(PROXY_ENV)?.unwrap_or_default()).get("HOLDFAST_TLS_CERT") {
         report.proxy_address = Some(listen.to_string());
         let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, presented_chain(stream, None)).await else {
@@ -110,7 +109,7 @@ async fn check_proxy(
     })
 }
 
-/// Whether visitors of the domain get a valid certificate from the cluster in place of the chain in the file.
+/// Returns true if the proxy serves `domain` a valid certificate from the cluster, and not the file's.
 async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domain: &str) -> bool {
     let host = connect_host(domain);
     let served = async { presented_chain(TcpStream::connect(listen).await?, Some(&host)).await };
@@ -119,7 +118,7 @@ async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domai
     chain != in_file && check_chain(&chain, &[], &[host]).is_ok()
 }
 
-/// Whether the proxy has had time to reload this file, and still serves an earlier `chain`.
+/// Returns true if the proxy has had time to reload `file`, but still serves an earlier `chain`.
 fn is_ignored(file: &Path, chain: &[CertificateDer]) -> bool {
     let age = file.metadata().and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
     let in_file = std::fs::read_to_string(file).map(|text| certificates_in(&text)).unwrap_or_default();

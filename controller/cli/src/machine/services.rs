@@ -16,13 +16,12 @@ use std::path::Path;
 use std::process::Stdio;
 use tokio::process::{Child, Command};
 
-/// Exists if systemd has booted the machine.
+/// Directory that exists if systemd has booted the machine.
 const SYSTEMD_MARK: &str = "/run/systemd/system";
-/// Gives the proxy its own user. The unit itself keeps the one that installations by hand rely on.
+/// Drop-in that gives the proxy its own user. The unit keeps the user that manual installations rely on.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
-/// Lets the hourly backup write to a `file://` store.
+/// Drop-in that lets the hourly backup write to a `file://` store.
 const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";
-/// Lines of a program's log that an error shows.
 const LOG_LINES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +34,7 @@ pub(crate) enum Service {
 }
 
 impl Service {
-    /// Those of a machine, in the order in which they start.
+    /// Returns the services that `machine` runs, in start order.
     pub(crate) fn of(machine: &Machine) -> Vec<Self> {
         let runs = |service: &Self| match service {
             Self::Controller | Self::Backups => machine.has(MachineRole::Controller),
@@ -68,7 +67,7 @@ impl Service {
         }
     }
 
-    /// The shell command that does what its unit does, without the sandbox.
+    /// Returns the shell command that is equivalent to the service's unit, without the sandbox.
     pub(crate) fn shell_command(self, layout: &Layout) -> Result<String, CliError> {
         self.command(layout, self == Self::Backups)
     }
@@ -125,7 +124,7 @@ pub(crate) fn has_systemd(layout: &Layout) -> bool {
     layout.trial_dir.is_none() && Path::new(SYSTEMD_MARK).is_dir()
 }
 
-/// Returns its standard output, or else why it has failed.
+/// Runs `program`. Returns its standard output on success, and its standard error on failure.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
     let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output().await;
     let ended = ended.map_err(|error| format!("{program} cannot be run: {error}"))?;
@@ -145,19 +144,18 @@ fn write_drop_in(path: &str, settings: &str) -> Result<(), CliError> {
     written.map_err(|error| CliError::io(format!("writing {path}"), error))
 }
 
-/// Takes effect when the backups are enabled. If the directory goes missing, the unit still saves the
-/// controllers' backup.
+/// Lets the backup unit write to `dir`, once it is enabled. If `dir` goes missing, the unit still starts.
 pub(crate) fn let_backups_write(dir: &Path) -> Result<(), CliError> {
     write_drop_in(BACKUP_DROP_IN, &format!(r#"ReadWritePaths="-{}""#, dir.display()))
 }
 
-/// Starts it now and at every boot. One that is running is left alone.
+/// Enables and starts `service`. Does not restart it if it is already running.
 pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     if service == Service::Proxy {
         write_drop_in(PROXY_DROP_IN, &format!("User={PROXY_USER}\nGroup={PROXY_USER}"))?;
     }
     let unit = service.unit();
-    // `enable` also loads the drop-in. With `--now` it would exit with 0 even if the start failed.
+    // `enable` also loads the drop-in. Avoid `enable --now`, which exits with 0 even if the start fails.
     let Err(problem) = async {
         output("systemctl", &["enable", "--quiet", unit]).await?;
         output("systemctl", &["start", unit]).await
@@ -199,7 +197,7 @@ pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
     output("env", &["-i", &path, "/bin/sh", "-c", &command]).await.map(drop)
 }
 
-/// Waits until it has stopped.
+/// Disables `service`, and waits until it has stopped.
 pub(crate) async fn disable(service: Service) -> Result<(), CliError> {
     let unit = service.unit();
     match service {
@@ -229,10 +227,10 @@ impl TemporaryController {
         Ok(Self { child: command.spawn().map_err(failed)?, log })
     }
 
-    /// Completes if the controller exits by itself.
+    /// Waits for the controller to exit unexpectedly, and returns an error with the end of its log.
     pub(crate) async fn failure(&mut self) -> CliError {
         let mut log = String::new();
-        // Without its log the error still says what has happened.
+        // Ignore errors: the message is useful even without the log.
         let _ = self
             .child
             .wait()
@@ -248,7 +246,7 @@ impl TemporaryController {
 
     pub(crate) async fn stop(mut self) -> Result<(), CliError> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            // An error means that it has just exited.
+            // Ignore the error, which only means that the controller has just exited.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
         self.child.wait().await.map(drop).map_err(|error| CliError::io("stopping the controller", error))

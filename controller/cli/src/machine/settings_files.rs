@@ -1,4 +1,4 @@
-//! The text of a machine's settings files. It does no IO.
+//! Generates and edits the text of a machine's settings files, without IO.
 
 use super::args::MachineArgs;
 use super::layout::{
@@ -19,10 +19,10 @@ pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
 pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
 pub(super) const ISOLATE_VARIABLE: &str = "HOLDFAST_ISOLATE_BACKENDS";
 const INBOUND_VARIABLE: &str = "HOLDFAST_ALLOW_INBOUND";
-/// Stands above each list of the controllers' URLs.
+/// The marker comment above each list of controller URLs that the agent keeps up to date.
 pub(super) const KEPT_CURRENT: &str =
     "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
-/// The files that have such a list.
+/// The settings files that contain a list of controller URLs.
 pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
 
 /// How the machine's controller becomes a member.
@@ -36,7 +36,7 @@ pub(crate) enum Entry {
     Added,
 }
 
-/// All that the files depend on.
+/// The inputs from which the settings files are generated.
 pub(crate) struct Plan<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) args: &'a MachineArgs,
@@ -48,7 +48,7 @@ pub(crate) struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    /// Names and texts of the files for the machine's roles.
+    /// Returns the name and text of each settings file for the machine's roles.
     pub(crate) fn files(&self, entry: Entry) -> Vec<(&'static str, String)> {
         let mut files = vec![(CLI, self.cli())];
         if self.machine.has(MachineRole::Controller) {
@@ -82,11 +82,11 @@ impl Plan<'_> {
         self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
     }
 
-    /// With the most powerful token that the machine has. Every role may read the cluster's status.
+    /// Generates `cli.toml` with the machine's most powerful token. Every role may read the cluster's status.
     fn cli(&self) -> String {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
-        // Strings and their arrays are the same in JSON and in TOML.
+        // Format the values as JSON, since strings and string arrays are the same in TOML.
         let urls = json!(self.controllers);
         let ca = json!(self.path(CA));
         let token = json!(token);
@@ -174,29 +174,30 @@ impl Plan<'_> {
                 ("LISTEN", self.args.proxy_listen.to_string()),
                 ("TLS_CERT", certificate.clone()),
                 ("TLS_KEY", certificate),
-                // A request outwaits the default lease of a dead machine, and the key's next start.
+                // Hold a request long enough for a dead machine's default lease to expire and the key to
+                // restart.
                 ("HOLD_TIMEOUT", "90s".to_owned()),
                 ("METRICS_LISTEN", self.machine.at(PROXY_METRICS_PORT).to_string()),
             ])
     }
 }
 
-/// Lines that systemd and a shell read alike.
+/// Formats `HOLDFAST_` settings as lines that systemd and a shell parse identically.
 fn lines<'a>(settings: impl IntoIterator<Item = (&'a str, String)>) -> String {
     settings.into_iter().map(|(name, value)| format!("HOLDFAST_{name}={}\n", shell_word(&value))).collect()
 }
 
-/// Likewise, for variables that are not Holdfast's.
+/// Like [`lines`], for variables without the `HOLDFAST_` prefix.
 fn variable_lines(variables: &BTreeMap<String, String>) -> String {
     variables.iter().map(|(name, value)| format!("{name}={}\n", shell_word(value))).collect()
 }
 
-/// Whether systemd and a shell read this value alike once it is quoted.
+/// Returns true if systemd and a shell parse `value` identically once it is quoted.
 pub(crate) fn can_hold(value: &str) -> bool {
     !value.contains(|c: char| c == '\'' || c.is_control())
 }
 
-/// The name and the value of a line that sets a variable.
+/// Parses a `NAME=VALUE` line, and unquotes the value. Returns `None` for any other line.
 fn assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.trim().split_once('=').filter(|(name, _)| !name.starts_with('#'))?;
     let value = value.trim();
@@ -204,21 +205,20 @@ fn assignment(line: &str) -> Option<(&str, &str)> {
     Some((name.trim(), unquoted('\'').or_else(|| unquoted('"')).unwrap_or(value)))
 }
 
-/// The variables that a settings file sets.
 pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
     text.lines().filter_map(assignment).map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The text with these variables in place of any that have their names.
+/// Returns `text` with the `new` variables appended, replacing any of the same names.
 pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> String {
     let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !new.contains_key(name)));
     kept.flat_map(|line| [line, "\n"]).collect::<String>() + &variable_lines(new)
 }
 
-/// Returns the text of a drone's settings with `isolation` in place of what they say about it.
+/// Returns a drone's settings `text` with its isolation variables replaced by `isolation`.
 pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
     let mut new = BTreeMap::from([(ISOLATE_VARIABLE.to_owned(), isolation.is_on.to_string())]);
-    // Backends that are still isolated need it after isolation is turned off.
+    // Set this even if isolation is off, since backends that are still isolated need it.
     if !isolation.allow_inbound.is_empty() {
         new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
     }
@@ -230,20 +230,20 @@ pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> Strin
 
 /// An update of a machine's lists of controllers.
 pub(crate) struct MemberUpdate<'a> {
-    /// URLs that were written into the lists as those of members.
+    /// The URLs that were added to the lists as members, and so may be removed again.
     pub(crate) written: &'a [String],
     pub(crate) members: &'a [String],
 }
 
 impl MemberUpdate<'_> {
-    /// The list with all members and without former ones. Other URLs, such as a load balancer's, stay.
+    /// Returns `listed` with new members added and former ones removed. Keeps other URLs, like a balancer's.
     pub(crate) fn of_list(&self, listed: &[String]) -> Vec<String> {
         let has = |urls: &[String], url: &str| urls.iter().any(|other| comparable(other) == comparable(url));
         let kept = listed.iter().filter(|url| has(self.members, url) || !has(self.written, url));
         kept.chain(self.members.iter().filter(|url| !has(listed, url))).cloned().collect()
     }
 
-    /// The text of a settings file with each marked list updated.
+    /// Returns the text of a settings file with each marked list updated.
     pub(crate) fn of_settings(&self, text: &str) -> String {
         let mut is_marked = false;
         let updated = |line: &str| {
@@ -254,7 +254,7 @@ impl MemberUpdate<'_> {
         text.split_inclusive('\n').map(updated).collect()
     }
 
-    /// `None` if the line is current, or if an edit has made it more than a plain list of URLs.
+    /// Updates one list. Returns `None` if it is current, or was edited into more than a plain list of URLs.
     fn of_line(&self, line: &str) -> Option<String> {
         let (name, value) = assignment(line)?;
         let listed: Vec<String> = match name {
@@ -275,7 +275,7 @@ impl MemberUpdate<'_> {
     }
 }
 
-/// A URL without its token and its last slash.
+/// Normalizes a URL for comparison, by removing its token and trailing slash.
 fn comparable(url: &str) -> String {
     ControllerUrl::parse_socket("controller", url)
         .map_or_else(|_| url.to_owned(), |url| url.as_str().to_owned())

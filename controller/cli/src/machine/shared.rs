@@ -1,4 +1,4 @@
-//! Brings a machine's files to a newer version of the settings that all machines share.
+//! Applies a newer version of the cluster's shared settings to this machine's files.
 
 use super::layout::{
     APPLIED, AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_DATA, DRONE_ENV, Layout, PROXY_CA, STALE_DRONE,
@@ -15,23 +15,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
-/// The file in its data directory that a drone writes each time it starts.
+/// The file in the drone's data directory that the drone rewrites at each start.
 const DRONE_START_NOTE: &str = "settings";
 
-/// The content of [`STALE_DRONE`] until [`reload_drone`] is called. A drone that notes its start after a
-/// change may have been given its settings before it, as when both happen during a boot.
+/// Content of [`STALE_DRONE`] until [`reload_drone`] runs; no drone start clears it. A drone that records its
+/// start after a change may still have read its settings before it, for example during a boot.
 const EVERY_START: &str = "every start\n";
 
-/// Names the store in a drone's settings.
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
 
 /// The content of [`APPLIED`]. It is written last, so an interrupted update is repeated.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Applied {
     pub(crate) version: SettingsVersion,
-    /// The current one first.
+    /// The cluster's domains, the current one first.
     pub(crate) domains: Vec<String>,
-    /// The [`SETTINGS_LEVEL`] of the program that has applied them.
+    /// The [`SETTINGS_LEVEL`] of the program that applied the settings.
     #[serde(default)]
     pub(crate) level: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,7 +38,7 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
-    /// `None` if version 0.4 set up the machine or the file is damaged. The settings are then fetched again.
+    /// Returns `None` if the file is missing (version 0.4) or damaged. The settings are then fetched again.
     pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
         Ok(layout.read(APPLIED)?.and_then(|text| serde_json::from_str(&text).ok()))
     }
@@ -55,7 +54,7 @@ impl Applied {
     }
 }
 
-/// Readers see all of it or nothing, wherever this is interrupted.
+/// Writes the CAs and shared settings atomically, by way of a pending file that readers prefer.
 pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
     let pending = format!("{AUTHORITY}/{PENDING_FILE}");
     layout.update(&pending, &serde_json::json!(authority).to_string())?;
@@ -66,8 +65,8 @@ pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Resu
     delete(&layout.path(&pending))
 }
 
-/// Changes only what the versions since the applied one have changed, so that an operator's edits of the rest
-/// stay. The caller holds the lock.
+/// Applies only what changed since the applied version, so that the operator's other edits survive. The
+/// caller holds the lock.
 pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     let Joined { settings, proxy_ca, api_ca, cas } = new;
     let applied = Applied::read(layout)?;
@@ -82,7 +81,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // The program of an earlier level has applied the rest.
+    // With the same version, a program of an earlier settings level has already applied everything else.
     if is_same_version {
         return Applied::write(layout, &settings);
     }
@@ -93,7 +92,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     AuthorityDir::pending(&layout.path(AUTHORITY))
         .iter()
         .try_for_each(|pending| write_authority(layout, pending))?;
-    // A change that was made on this machine is in its directory already, perhaps with the next one.
+    // Do not overwrite the authority directory if it already has this version or a later, locally made one.
     let own = AuthorityDir::read(&layout.path(AUTHORITY)).map(|own| own.settings.version);
     if let Some(cas) = cas
         && !own.is_ok_and(|own| own >= settings.version)
@@ -103,7 +102,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // An equal number may be that of a concurrent change, which has won.
+    // Count an equal number as new, since it may belong to a concurrent change that won.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     if is_new(settings.store_rotated_in)
         && let Some(text) = with_credentials(
@@ -126,7 +125,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
 }
 
 fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
-    // First, since a repetition would find nothing to change.
+    // Mark the drone stale first: after an interruption, a rerun would find no change and skip this.
     if let Some(start) = drone_start(layout) {
         layout.write(STALE_DRONE, if has_systemd(layout) { EVERY_START } else { &start })?;
     }
@@ -139,8 +138,7 @@ pub(super) async fn reload_drone(layout: &Layout) -> Result<(), CliError> {
     services::replace(Service::Drone).await
 }
 
-/// If the drone's settings name a store that the cluster has left: writes the present store's CAs, and
-/// returns their new text.
+/// If the drone's settings name a former store, writes the current store's CAs and returns new settings.
 fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option<String>, CliError> {
     let Some((text, url)) = layout.read(DRONE_ENV)?.zip(settings.files_store.clone()) else {
         return Ok(None);
@@ -160,7 +158,7 @@ fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option
     Ok(Some(with_variables(&kept, &new)))
 }
 
-/// Adds the store's CAs to their file. Returns a settings file's new text, unless it is missing or current.
+/// Adds the store's CAs to `ca_file`. Returns `file` with the new credentials, unless missing or current.
 fn with_credentials(
     layout: &Layout,
     file: &str,
@@ -181,7 +179,7 @@ fn with_credentials(
     Ok((!is_current).then_some(updated))
 }
 
-/// A text that differs for each start of the machine's drone.
+/// Returns a value that changes at each start of the machine's drone: the mtime of its start note.
 pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
     let note = layout.data.join(DRONE_DATA).join(DRONE_START_NOTE).metadata().ok()?;
     Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))

@@ -10,23 +10,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The variables that a rotation replaces.
 pub(crate) const CREDENTIALS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
-/// The variables that may differ between machines, such as those that each run a node of the store.
+/// The endpoint variables, which may differ between machines, for example if each runs a store node.
 const ENDPOINTS: [&str; 4] = ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_S3_ENDPOINT"];
 const ALLOW_HTTP: &str = "AWS_ALLOW_HTTP";
-/// How long the store may take to list a folder, or to take a small object.
+/// Timeout for testing a store, by listing a folder and perhaps writing a small object.
 const STORE_DEADLINE: Duration = Duration::from_secs(20);
-/// Enough for a system's whole bundle. Two of them fit into `cluster.json`.
+/// Size limit of a CA file. It allows a system's whole bundle, and two such files fit in `cluster.json`.
 const CA_BYTES_MAX: u64 = 400 * 1024;
-/// Names the key that is listed, and the object that is written.
+/// The name of the key that a store test lists, and of the object that it writes.
 const TRIAL_NAME: &str = "holdfast-init";
 
-/// All that is needed besides a store's URL.
+/// The `AWS_*` variables and CA certificates needed to reach a store.
 #[derive(Clone, Default)]
 pub(crate) struct StoreAccess {
     pub(crate) variables: BTreeMap<String, String>,
-    /// In PEM.
+    /// The store's CA certificates, in PEM.
     pub(crate) ca: Option<String>,
 }
 
@@ -38,7 +37,7 @@ pub(crate) enum StoreProbe {
 }
 
 impl StoreAccess {
-    /// The error has each problem as a sentence.
+    /// Reads the store access from the environment. On failure, returns a message for each problem.
     pub(crate) fn of_environment() -> Result<Self, Vec<String>> {
         let all = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -56,20 +55,21 @@ impl StoreAccess {
             let text = std::fs::File::open(&path).and_then(|file| read_text(file, CA_BYTES_MAX));
             let text =
                 text.map_err(|error| problems.push(format!("{CA_VARIABLE}={}: {error}", path.display())));
-            // The file may also have a private key, which must not go to other machines.
+            // Keep only the certificates: the file may also have a private key, which must not leave this
+            // machine.
             Some(pem::sections(&text.ok()?, pem::CERTIFICATE).concat())
                 .filter(|certificates| !certificates.is_empty())
         });
         if problems.is_empty() { Ok(Self { variables, ca }) } else { Err(problems) }
     }
 
-    /// Why these credentials will not do for `what`.
+    /// Returns a problem if the credentials are temporary, which is not acceptable for `what`.
     pub(crate) fn expiry_problem(&self, what: &str) -> Option<String> {
         let expires = self.variables.contains_key("AWS_SESSION_TOKEN");
         expires.then(|| format!("AWS_SESSION_TOKEN is set, but {what} needs credentials that do not expire"))
     }
 
-    /// With the endpoint of `local`, if that has one, and with its CAs too.
+    /// Overrides the endpoint with that of `local`, if it has one, and adds the CAs of `local`.
     pub(crate) fn at(mut self, local: &Self) -> Self {
         let is_endpoint = |name: &str| ENDPOINTS.contains(&name);
         if local.variables.keys().any(|name| is_endpoint(name)) {
@@ -101,7 +101,7 @@ impl StoreAccess {
     }
 }
 
-/// The certificates of both texts, each once.
+/// Concatenates the certificates of two PEM texts, without duplicates.
 pub(crate) fn merged(first: Option<&str>, second: Option<&str>) -> Option<String> {
     let mut all = first.map(|text| pem::sections(text, pem::CERTIFICATE)).unwrap_or_default();
     for certificate in pem::sections(second.unwrap_or_default(), pem::CERTIFICATE) {

@@ -1,4 +1,4 @@
-//! Whether a failure is the fault of a key or of a version. No IO in here.
+//! Decides whether a failure is the fault of a key or of a version, without IO.
 
 use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
 use holdfast_api::files::PinnedKey;
@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 /// A key whose last backend failed counts as failing until its next one has been ready for this long.
 const HEALTHY_MS: u64 = 60_000;
-/// Most keys that may newly fail with a version before it counts as broken, however many others work.
+/// A version counts as broken if more keys than this newly fail with it, however many others work.
 const FAILED_KEYS_MAX: usize = 2;
-/// Most keys that may work with a version that is rolled back because of a single failure.
+/// A single failure rolls a version back only if at most this many keys work with it.
 const WORKING_KEYS_MAX: usize = 2;
 
 /// A key that a template's backend holds, or has held.
@@ -20,13 +20,13 @@ const WORKING_KEYS_MAX: usize = 2;
 pub(crate) struct TemplateKey {
     pub(crate) key: KeyConfig,
     pub(crate) is_kept: bool,
-    /// Its backend, unless that is terminating or has terminated.
+    /// The key's backend, unless it is terminating or has terminated.
     pub(crate) running: Option<BackendInfo>,
-    /// The fencing token of its newest backend.
+    /// The fencing token of the key's newest backend.
     pub(crate) token: u64,
-    /// Its failures say nothing about a new version.
+    /// Whether the key was already failing, so that its failures say nothing about a new version.
     pub(crate) was_failing: bool,
-    /// Set if it keeps another version than the current one.
+    /// The key's pin, if it keeps a version other than the current one.
     pub(crate) pin: Option<PinnedKey>,
 }
 
@@ -40,7 +40,7 @@ impl TemplateKey {
         self.is_kept && self.was_failing && !self.is_ready()
     }
 
-    /// Whether a restart would not give it this version, which is the current one.
+    /// Returns true if the key's pin would keep a restart from giving it the current `version`.
     pub(crate) fn refuses(&self, version: u64) -> bool {
         self.pin.as_ref().is_some_and(|pin| match pin.failed_version {
             Some(failed) => failed == version && pin.backend.is_some(),
@@ -52,45 +52,43 @@ impl TemplateKey {
         self.running.as_ref()?.template_version
     }
 
-    /// A kept key is meant to run, while any other may be a job that exits with 0.
+    /// Returns true if `backend` has failed. An exit with 0 is a failure only for a kept key, not for a job.
     pub(crate) fn has_failed(&self, backend: &BackendInfo) -> bool {
         ended_itself(backend)
             && (self.is_kept || backend.termination_reason.is_some() || backend.exit_code != Some(0))
     }
 }
 
-/// What identifies a key: its namespace and name, but not its tag.
+/// Returns a key's identity: its namespace and name, without its tag.
 pub(crate) fn key_id(key: &KeyConfig) -> (String, String) {
     (key.namespace.clone(), key.name.clone())
 }
 
-/// An end by an operator, a lost machine or a time limit says nothing about the version.
+/// Returns true if `backend` ended by itself, and not by an operator, a lost machine or a time limit.
 fn ended_itself(backend: &BackendInfo) -> bool {
     backend.status == BackendStatus::Terminated
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Whether a version is broken, by the numbers of keys that were not ready and have newly failed with it, and
-/// that work with it.
+/// Returns true if a version is broken, given how many unready keys newly `failed` and how many are
+/// `working`.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }
 
-/// Whether to roll back from a version that has just failed on a key that was healthy. After it has worked on
-/// many, going back would put more keys at risk than it protects: the earlier version may be unable to read
-/// their files.
+/// Returns true if a failure on a healthy key should roll the version back. Once many keys are `working`, a
+/// rollback risks more than it protects, since the earlier version may be unable to read their files.
 pub(crate) fn is_worth_going_back(working: usize) -> bool {
     working <= WORKING_KEYS_MAX
 }
 
-/// The versions whose failures are not held against a key: those that are not released, and `also`.
+/// Returns the versions whose failures are not held against a key: all unreleased ones, and `also`.
 pub(crate) fn suspect_versions(history: &TemplateHistory, also: Option<u64>) -> Vec<u64> {
     let unreleased = history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
     unreleased.map(|stored| stored.version).chain(also).collect()
 }
 
-/// The keys of these backends, by [`key_id`]. A failure with one of the `suspect` versions is not held
-/// against its key.
+/// Groups `backends` by [`key_id`]. A failure with a `suspect` version is not held against its key.
 pub(crate) fn keys_of(
     mut backends: Vec<BackendInfo>,
     is_kept: impl Fn(&KeyConfig) -> bool,

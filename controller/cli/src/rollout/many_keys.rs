@@ -1,4 +1,4 @@
-//! Restarts many keys, one at a time, and goes back from a version that turns out broken.
+//! Restarts many keys, one at a time, and rolls back a version that turns out to be broken.
 
 use super::decisions::{TemplateKey, is_broken, is_worth_going_back, key_id};
 use super::{RETRY, Restarted, Restarter};
@@ -18,19 +18,20 @@ pub(crate) struct Rollout {
     pub(crate) restarted: u64,
     /// A message for each key that does not run.
     pub(crate) failing: Vec<String>,
-    /// How many of them were starting, and had not failed before.
+    /// The number of `failing` keys that were still starting, and had not failed before.
     pub(crate) blamed: usize,
     /// The keys that have gone back to their own version.
     pub(crate) pinned: Vec<PinnedKey>,
-    /// The failure of a healthy key. No key was restarted after it.
+    /// The failure of a healthy key that stopped the rollout.
     pub(crate) stopped_by: Option<Setback>,
 }
 
-/// When a restarted key is watched, once another works with the version.
+/// Whether a restarted key is watched during later restarts or before them, once one key works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Watching {
     Meanwhile,
-    /// For keys with data, which a version may ruin and fail only later.
+    /// Watch before the next restart. This is for keys with data, which a version may corrupt before it
+    /// fails.
     BeforeNext,
 }
 
@@ -41,14 +42,14 @@ struct Watched {
     since: Instant,
 }
 
-/// A key that does not run with a version.
+/// A failure of a version on one or more keys, which stops a rollout.
 #[derive(Debug)]
 pub(crate) struct Setback {
-    /// Completes a sentence about the version.
+    /// The failure, as a phrase that follows "version N of NAME".
     pub(crate) text: String,
-    /// The last of its backends that failed.
+    /// The last failed backend, if there is one.
     pub(crate) backend: Option<BackendInfo>,
-    /// Whether it is a reason to roll back.
+    /// Whether the failure calls for a rollback.
     is_broken: bool,
 }
 
@@ -58,7 +59,7 @@ impl Setback {
         Self { text, backend: Some(ended.clone()), is_broken: true }
     }
 
-    /// A key that is back on its own version stops no rollout, unless the version fails on too many.
+    /// Returns a setback only if too many keys have failed with the version and were `pinned` back.
     fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
         let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
         let text = format!("fails on {}", first_few(&failed));
@@ -71,9 +72,9 @@ impl Setback {
 }
 
 impl Restarter<'_> {
-    /// Restarts these keys, up to the first healthy one that fails and cannot go back. `working` others run the version already;
-    /// while there is none, each new backend must stay ready for `watch_ms` before the next restart. Later
-    /// ones are watched for as long, at the time that `watching` names.
+    /// Restarts `keys`, stopping at the first healthy key that fails and is not pinned back. `working` keys
+    /// run the version already; while there are none, each new backend must stay ready for `watch_ms` before
+    /// the next restart. Later backends are watched for as long, as `watching` says.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,
@@ -99,12 +100,12 @@ impl Restarter<'_> {
             };
             if let Some(old) = &key.running {
                 bar.inc(1);
-                // A key that has gone to sleep is not woken.
+                // Do not wake a key whose backend has ended since the listing.
                 let now = self.client.get_backend(&old.id).await?;
                 if now.is_none_or(|now| now.status > BackendStatus::Ready) {
                     continue;
                 }
-                // An operator may have suspended the key meanwhile, and a connect would still start it.
+                // Skip a key that an operator has suspended meanwhile, since a connect would still start it.
                 if self
                     .client
                     .get_key(&key.key.name, &key.key.namespace)
@@ -155,7 +156,7 @@ impl Restarter<'_> {
         }
     }
 
-    /// Returns the keys whose new backends have failed. Only the undecided ones stay in `watched`.
+    /// Returns the watched keys whose new backends have failed, and keeps only undecided ones in `watched`.
     async fn take_failed(
         &self,
         watched: &mut Vec<Watched>,

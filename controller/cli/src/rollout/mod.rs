@@ -1,5 +1,5 @@
-//! Restarts the keys of a template: one here, and many in [`many_keys`]. `keys restart` and `templates
-//! deploy`, `rollback` and `roll` only choose the keys.
+//! Restarts the keys of a template: a single key here, and many in [`many_keys`]. `keys restart` and
+//! `templates deploy`, `rollback` and `roll` only choose the keys.
 
 pub(crate) mod decisions;
 pub(crate) mod many_keys;
@@ -22,21 +22,20 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// Pause between two polls.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// A key has failed after this many starts. One failure may be the drone's; the next start goes elsewhere.
+/// Failed starts after which a key has failed. One failure may be the drone's, so the next goes elsewhere.
 pub(crate) const STARTS_MAX: usize = 2;
-/// Most starts of a version that is new to a key with files, before the key goes back to its own: four on suspect drones.
+/// Most starts, on suspect drones, that a key with files gets of a new version before it is pinned back.
 const FIRST_STARTS_MAX: usize = 4;
-/// A key leaves a crowded drone only if its connect can wait for the final save.
+/// How long a restart's connect waits for the final save, so that the key can leave a crowded drone.
 const RESTART_WAIT_MS: u64 = 5_000;
 /// How long the cluster lets a start wait for the old backend's final save.
 const SAVE_WAIT: Duration = Duration::from_secs(60);
-/// How long a key may find no drone. It is down meanwhile.
+/// How long a stopped key may go without finding a drone before its restart times out.
 const NO_DRONE_MAX: Duration = Duration::from_secs(30);
-/// How much of a failed backend's output is shown, and how long its drone has to send it.
+/// The number of lines shown of a failed backend's output, and the timeout for fetching them.
 const OUTPUT_LINES: usize = 20;
 const OUTPUT_WAIT: Duration = Duration::from_secs(10);
 
@@ -50,44 +49,44 @@ pub(crate) struct StartTimeout {
 
 #[derive(Debug)]
 pub(crate) enum Restarted {
-    /// This backend has stayed ready, or it was a job and is done.
+    /// The new backend stayed ready, or was a job that has finished.
     Works(BackendInfo),
-    /// This is the last of the backends that failed.
+    /// The key failed to start. Holds the last failed backend.
     Fails(BackendInfo),
-    /// With what the key is waiting for.
+    /// The restart timed out. Holds a message that says what the key is waiting for.
     TimedOut(String),
 }
 
-/// Why a connect has started nothing.
+/// The reason why a connect did not start a backend.
 pub(crate) struct NotStarted {
     pub(crate) why: String,
     lacks_drone: bool,
 }
 
-/// Acts on the keys of one template.
+/// Restarts and inspects the keys of one template.
 pub(crate) struct Restarter<'a> {
     pub(crate) client: Client,
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
-    /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a
-    /// key's starts share theirs.
+    /// Whether each start has its own timeout, which also bounds the wait for a drone, instead of sharing
+    /// one.
     pub(crate) times_each_start: bool,
 }
 
 impl<'a> Restarter<'a> {
-    /// For use after a first response: the controllers exist, so their restart is worth waiting for.
+    /// Creates a restarter that waits out controller outages. Use it only after a controller has responded.
     pub(crate) fn new(client: &Client, name: &'a str, timeout_ms: u64, out: &'a Out) -> Self {
         let options = RequestOptions { all_unreachable_ms: timeout_ms, ..client.options().clone() };
         Self { client: client.with_options(options), name, out, timeout_ms, times_each_start: false }
     }
 
-    /// How long a key may take for this many starts, if each is watched for `watch_ms`.
+    /// Returns the time limit for `starts` starts of a key, each watched for `watch_ms`.
     pub(crate) fn limit_ms(&self, watch_ms: u64, starts: usize) -> u64 {
         self.timeout_ms.saturating_add(watch_ms).saturating_mul(starts as u64)
     }
 
-    /// The template's backends, including those that have terminated: all of them, or only those of one key.
+    /// Lists the template's backends, including terminated ones. `only` restricts the list to one key.
     pub(crate) async fn backends(&self, only: Option<&KeyConfig>) -> Result<Vec<BackendInfo>, ClientError> {
         let mut query = BackendQuery::default();
         query.template = Some(self.name.to_owned());
@@ -96,7 +95,7 @@ impl<'a> Restarter<'a> {
         newest_backends(&self.client, query).await
     }
 
-    /// The template's keys. Failures with the `suspect` version or an unreleased one do not count.
+    /// Lists the template's keys, ignoring their failures with the `suspect` version or an unreleased one.
     pub(crate) async fn keys(
         &self,
         history: &TemplateHistory,
@@ -111,16 +110,16 @@ impl<'a> Restarter<'a> {
         Ok(keys)
     }
 
-    /// The template's keys, or `only` one, except those that must not start from the template again.
+    /// Lists the template's keys, or `only` one, except keys that must not start from the template again.
     pub(crate) async fn survey(
         &self,
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // The filter by template would hide the keys to leave out: those that are only suspended, or kept
-        // with another template.
+        // List all kept keys, since a filter by template would hide the keys to exclude: those that are only
+        // suspended, or are kept with another template.
         let ruled = match self.client.list_kept_keys(None, None).try_collect::<Vec<_>>().await {
-            // A tenant may restart its keys, but not list the kept ones.
+            // A tenant's token may restart its keys but may not list kept keys.
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
             ruled => ruled?,
         };
@@ -129,7 +128,7 @@ impl<'a> Restarter<'a> {
         let mut backends = self.backends(only).await?;
         backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
-        // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
+        // Do not count a key kept only by its alarm: it may be a job, whose exit with 0 is not a failure.
         let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
         Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
     }
@@ -157,8 +156,8 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`. That one has the key's
-    /// own version if the key is pinned.
+    /// Terminates a key's backend, if it has one, and waits until a new one has been ready for `watch_ms`. If
+    /// the key is pinned, the new backend runs the pinned version.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
         if !self.times_each_start {
             return self.try_starts(key, watch_ms, STARTS_MAX).await;
@@ -172,7 +171,7 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Gives a key this many starts, within one timeout for all of them.
+    /// Restarts a key, allowing up to `starts` starts within one shared timeout.
     async fn try_starts(
         &self,
         key: &TemplateKey,
@@ -189,7 +188,7 @@ impl<'a> Restarter<'a> {
         Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
     }
 
-    /// Returns after `limit`, plus the time for which the cluster holds the key back for its final save.
+    /// Sleeps for `limit`, extended by the time that the key spends waiting for its final save.
     async fn run_out(&self, key: &KeyConfig, limit: Duration) {
         let began = Instant::now();
         let mut held_back = Duration::ZERO;
@@ -229,7 +228,8 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // A key that waits for its final save is refused in the same way as one without a drone.
+                    // A key that awaits its final save gets the same refusal as one without a drone, so tell
+                    // them apart.
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();
@@ -239,7 +239,7 @@ impl<'a> Restarter<'a> {
                     *state = why;
                 }
             }
-            // Others may have started the key too.
+            // Count failures from the key's status, since other clients may have started the key too.
             let status = self.client.key_status(&key.key.name, &key.key.namespace).await?;
             let mut failed = status.backends;
             failed.retain(|it| it.fencing_token > key.token && key.has_failed(it));
@@ -257,7 +257,7 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Whether the key's backend has ended, and its final save has not.
+    /// Returns true if the key's backend has ended, but its final save is not complete.
     async fn is_unsaved(&self, key: &KeyConfig) -> bool {
         let files = self.client.files(&key.name, &key.namespace).await;
         files.is_ok_and(|info| matches!(info.state, FilesState::Saving | FilesState::Unsaved))
@@ -283,7 +283,7 @@ impl<'a> Restarter<'a> {
         Ok(None)
     }
 
-    /// The end of a backend's output, as lines to append to a message.
+    /// Returns the end of a backend's output, as lines to append to a message.
     pub(crate) async fn output(&self, id: &str) -> String {
         let mut bytes = Vec::new();
         let read = async {
@@ -293,7 +293,7 @@ impl<'a> Restarter<'a> {
             }
             Ok::<_, ClientError>(())
         };
-        // The failure is reported also if the drone cannot send the output.
+        // Ignore errors, so that the failure is reported even if the drone cannot send the output.
         let _ = timeout(OUTPUT_WAIT, read).await;
         let mut text = String::new();
         text.extend(String::from_utf8_lossy(&bytes).lines().map(|line| format!("\n  | {}", clean(line))));

@@ -1,4 +1,4 @@
-//! Keys with files that keep another version than the current one: what to say of them, and how to move them.
+//! Reports and unpins pinned keys: keys with files that keep a version other than the current one.
 
 use super::decisions::{TemplateKey, key_id};
 use super::{Restarted, Restarter};
@@ -10,7 +10,6 @@ use holdfast_api::template_versions::{TemplateHistory, UnpinRequest, watch_ms};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::ClientError;
 
-/// Most keys whose output or saves are shown.
 const DETAILED_MAX: usize = 5;
 
 impl Restarter<'_> {
@@ -18,7 +17,7 @@ impl Restarter<'_> {
         Ok(self.client.key_status(&key.name, &key.namespace).await?.pinned)
     }
 
-    /// A line for each pinned key, with the output of its first failure, to append to a message. Empty if there is none.
+    /// Returns a line for each pinned key, with the output of its first failure, to append to a message.
     pub(crate) async fn pinned_report(&self) -> String {
         let Ok(history) = self.client.template_versions(self.name).await else { return String::new() };
         let mut text = String::new();
@@ -40,7 +39,7 @@ impl Restarter<'_> {
         text
     }
 
-    /// Before keys go back to the current version, says which of their saves it can read.
+    /// Prints which saves of `keys` the current version can read, before the keys go back to that version.
     pub(crate) async fn explain_saves(&self, history: &TemplateHistory, keys: &[&KeyConfig]) {
         let mut has_files = false;
         for key in keys.iter().take(DETAILED_MAX) {
@@ -70,7 +69,7 @@ impl Restarter<'_> {
         Some(format!("The files of {} belong to version {last}. {}", named(key), last_saves(&earlier)))
     }
 
-    /// Tries the current version on these keys, one at a time. Returns a line for each key that does not run with it.
+    /// Tries the current version on `keys`, one at a time. Returns a line for each key on which it fails.
     pub(crate) async fn unpin_all(
         &self,
         history: &TemplateHistory,
@@ -113,14 +112,14 @@ impl Restarter<'_> {
     }
 }
 
-/// Names the saves to which a key can go back. `saves` has their versions too, newest first.
+/// Describes the saves to which a key can go back. `saves` holds (version, save) pairs, newest first.
 fn last_saves(saves: &[(u64, &Save)]) -> String {
     let Some((version, newest)) = saves.first() else {
         return "No kept save is known to be of the version that it goes back to.".to_owned();
     };
     let mut text =
         format!("The newest save of version {version} that is still kept is {}.", described(newest));
-    // A restore makes a new save with old content.
+    // The newest save may lack the latest writes, because a restore makes a new save with old content.
     let latest = saves.iter().max_by_key(|(_, save)| save.as_of_ms);
     if let Some((version, save)) = latest.filter(|(_, save)| save.as_of_ms > newest.as_of_ms) {
         text += &format!(" An earlier save, of version {version}, has later writes: {}.", described(save));
