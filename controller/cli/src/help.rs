@@ -2,7 +2,6 @@
 
 use clap::{Arg, Command};
 
-/// Heading of the flags that all commands have.
 pub(crate) const GLOBAL: &str = "Global options";
 
 /// Text that ends the help of each of the three restore commands.

@@ -11,7 +11,6 @@ use holdfast_client::{Client, DroneFilter};
 use holdfast_settings::{checked, duration_ms};
 use std::time::{Duration, Instant};
 
-/// Interval at which `drain --wait` polls the number of remaining backends.
 const POLL: Duration = Duration::from_millis(500);
 
 /// Delay before `drain --wait` prints a note about unsaved files.

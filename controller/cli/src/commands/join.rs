@@ -38,13 +38,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-/// Timeout for connecting, including the TLS handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 /// How long to retry a failing member, since a newly added member needs a moment before it serves.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new controller may take to catch up.
 const VOTE_DEADLINE: Duration = Duration::from_secs(10 * 60);
-/// The port range from which a drone assigns ports to process backends.
 const BACKEND_PORTS: RangeInclusive<u16> = 20_000..=29_999;
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 

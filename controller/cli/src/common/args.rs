@@ -4,7 +4,6 @@ use holdfast_api::http::check_auth_numbers;
 use serde_json::{Map, Value};
 use std::ops::RangeInclusive;
 
-/// The range for duration flags that have no bounds of their own.
 pub(crate) const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
 
 #[derive(Debug, Args)]

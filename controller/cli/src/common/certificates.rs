@@ -23,7 +23,7 @@ pub(crate) fn acme_request(
     Ok(Some(request))
 }
 
-/// The names for which a cluster with this domain needs certificates.
+/// Returns the names for which a cluster with `domain` needs certificates.
 pub(crate) fn names_of(domain: &str) -> [String; 2] {
     [format!("*.{domain}"), connect_host(domain)]
 }

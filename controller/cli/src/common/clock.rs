@@ -6,7 +6,6 @@ use holdfast_api::http::ClockOffsets;
 use holdfast_api::time::ClusterTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 
-/// Timeout for fetching the clock offsets.
 const DEADLINE_MS: u64 = 2_000;
 
 /// Returns the current cluster time, the only time comparable with those of keys and backends.

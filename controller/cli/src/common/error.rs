@@ -1,5 +1,3 @@
-//! The command line's error type, with its messages and exit codes.
-
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_client::ClientError;
 use holdfast_logging::clean;
@@ -22,7 +20,6 @@ pub(crate) enum CliError {
     Usage(String),
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A command needs every controller, and only some of them respond.
     #[error("{url} could not be reached: {detail}. Others respond; `holdfast cluster status` shows them")]
     PartlyUnreachable { url: String, detail: String },
     #[error("{0}")]
@@ -33,7 +30,7 @@ pub(crate) enum CliError {
 }
 
 impl CliError {
-    /// An IO error that happened while `doing`, such as "writing FILE".
+    /// Wraps an IO error. `doing` names the action, such as "writing FILE".
     pub(crate) fn io(doing: impl Into<String>, error: std::io::Error) -> Self {
         Self::Io { doing: doing.into(), error }
     }

@@ -1,5 +1,3 @@
-//! Human-readable formatting of times, keys and other values.
-
 use holdfast_api::KeyConfig;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::BackendInfo;

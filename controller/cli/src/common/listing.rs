@@ -1,5 +1,3 @@
-//! The row limit and the printing that all listings share.
-
 use crate::common::error::CliError;
 use crate::common::output::{Cell, Out, table};
 use clap::Args;

@@ -1,5 +1,3 @@
-//! Writes command results to stdout, as text or as JSON.
-
 use crate::common::error::CliError;
 use holdfast_logging::{clean, clean_json};
 use serde::Serialize;
@@ -13,7 +11,6 @@ pub(crate) struct Out {
 }
 
 impl Out {
-    /// Prints `value` as JSON if `--json` was given, and `text` otherwise.
     pub(crate) fn result(&self, value: &impl Serialize, text: &str) -> Result<(), CliError> {
         if self.json { self.json(value) } else { self.text(text) }
     }
@@ -39,7 +36,6 @@ impl Out {
         self.text(&clean_json(&text))
     }
 
-    /// Prints a note to stderr.
     pub(crate) fn note(&self, text: &str) {
         // Ignore errors: if stderr is closed, nobody reads the notes.
         let _ = writeln!(std::io::stderr(), "{text}");
@@ -49,9 +45,7 @@ impl Out {
 /// A cell of a table: the title of its column, and its text.
 #[derive(Debug)]
 pub(crate) enum Cell {
-    /// Left-aligned, for text.
     Left(&'static str, String),
-    /// Right-aligned, for numbers and durations.
     Right(&'static str, String),
     /// Left-aligned text whose column is omitted if it is empty in all rows.
     Maybe(&'static str, String),
@@ -69,7 +63,6 @@ impl Cell {
     }
 }
 
-/// Returns the width of sanitized `text` in terminal columns.
 fn width(text: &str) -> usize {
     if text.is_ascii() { text.len() } else { text.width() }
 }

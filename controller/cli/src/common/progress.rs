@@ -5,7 +5,6 @@ use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// Starts a progress bar that counts bytes. `total` may be unknown.
 pub(crate) fn bytes(doing: &str, total: Option<u64>) -> ProgressBar {
     match total {
         Some(total) => start(doing, total, "{msg} {bar:30} {bytes} of {total_bytes}, {eta} left"),
@@ -26,7 +25,6 @@ pub(crate) fn spinner(doing: &str) -> ProgressBar {
     start(doing, 0, "{msg} {spinner} {elapsed}")
 }
 
-/// Shows a spinner until `work` is done.
 pub(crate) async fn until<T>(doing: &str, work: impl Future<Output = T>) -> T {
     let _spinner = spinner(doing);
     work.await

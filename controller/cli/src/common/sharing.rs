@@ -1,5 +1,3 @@
-//! The warning about drones that do not isolate their backends.
-
 use super::format::clean;
 use futures::TryStreamExt;
 use holdfast_api::http::DroneInfo;
@@ -23,7 +21,6 @@ pub(crate) async fn drones(client: &Client) -> Vec<DroneInfo> {
     sharing.try_collect().await.unwrap_or_default()
 }
 
-/// Lists the names of `drones`, up to [`NAMED_MAX`].
 pub(crate) fn names(drones: &[DroneInfo]) -> String {
     let names = Vec::from_iter(drones.iter().take(NAMED_MAX).map(|drone| clean(&drone.name))).join(", ");
     match drones.len().saturating_sub(NAMED_MAX) {

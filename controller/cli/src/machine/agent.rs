@@ -70,8 +70,7 @@ pub(crate) async fn run(
         }
         done
     };
-    // Run the loops concurrently, since a request can block for long on controllers with expired
-    // certificates.
+    // Run the loops concurrently: a request can block for long if controllers' certificates expired.
     tokio::select! {
         left = repeat(layout, &check_in, certificates, out) => left,
         left = repeat(layout, &ask_in, controllers, out) => left,
@@ -111,7 +110,6 @@ struct AgentState {
     /// The client, cached to reuse its connections, with the URLs for which it was built.
     client: RefCell<Option<(Vec<String>, Client)>>,
     renewal_failure: RefCell<Option<String>>,
-    /// The error from the last attempt to write the members into the settings.
     members_failure: RefCell<Option<String>>,
 }
 

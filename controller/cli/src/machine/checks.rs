@@ -28,7 +28,6 @@ const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/b
 /// Directories of which the backup's systemd unit gets private copies.
 const PRIVATE_TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 
-/// Fails with a list of `problems`, unless there are none.
 pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
     if problems.is_empty() { Ok(()) } else { Err(failure(problems)) }
 }

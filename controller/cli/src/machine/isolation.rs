@@ -15,7 +15,6 @@ const CHOOSE_USER: &str = "this machine's backends run as root, and may fail as 
     version's default. In /etc/holdfast/drone.env, set HOLDFAST_BACKEND_USER=holdfast-backend and give that user \
     the files under --mount-base, or keep backends as they are with HOLDFAST_BACKEND_USER=root";
 
-/// Parses one value of `--allow-inbound` into CIDR notation.
 pub(crate) fn network(text: &str) -> Result<String, FieldError> {
     let read = || {
         let mut parts = text.trim().splitn(2, '/');
@@ -42,7 +41,7 @@ pub(crate) async fn problem() -> Option<String> {
     Some(format!("this machine's drone cannot isolate backends: {why}"))
 }
 
-/// Refuses an upgrade while the drone's settings rely on the defaults of 0.7 for isolation or the backends' user.
+/// Refuses an upgrade while the drone relies on the defaults of 0.7 for isolation or the backends' user.
 pub(crate) async fn require_choices(layout: &Layout) -> Result<(), CliError> {
     let _lock = layout.lock_soon().await?;
     let Some(text) = layout.read(DRONE_ENV)? else { return Ok(()) };

@@ -94,8 +94,7 @@ pub(crate) fn certificate(purpose: Purpose) -> &'static str {
 pub(crate) struct Layout {
     pub(crate) settings: PathBuf,
     pub(crate) data: PathBuf,
-    /// The value of `--dir`. If `None`, the installation is system-wide, and the programs have their own
-    /// users.
+    /// The value of `--dir`. `None` means a system-wide installation, with a user for each program.
     pub(crate) trial_dir: Option<PathBuf>,
 }
 

@@ -29,7 +29,6 @@ use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use std::path::Path;
 
-/// Returns a client for the controllers at `urls`, whose CA is in the file `ca`.
 pub(crate) fn client(
     urls: &[String],
     ca: &Path,

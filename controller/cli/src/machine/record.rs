@@ -16,7 +16,7 @@ pub(crate) struct Machine {
     pub(crate) address: IpAddr,
     pub(crate) roles: BTreeSet<MachineRole>,
     token: String,
-    /// Present until `init` or `join` has finished.
+    /// Set until `init` or `join` has finished, so that a rerun can resume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unfinished: Option<Unfinished>,
 }
@@ -52,7 +52,6 @@ impl Machine {
         layout.read(RECORD)?.map(|text| serde_json::from_str(&text).map_err(damaged)).transpose()
     }
 
-    /// Like [`Self::read`], but fails if the machine has no record.
     pub(crate) fn read_existing(layout: &Layout) -> Result<Self, CliError> {
         Self::read(layout)?.ok_or_else(|| {
             let record = layout.path(RECORD);
@@ -84,7 +83,6 @@ impl Machine {
         SocketAddr::new(self.address, port)
     }
 
-    /// Returns the API URL of this machine's controller.
     pub(crate) fn url(&self) -> String {
         format!("https://{}", self.at(API_PORT))
     }
@@ -93,7 +91,6 @@ impl Machine {
         self.at(PEER_PORT).to_string()
     }
 
-    /// Returns a client that uses the machine's own token.
     pub(crate) fn client(&self, layout: &Layout, options: &RequestOptions) -> Result<Client, CliError> {
         self.client_of(&known_controllers(layout)?, layout, options)
     }

@@ -26,13 +26,12 @@ fn is_due(written: SystemTime, expiry: SystemTime, now: SystemTime) -> bool {
     written > now + CLOCK_SLACK || now >= written + lifetime / 3
 }
 
-/// Returns the kinds of certificate that `machine` needs for its roles.
 pub(super) fn purposes(machine: &Machine) -> impl Iterator<Item = Purpose> {
     let role = |purpose| if purpose == Purpose::Proxy { MachineRole::Proxy } else { MachineRole::Controller };
     Purpose::ALL.into_iter().filter(move |purpose| machine.has(role(*purpose)))
 }
 
-/// Whether the operator has replaced the proxy's certificate with one of another CA.
+/// Returns true if the operator has replaced the proxy's certificate with one from another CA.
 pub(super) fn is_operators(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
     let name = certificate(purpose);
     let is_usable = || holdfast_tls::expiry(&layout.path(name)).is_some();
@@ -107,7 +106,6 @@ pub(crate) fn has_expired_operators_certificate(layout: &Layout) -> Result<bool,
     Ok(is_operators(layout, Purpose::Proxy)? && expiry.is_some_and(|expiry| expiry < SystemTime::now()))
 }
 
-/// Replaces one certificate and its key, if it is due.
 async fn renew(
     layout: &Layout,
     machine: &Machine,

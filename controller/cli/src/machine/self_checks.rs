@@ -51,7 +51,7 @@ pub(crate) fn address_in(
         .map(|address| if address.ip().is_unspecified() { machine.at(address.port()) } else { address }))
 }
 
-/// Whether the program with this metrics address is connected to a controller.
+/// Returns true if the program at the `metrics` address is connected to a controller.
 pub(crate) async fn is_ready(metrics: SocketAddr) -> bool {
     let asked = async {
         http::status(TcpStream::connect(metrics).await?, "GET", &metrics.to_string(), "/ready").await

@@ -16,7 +16,6 @@ use std::path::Path;
 use std::process::Stdio;
 use tokio::process::{Child, Command};
 
-/// Directory that exists if systemd has booted the machine.
 const SYSTEMD_MARK: &str = "/run/systemd/system";
 /// Drop-in that gives the proxy its own user. The unit keeps the user that manual installations rely on.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
@@ -183,7 +182,6 @@ pub(crate) async fn replace(service: Service) -> Result<(), CliError> {
     })
 }
 
-/// Runs a new cluster's first backup, and waits for it.
 pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
     if has_systemd(layout) {
         let unit = "holdfast-backup.service";

@@ -22,7 +22,6 @@ const INBOUND_VARIABLE: &str = "HOLDFAST_ALLOW_INBOUND";
 /// The marker comment above each list of controller URLs that the agent keeps up to date.
 pub(super) const KEPT_CURRENT: &str =
     "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
-/// The settings files that contain a list of controller URLs.
 pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
 
 /// How the machine's controller becomes a member.
@@ -36,7 +35,6 @@ pub(crate) enum Entry {
     Added,
 }
 
-/// The inputs from which the settings files are generated.
 pub(crate) struct Plan<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) args: &'a MachineArgs,
@@ -48,7 +46,6 @@ pub(crate) struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    /// Returns the name and text of each settings file for the machine's roles.
     pub(crate) fn files(&self, entry: Entry) -> Vec<(&'static str, String)> {
         let mut files = vec![(CLI, self.cli())];
         if self.machine.has(MachineRole::Controller) {
@@ -174,8 +171,7 @@ impl Plan<'_> {
                 ("LISTEN", self.args.proxy_listen.to_string()),
                 ("TLS_CERT", certificate.clone()),
                 ("TLS_KEY", certificate),
-                // Hold a request long enough for a dead machine's default lease to expire and the key to
-                // restart.
+                // Hold requests until a dead machine's default lease expires and the key restarts.
                 ("HOLD_TIMEOUT", "90s".to_owned()),
                 ("METRICS_LISTEN", self.machine.at(PROXY_METRICS_PORT).to_string()),
             ])
@@ -228,7 +224,6 @@ pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> Strin
     with_variables(&kept, &new)
 }
 
-/// An update of a machine's lists of controllers.
 pub(crate) struct MemberUpdate<'a> {
     /// The URLs that were added to the lists as members, and so may be removed again.
     pub(crate) written: &'a [String],

@@ -185,7 +185,7 @@ pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
     Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))
 }
 
-/// Whether the drone has not been started since its settings were replaced.
+/// Returns true if the drone has not been restarted since its settings were replaced.
 pub(crate) fn is_drone_stale(layout: &Layout) -> Result<bool, CliError> {
     let Some(stale) = layout.read(STALE_DRONE)? else { return Ok(false) };
     if stale == EVERY_START || drone_start(layout) == Some(stale) {

@@ -55,8 +55,7 @@ impl StoreAccess {
             let text = std::fs::File::open(&path).and_then(|file| read_text(file, CA_BYTES_MAX));
             let text =
                 text.map_err(|error| problems.push(format!("{CA_VARIABLE}={}: {error}", path.display())));
-            // Keep only the certificates: the file may also have a private key, which must not leave this
-            // machine.
+            // Keep only the certificates, so that a private key in the file never leaves this machine.
             Some(pem::sections(&text.ok()?, pem::CERTIFICATE).concat())
                 .filter(|certificates| !certificates.is_empty())
         });

@@ -35,7 +35,7 @@ impl TemplateKey {
         self.running.as_ref().is_some_and(|backend| backend.status == BackendStatus::Ready)
     }
 
-    /// Whether the key is meant to run, and has not recovered from a failure.
+    /// Returns true if the key is meant to run, and has not recovered from a failure.
     pub(crate) fn is_down(&self) -> bool {
         self.is_kept && self.was_failing && !self.is_ready()
     }
@@ -70,8 +70,7 @@ fn ended_itself(backend: &BackendInfo) -> bool {
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Returns true if a version is broken, given how many unready keys newly `failed` and how many are
-/// `working`.
+/// Returns true if too many unready keys have newly `failed` with a version, given the number `working`.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }

@@ -30,8 +30,7 @@ pub(crate) struct Rollout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Watching {
     Meanwhile,
-    /// Watch before the next restart. This is for keys with data, which a version may corrupt before it
-    /// fails.
+    /// Watch before the next restart, for keys with data that a version may corrupt before it fails.
     BeforeNext,
 }
 
@@ -47,7 +46,6 @@ struct Watched {
 pub(crate) struct Setback {
     /// The failure, as a phrase that follows "version N of NAME".
     pub(crate) text: String,
-    /// The last failed backend, if there is one.
     pub(crate) backend: Option<BackendInfo>,
     /// Whether the failure calls for a rollback.
     is_broken: bool,

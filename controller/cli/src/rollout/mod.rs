@@ -27,7 +27,8 @@ pub(crate) const POLL: Duration = Duration::from_millis(100);
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// Failed starts after which a key has failed. One failure may be the drone's, so the next goes elsewhere.
 pub(crate) const STARTS_MAX: usize = 2;
-/// Most starts, on suspect drones, that a key with files gets of a new version before it is pinned back.
+/// Limit on the starts of a new version before a key with files goes back to its own version. It takes four
+/// only on suspect drones, where a failure counts half.
 const FIRST_STARTS_MAX: usize = 4;
 /// How long a restart's connect waits for the final save, so that the key can leave a crowded drone.
 const RESTART_WAIT_MS: u64 = 5_000;
@@ -63,14 +64,12 @@ pub(crate) struct NotStarted {
     lacks_drone: bool,
 }
 
-/// Restarts and inspects the keys of one template.
 pub(crate) struct Restarter<'a> {
     pub(crate) client: Client,
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
-    /// Whether each start has its own timeout, which also bounds the wait for a drone, instead of sharing
-    /// one.
+    /// Whether each start has its own timeout, which then also bounds the wait for a drone.
     pub(crate) times_each_start: bool,
 }
 
@@ -81,7 +80,6 @@ impl<'a> Restarter<'a> {
         Self { client: client.with_options(options), name, out, timeout_ms, times_each_start: false }
     }
 
-    /// Returns the time limit for `starts` starts of a key, each watched for `watch_ms`.
     pub(crate) fn limit_ms(&self, watch_ms: u64, starts: usize) -> u64 {
         self.timeout_ms.saturating_add(watch_ms).saturating_mul(starts as u64)
     }
@@ -228,8 +226,7 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // A key that awaits its final save gets the same refusal as one without a drone, so tell
-                    // them apart.
+                    // A key that awaits its final save gets the same refusal as one without a drone.
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();

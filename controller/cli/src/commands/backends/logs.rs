@@ -1,5 +1,3 @@
-//! `holdfast backends logs` and `holdfast keys logs`.
-
 use super::escapes::EscapeFilter;
 use crate::common::format::{clean, duration, key, outcome};
 use crate::common::listing::newest_backends;
@@ -14,7 +12,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 pub(crate) const LOG_LINES_DEFAULT: usize = 100;
-/// Poll interval while waiting for a key's next backend, or for a backend to start.
 const POLL: Duration = Duration::from_millis(500);
 /// How long to wait for a drone before polling the key again, since it may have moved to another drone.
 const DRONE_DEADLINE_MS: u64 = 2_000;

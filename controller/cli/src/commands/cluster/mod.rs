@@ -116,8 +116,7 @@ async fn init(
                     .collect();
                 let members = members.join(", ");
                 let id = &formed.cluster_id;
-                // Wait for the first leader. Until then, the member list exists only on this controller's
-                // disk.
+                // Until the first leader is elected, the member list exists only on this controller's disk.
                 if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \

@@ -29,7 +29,6 @@ const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 /// Each responding member's own view of the cluster, by member id.
 type Views = BTreeMap<u64, ClusterInfo>;
 
-/// The result of querying every member directly.
 struct Responses {
     views: Views,
     /// The URL at which the controller that described the cluster was reached.
@@ -45,7 +44,6 @@ pub(super) struct Status {
     view: ClusterInfo,
     /// Whether a controller leads and writes succeed, so that keys can be acquired and renewed.
     pub(super) serving: bool,
-    /// Whether `problems` is empty.
     healthy: bool,
     /// The problems, each with its remedy, worst first.
     pub(super) problems: Vec<String>,
@@ -56,7 +54,6 @@ pub(super) struct Status {
     notes: Vec<String>,
     #[serde(skip)]
     views: Views,
-    /// The first page of drones; `None` if they could not be listed.
     #[serde(skip)]
     drones: Option<Vec<DroneInfo>>,
 }
@@ -150,8 +147,8 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     })
 }
 
-/// Whether the findings say why the leader's view could not be read. A restored controller at a member's URL
-/// can refuse that request although this cluster has a leader.
+/// Returns true if `findings` explain why the leader's view could not be read. A restored controller at a
+/// member's URL can refuse that request although this cluster has a leader.
 fn explains_failed_read(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }

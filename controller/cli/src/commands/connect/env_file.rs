@@ -40,7 +40,6 @@ fn split_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
-/// Returns true if `line` has nothing but white space or a comment.
 fn is_blank(line: &str) -> bool {
     line.trim_start().chars().next().is_none_or(|first| first == '#')
 }
@@ -67,7 +66,6 @@ fn read_value(text: &str) -> Result<(String, &str), &'static str> {
     read_quoted(&text.trim_start()[1..], quote)
 }
 
-/// Like [`read_value`], for the text after an opening quote.
 fn read_quoted(text: &str, quote: char) -> Result<(String, &str), &'static str> {
     let mut value = String::new();
     let mut characters = text.chars();

@@ -205,8 +205,7 @@ async fn follow(
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(why_not_ready(&response.backend_id, &message)));
             }
-            // Fetch the address, which the stream omits. If the backend has none, it is terminating: keep
-            // reading.
+            // Fetch the address, which the stream omits. A terminating backend has none, so keep reading.
             BackendStatus::Ready => {
                 if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address

@@ -1,5 +1,3 @@
-//! The flags of `holdfast connect` that configure a new backend.
-
 use super::env_file;
 use crate::common::CliError;
 use clap::{ArgGroup, Args, value_parser};

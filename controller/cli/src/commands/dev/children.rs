@@ -32,7 +32,6 @@ pub(crate) struct Running {
     pub(crate) pid: u32,
     pub(crate) log: PathBuf,
     child: Child,
-    /// Whether the process's exit has been observed.
     ended: bool,
     /// The arguments of [`start`], for a restart.
     started_as: (PathBuf, Process, Signal),
@@ -60,8 +59,7 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
         }
     }
     let parent = Pid::this();
-    // SAFETY: between fork and exec the closure makes two system calls, which are async-signal-safe, and allocates
-    // nothing.
+    // SAFETY: between fork and exec the closure makes two async-signal-safe system calls and no allocation.
     unsafe {
         command.pre_exec(move || {
             set_pdeathsig(orphan_signal)?;
@@ -114,7 +112,6 @@ impl Running {
         stopped
     }
 
-    /// Starts the program again if it has ended, and returns its pid.
     pub(crate) fn restart(&mut self) -> Result<u32, CliError> {
         if self.ended {
             let (program, process, orphan_signal) = &self.started_as;
@@ -124,8 +121,8 @@ impl Running {
     }
 
     fn signal(&self, signal: Signal) {
-        // A reaped child has no id here, so the signal cannot reach another process that got its number. An error means
-        // that the child has just ended.
+        // A reaped child has no id here, so a reused pid is never signalled. An error means that the child
+        // has just exited.
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = kill(Pid::from_raw(pid), signal);
         }

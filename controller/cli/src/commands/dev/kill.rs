@@ -117,8 +117,7 @@ impl Failover<'_> {
         let (own, others): (Vec<_>, Vec<_>) = drones.into_iter().partition(|drone| drone.name == old.drone);
         let keys = self.held_keys().await?;
         let leases = keys.iter().filter(|key| key.drone == old.drone).map(lease_left_ms);
-        // A wiped drone cannot prove that its backends are gone, so it rejoins only after their leases
-        // expire.
+        // A wiped drone cannot prove its backends are gone, so it rejoins only when their leases expire.
         let barred_ms = if wipe { leases.max().unwrap_or_default() } else { 0 };
         let began = Instant::now();
         let victim = Victim::Drone { cluster: old.cluster.clone(), name: old.drone.clone(), wipe };
@@ -238,7 +237,6 @@ impl Failover<'_> {
         timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())?
     }
 
-    /// Asks dev to restart the victim, unless it has already been restarted.
     async fn restart(&mut self) -> Result<(), CliError> {
         if !std::mem::replace(&mut self.is_restarted, true) {
             self.dev.finish().await;

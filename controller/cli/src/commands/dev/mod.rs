@@ -6,8 +6,7 @@
 //!                 └──────────────▶ print the end of its log, stop               └ the last ends: stop
 //! ```
 //!
-//! While the cluster runs, `dev` serves `holdfast dev kill` and `holdfast cluster ready` on the socket in
-//! [`control`].
+//! `dev` serves `holdfast dev kill` and `holdfast cluster ready` on the socket in [`control`].
 
 mod children;
 mod control;
@@ -117,7 +116,6 @@ Examples:
 
 struct DataDir {
     path: PathBuf,
-    /// Set if the directory is temporary, and so is removed on exit.
     temporary: Option<TempDir>,
 }
 

@@ -9,14 +9,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 const BASE_PORT_DEFAULT: u16 = 7100;
-/// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 /// Directory of the `file://` store in data directories of version 0.4. Existing keys still refer to it.
 pub(crate) const DIRECTORY_STORE: &str = "files-store";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Process {
-    /// The process's name in messages.
     pub(crate) label: String,
     pub(crate) args: Vec<String>,
     pub(crate) log: PathBuf,
@@ -113,8 +111,7 @@ impl Plan {
                 ("--files-store", store_url.clone()),
                 ("--runtime", "process".to_owned()),
                 ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                // Run backends as the developer who started `dev`, since switching users would need
-                // privileges.
+                // Run backends as the user who started `dev`, since switching users needs privileges.
                 ("--backend-user", "root".to_owned()),
                 ("--isolate-backends", args.isolate_backends.to_string()),
                 ("--shared-user", (!args.isolate_backends).to_string()),

@@ -1,5 +1,3 @@
-//! The summary that `dev` prints once the cluster is ready.
-
 use super::children::Running;
 use super::plan::{Plan, are_default};
 use crate::common::format::{count, duration, shell_word};
@@ -11,7 +9,6 @@ pub(crate) struct Summary<'a> {
     /// The controllers, then the drones, then the proxy, in the plan's order.
     pub(crate) children: &'a [Running],
     pub(crate) dir: &'a Path,
-    /// Whether `dir` is removed on exit.
     pub(crate) temporary: bool,
     pub(crate) took_ms: u64,
     /// The name by which this program was invoked (`argv[0]`).

@@ -25,11 +25,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Timeout for one controller's response.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long clock rates are measured. A 10 ms difference in response times gives an error of 0.3 %.
 const CLOCK_WINDOW: Duration = Duration::from_secs(3);
-/// Number of synced writes in the disk benchmark.
 const SYNCS: usize = 50;
 /// Warning threshold for the median sync time. Every acquisition waits for a sync.
 const SYNC_US_MAX: u128 = 10_000;
@@ -258,7 +256,6 @@ fn disk(dir: &Path) -> Vec<Diagnosis> {
     vec![operations, syncs, free]
 }
 
-/// Measures the time to write and sync one page, `SYNCS` times.
 fn sync_times_us(dir: &Path) -> std::io::Result<Vec<u128>> {
     let mut file = tempfile::tempfile_in(dir)?;
     let mut times = Vec::with_capacity(SYNCS);

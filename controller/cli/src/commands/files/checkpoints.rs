@@ -1,5 +1,3 @@
-//! `holdfast files save --name` and `--give-to`, `forget` and `copy`.
-
 use super::args::{ForkArgs, SaveArg};
 use super::{POLL, explained, report};
 use crate::common::format::key;

@@ -7,7 +7,6 @@ use futures::{StreamExt, stream};
 use holdfast_files::Store;
 
 const KEYS_AT_ONCE: usize = 8;
-/// Limit on the keys listed in one error message.
 const NAMED_MAX: usize = 20;
 
 /// The keys that have failed, each with its error.
@@ -43,7 +42,6 @@ pub(super) async fn each_key<'a, T, F: Future<Output = Result<T, CliError>>>(
     each_key_doing("copying", keys, copy).await
 }
 
-/// Like [`each_key`], with `doing` as the label of the progress bar.
 pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>>>(
     doing: &str,
     keys: &'a [SourceKey],

@@ -33,7 +33,6 @@ impl Totals {
         }
     }
 
-    /// Formats the totals of the `limit` largest namespaces.
     fn table(&self, limit: usize) -> String {
         let mut totals: Vec<_> = self.0.iter().collect();
         totals.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));

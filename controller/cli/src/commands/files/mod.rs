@@ -67,8 +67,7 @@ pub(crate) async fn run(
         FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
             let (saves, info) = match files_store {
-                // Reading the store directly yields no save names or versions, since only the cluster records
-                // them.
+                // The store records no save names or versions; only the cluster does.
                 Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, None),
                 None => history(&client()?, &of).await?,
             };
@@ -107,7 +106,6 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns a key's saves, and the cluster's record of its files if there is one.
 async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
     match client.files(&of.name, &of.namespace).await {

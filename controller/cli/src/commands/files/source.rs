@@ -25,11 +25,10 @@ pub(super) fn verified(store: &Store) -> Source<'_> {
 pub(super) struct SourceKey {
     pub(super) namespace: String,
     pub(super) name: String,
-    /// The last save that the cluster knows of.
+    /// The key's last save according to the cluster's record.
     pub(super) known: Option<Save>,
     /// Whether the cluster has a record of the key. After a restore, a key may exist only in the store.
     pub(super) has_record: bool,
-    /// The ids of the key's named saves.
     pub(super) named: Vec<SaveId>,
 }
 

@@ -89,7 +89,6 @@ pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Ve
     Ok([vec![*last], progress::until("reading the store", files.without_incomplete(earlier)).await?].concat())
 }
 
-/// Runs `work`, and shows `done_bytes` in a progress bar until it completes.
 pub(crate) async fn with_bar<T>(
     doing: &str,
     total: Option<u64>,

@@ -83,8 +83,7 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
         };
         match text {
             Ok(text) if text.contains("-----BEGIN ") => {
-                // Drop files that this one contains, as certbot's fullchain.pem contains cert.pem and
-                // chain.pem.
+                // Drop duplicates: certbot's fullchain.pem repeats cert.pem and chain.pem.
                 texts.retain(|earlier| !text.contains(earlier.trim()));
                 texts.push(text);
             }

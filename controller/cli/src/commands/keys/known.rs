@@ -1,5 +1,3 @@
-//! `holdfast keys list --all` and `holdfast keys delete`.
-
 use crate::commands::files::import::wait_for_abandoned_lock;
 use crate::common::format::{clean, duration, key};
 use crate::common::{Cell, CliError, KeyArgs, Out, confirm, progress};

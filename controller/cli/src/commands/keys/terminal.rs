@@ -4,7 +4,6 @@ use holdfast_api::exec::TerminalSize;
 use nix::libc;
 use std::mem::MaybeUninit;
 
-/// The size to report if this process has no terminal.
 const SIZE_DEFAULT: TerminalSize = TerminalSize { columns: 80, rows: 24 };
 
 pub(super) fn size() -> TerminalSize {

@@ -1,5 +1,3 @@
-//! `holdfast keys wake` and `holdfast keys alarm`.
-
 use crate::common::format::{clean, key};
 use crate::common::{CliError, KeyArgs, Out};
 use holdfast_api::alarms::{AlarmTime, IN_SECONDS_MAX, WakeKey};

@@ -194,8 +194,7 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Revoke all join tokens. `holdfast join` refuses tokens that name the old CA, but a thief's own
-            // client would not.
+            // Revoke join tokens, because a thief's own client would accept one that names the old CA.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=

@@ -12,7 +12,6 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a reloaded drone may take to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]

@@ -10,7 +10,6 @@ use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The fields of the controller's `files-dir.json` that the mount check needs.
 #[derive(Deserialize)]
 struct RecordedMount {
     directory: u64,

@@ -15,7 +15,6 @@ pub(super) struct RestoreJournal {
     pub(super) controllers: BTreeSet<IpAddr>,
     /// The unreachable controllers, which the operator has confirmed will stay off.
     pub(super) off: BTreeSet<IpAddr>,
-    /// A description of where the restored state came from, for messages.
     pub(super) origin: String,
     /// Whether the new cluster has started, in which case other responding controllers may be its members.
     pub(super) has_started: bool,

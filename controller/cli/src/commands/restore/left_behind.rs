@@ -13,8 +13,7 @@ use holdfast_backup::{Summary, differing_settings};
 use holdfast_client::Client;
 use std::io::{BufReader, IsTerminal};
 
-/// Asks for consent if joining loses changes. The old controller must be stopped; `client` is the new
-/// cluster's.
+/// Asks for consent if joining the cluster of `client` loses changes. The old controller must be stopped.
 pub(super) async fn get_consent(
     here: &ThisMachine,
     args: &RestoreArgs,

@@ -27,7 +27,6 @@ const EXPORTED_PREFIX: &str = "before-restore-";
 pub(super) struct ChosenState {
     pub(super) file: PathBuf,
     pub(super) summary: Summary,
-    /// A description of the state's source, for messages.
     pub(super) origin: String,
     _fetched: Vec<NamedTempFile>,
 }

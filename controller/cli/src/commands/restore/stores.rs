@@ -75,7 +75,6 @@ pub(super) struct PendingStores {
     urls: BTreeSet<String>,
     /// The take-over plan of the built-in store.
     pub(super) plan: TakeOverPlan,
-    /// Descriptions of the possible losses, for the operator.
     losses: Vec<String>,
 }
 

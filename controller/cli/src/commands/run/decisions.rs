@@ -12,7 +12,7 @@ const GUARD_TIMEOUT_MS: i64 = 1_000;
 /// Exit code if the key was lost and the command has ended without an error.
 const EXIT_LOST: u8 = 1;
 
-/// The exit code that shells give a command that was ended by a signal.
+/// Returns the exit code that shells report for a command that was ended by `signal`.
 pub(super) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128))
 }
@@ -28,14 +28,11 @@ pub(super) enum Event {
     Guard(Report),
     /// The command's main process has ended. The kernel shows this even if the guard is stopped.
     MainEnded,
-    /// This process received the signal with this number.
     Signal(i32),
 }
 
-/// An action that [`Decisions`] asks the caller to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RunAction {
-    /// Send this update to the guard.
     Tell(Update),
     /// Forward a signal to the command, unless the command received it too.
     Forward(i32),
@@ -62,11 +59,9 @@ pub(super) struct Decisions {
     overdue_since: Option<i64>,
     guard_killed: bool,
     pub(super) lost: Option<Lost>,
-    /// Exit code of the command: see [`Self::exit_code`].
     pub(super) code: Option<u8>,
     /// The signal that has ended the command or its grace period.
     died_of: Option<i32>,
-    /// The reason why the command was not started, if it was not.
     pub(super) not_started: Option<String>,
     /// The reason why no containment method was available, if none was.
     pub(super) uncontained: Option<String>,
@@ -111,12 +106,10 @@ impl Decisions {
         decisions
     }
 
-    /// Returns the update with which the guard is armed.
     pub(super) fn first(&self) -> Update {
         self.told
     }
 
-    /// Returns the latest hard deadline sent to the guard.
     pub(super) fn hard_boot_ms(&self) -> i64 {
         self.told.hard_boot_ms
     }
@@ -140,8 +133,7 @@ impl Decisions {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(RunAction::Tell(self.told))
             }
-            // A stop made the deadlines earlier. The guard's deadlines only grow, so tell it to end the
-            // command.
+            // A stop made the deadlines earlier. The guard's only grow, so ask it to end the command.
             Event::Lease(LeaseState::Lost(Lost::Deadline, deadlines))
                 if update(deadlines).soft_boot_ms < self.told.soft_boot_ms && self.told.end.is_none() =>
             {
@@ -199,8 +191,7 @@ impl Decisions {
             }
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
-            // A kill that this process did not request means the deadline passed, possibly while it was
-            // paused.
+            // A kill that this process did not request means that the deadline has passed.
             Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,

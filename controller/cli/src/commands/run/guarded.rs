@@ -22,7 +22,6 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Lowest descriptor for a stream that is passed to the guard, just above stdin, stdout and stderr.
 const KEPT_MIN: RawFd = 3;
 
-/// An armed guard process, which runs the command.
 pub(super) struct Guarded {
     guard: Child,
     reports: Lines<BufReader<ChildStdout>>,
@@ -148,7 +147,6 @@ impl Guarded {
         }
     }
 
-    /// Kills the guard, which ends the command too.
     pub(super) fn kill(&mut self) {
         // Ignore the error, which only means that the guard has already exited.
         let _ = self.guard.start_kill();
@@ -166,8 +164,7 @@ impl Guarded {
         main
     }
 
-    /// Returns the guard's exit status if it crashed. SIGKILL does not count: this process or a timer sent
-    /// it.
+    /// Returns the guard's exit status if it crashed. A SIGKILL is deliberate, and does not count.
     pub(super) fn crash(&mut self) -> Option<ExitStatus> {
         let status = self.guard.try_wait().ok()??;
         (!status.success() && status.signal() != Some(Signal::SIGKILL as i32)).then_some(status)

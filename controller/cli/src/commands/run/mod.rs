@@ -308,8 +308,7 @@ async fn hold(
             Some(step) => Some(step),
             None => {
                 let event = tokio::select! {
-                    // Poll signals first: a group signal seen after the exit that it caused would end the
-                    // grace period.
+                    // Poll signals first: one seen after the exit it caused would end the grace period.
                     biased;
                     signal = signals.next() => Event::Signal(signal),
                     event = guarded.next() => match event {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const RELEASE_MAX: Duration = Duration::from_secs(5);
-/// How long to keep retrying the release during an outage.
 const OUTAGE_MS_MAX: u64 = 600_000;
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 

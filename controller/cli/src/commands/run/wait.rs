@@ -13,7 +13,6 @@ use tokio::time::sleep;
 
 /// How long to wait for the key before checking that a controller is reachable.
 const CHECK_WAIT_AFTER: Duration = Duration::from_secs(1);
-/// How often a wait on a terminal checks whether the holder has changed.
 const HOLDER_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
@@ -52,8 +51,7 @@ async fn name_holders(client: &Client, namespace: &str, name: &str, out: &Out) -
     let mut named_token = None;
     loop {
         if let Ok(info) = client.get_key(name, namespace).await
-            // Skip a holder that has only just acquired the key: it may be this program, awaiting its
-            // response.
+            // Skip a very recent holder: it may be this program, still awaiting its response.
             && let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms)
             && Duration::from_millis(now_ms.saturating_sub(info.acquired_at)) >= CHECK_WAIT_AFTER
             && named_token.replace(info.token) != Some(info.token)

@@ -282,7 +282,6 @@ async fn download(
     check(partial.path()).map_err(|error| damaged(stream.url(), error))
 }
 
-/// Reads and verifies a whole backup file, and returns its summary.
 pub(crate) fn check(file: &Path) -> Result<Summary, CliError> {
     let source =
         File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;

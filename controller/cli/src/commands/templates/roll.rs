@@ -42,7 +42,6 @@ type FailingKeys = BTreeMap<KeyConfig, String>;
 
 /// A snapshot of the template's kept keys.
 struct KeptKeys {
-    /// The template's newest version.
     version: u64,
     now: ClusterTime,
     /// The keys that should run the newest version.
@@ -180,7 +179,7 @@ impl KeptKeys {
         key.running.is_some() && key.version() < Some(self.version)
     }
 
-    /// Whether a key has been ready with the newest version for `settle_ms`.
+    /// Returns true if `key` has been ready with the newest version for `settle_ms`.
     fn has_settled(&self, key: &TemplateKey, settle_ms: u64) -> bool {
         let age_ms = key.running.as_ref().map(|it| self.now.ms_since(ClusterTime::from_ms(it.status_at)));
         key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)

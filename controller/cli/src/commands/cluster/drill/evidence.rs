@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const NOTABLE_PAUSE_MS: u64 = 250;
 /// Limit on timeline events. Observations beyond it still count for the verdict.
 const TIMELINE_EVENTS_MAX: usize = 1_000;
-/// Limit on the violations of each kind that the timeline shows.
 const SHOWN_VIOLATIONS_MAX: u64 = 5;
 
 #[derive(Debug, Clone, Serialize)]
@@ -47,7 +46,6 @@ pub(super) struct Counts {
     pub(super) refusals: u64,
     pub(super) renewals: u64,
     pub(super) leader_changes: u64,
-    /// Number of times that a member stopped responding.
     pub(super) member_outages: u64,
     /// Keys that expired because their backends ran on a controller's machine that was down.
     pub(super) keys_of_lost_machines: u64,
@@ -78,7 +76,6 @@ pub(super) struct Evidence {
     pub(super) watched_token: u64,
     /// Whether the key watch delivered every event up to the end of the drill.
     pub(super) is_watch_complete: bool,
-    /// The reason why the drill ended early, if it did.
     pub(super) cut_short: Option<String>,
     keys: BTreeMap<String, KeyHistory>,
     last_write_ms: u64,

@@ -64,7 +64,6 @@ impl DrillReport<'_> {
         format!("\n{}\n\nverdict: {}", table(rows), shown(self.verdict))
     }
 
-    /// Returns the names of the checks whose grade determined the verdict.
     pub(super) fn worst_checks(&self) -> String {
         let worst = self.checks.iter().filter(|check| check.result == self.verdict);
         Vec::from_iter(worst.map(|check| check.name)).join(", ")

@@ -307,8 +307,7 @@ impl Mover<'_> {
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }
 
-    /// Returns the drones that may use the source. The listing shows only that a drone has a store, not
-    /// which.
+    /// Returns the drones that may use the source. The listing does not say which store a drone has.
     async fn drones_of_source(&self) -> Result<Vec<DroneInfo>, CliError> {
         let stores = self.client.files_stores().await?;
         if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
@@ -451,7 +450,6 @@ fn with_states(keys: &[&FilesInfo]) -> Vec<String> {
     keys.iter().map(|it| format!("{} ({})", key(&it.namespace, &it.name), word(&it.state))).collect()
 }
 
-/// Formats the reasons why the keys cannot be switched yet, one per line.
 fn obstacles(busy: &[&FilesInfo], drones: &[DroneInfo]) -> String {
     let undrained: Vec<String> = drones.iter().filter(|it| !it.draining).map(|it| clean(&it.name)).collect();
     [("keys that are in use or not saved", with_states(busy)), ("drones that are not drained", undrained)]

@@ -21,7 +21,6 @@ const OPENING_POLL: Duration = Duration::from_millis(500);
 
 /// A key whose newest save is in the backup, and is damaged there.
 pub(crate) struct DamagedKey {
-    /// The message for the operator.
     pub(crate) text: String,
     pub(crate) has_earlier_save: bool,
 }

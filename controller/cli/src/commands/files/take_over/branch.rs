@@ -7,7 +7,6 @@ use holdfast_api::files::FilesInfo;
 use holdfast_api::lineage::{FilesSources, KnownState, StoreClaim};
 use holdfast_files::{Backup, Store};
 
-/// How to choose the branch if the backup has diverged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BranchChoice {
     Ask,

@@ -13,7 +13,7 @@ pub(super) struct KeyFindings {
     pub(super) known: Option<Save>,
     /// The save that the key would start from. Every byte of it was verified, unless it is a deletion.
     pub(super) save: Option<Save>,
-    /// Why a later save in the store cannot be read.
+    /// The reason why a later save in the store cannot be read.
     pub(super) damage: Option<String>,
     /// The recorded checkpoints, or code versions, whose saves are damaged or missing in the store.
     pub(super) lost_checkpoints: Vec<Save>,

@@ -19,7 +19,6 @@ use std::path::Path;
 
 const KEYS_AT_ONCE: usize = 8;
 
-/// The saves that the controllers' state records for one key.
 #[derive(Default)]
 struct RecordedSaves {
     head: Option<Save>,

@@ -15,12 +15,10 @@ const NEVER_CHECKED: [&str; 3] = [
 
 #[derive(Default, Serialize)]
 pub(super) struct RehearsalVerdict {
-    /// Whether `problems` is empty.
     pub(super) usable: bool,
     /// The machine whose place a restore would take.
     pub(super) machine: String,
     pub(super) address: String,
-    /// The cluster id of the state that would be restored.
     pub(super) cluster_id: String,
     pub(super) index: u64,
     pub(super) state_made_at_ms: u64,

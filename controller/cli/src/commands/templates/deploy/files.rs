@@ -84,7 +84,6 @@ impl TrialFiles {
         self.advised.replace(advice.clone()).is_none_or(|earlier| earlier != advice).then_some(advice)
     }
 
-    /// Builds the advice from the recorded saves and the key's `backends`.
     fn text(&self, backends: &[BackendInfo]) -> Option<String> {
         let KeyConfig { name, namespace, .. } = &self.key;
         let tried = backends.iter().filter(|it| it.template_version == Some(self.version));

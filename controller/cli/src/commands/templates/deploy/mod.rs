@@ -268,7 +268,6 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
     })
 }
 
-/// The way in which this command changed the current version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Unchanged,

@@ -14,7 +14,6 @@ use holdfast_api::{KeyConfig, TerminationKind};
 use serde_json::Value;
 use std::time::Instant;
 
-/// Limit on the keys on which one version is tried.
 const KEYS_MAX: usize = 3;
 
 pub(super) enum Tried {
@@ -123,7 +122,7 @@ pub(super) async fn run(
                 format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            // Stop here: the key now fails anyway, so the cluster would not count a further failure.
+            // Stop here, since the cluster does not blame a version for a key that was already failing.
             Restarted::Fails(ended) => format!(
                 "{named} now fails with version {old} too: {}\n\
                  The new version may have changed its data, so no other key got it.",
@@ -273,8 +272,8 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // Give up on a key that was already failing: it yields no verdict, and stays pinned once it has
-        // served.
+        // Give up on a key that was already failing: it yields no verdict, and once it has served with the
+        // new version it is not moved back to the old one.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?

@@ -25,7 +25,6 @@ pub(super) fn is_top_level(name: &str) -> bool {
     USUAL_TABLES.get(name) == Some(&"")
 }
 
-/// An error or warning about one field of a template.
 #[derive(Debug)]
 pub(super) struct Problem {
     pub(super) field: FieldPath,

@@ -1,7 +1,6 @@
 //! Finds the field that a refusal or a warning of the controller is about.
 //!
-//! The API does not report the field separately, but each message begins with its path, in one of these
-//! forms:
+//! The API does not report the field separately, but each message begins with its path, as in:
 //!
 //! ```text
 //! spawn_config.ttl_ms must be at least 6000, got 1000

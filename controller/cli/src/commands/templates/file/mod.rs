@@ -23,9 +23,7 @@ use syntax::Source;
 /// Length limit of a message about a file, since it may quote a name or value of any length.
 const MESSAGE_BYTES_MAX: usize = 512;
 
-/// A template as the user wrote it.
 pub(super) struct TemplateFile {
-    /// The file's name in messages.
     name: String,
     source: Source,
     /// The template as a JSON object, with sizes and durations converted to the API's units.
